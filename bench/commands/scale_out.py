@@ -4,7 +4,7 @@ import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 import click
 
@@ -14,11 +14,12 @@ from bench.commands.clusters import announce, interrupt_on_signals, run_temporar
 from bench.commands.options import FiniteRange, option
 from bench.commands.output import Outputs, output_options
 from bench.harness.flows.mix import Mix, parse_mix
-from bench.harness.flows.wallet import CUSTOMERS_MAX, SHOPS
+from bench.harness.flows.wallet import CUSTOMERS_MAX, SHOPS, IdKind
 from bench.harness.machine import MachineConditions
 from bench.harness.plan import DURATION_S_MAX
 from bench.harness.scale_out.cluster_run import AUTOMATIC_SPLITS_CONFIG, ClusterRun
-from bench.harness.scale_out.loads import TUNED_CROSS_SHARE, UNTUNED_SHOPS, Load, LoadOptions, Shape, list_clusters
+from bench.harness.scale_out.layouts import AUTOMATIC, MANY_SHOPS, TENANT_SHOPS, UNTUNED, Layout, parse_layouts
+from bench.harness.scale_out.loads import Load, LoadOptions, Shape, list_clusters
 from bench.harness.scale_out.machines import CPU_SHARE_MIN, CpuLimit, choose_cpu_limit
 from bench.harness.scale_out.report import build_scale_out_report
 from bench.harness.scale_out.results import Measurement
@@ -30,6 +31,7 @@ from postingengine.transfers import BATCH_TRANSFERS_MAX
 
 DEADLINE_S: Final = 60.0
 SHOPS_MAX: Final = 1_000_000
+CONNECTIONS_MAX: Final = 64
 MIX: Final = ParsedParamType("flow=weight,...", parse_mix)
 
 
@@ -60,12 +62,28 @@ def _parse_batches(text: str) -> list[int]:
     help="Clusters to measure, as GROUPSxREPLICAS. Each is compared with a base: one group with the same replicas.",
 )
 @option(
+    "--layout",
+    "layouts",
+    type=ParsedParamType("list", parse_layouts),
+    help="Layouts on which --flows and --batch run: partitioned (no payment leaves its tenant), tuned (placement keys "
+    "and split accounts) or untuned, which is the default.",
+)
+@option(
+    "--flows",
+    "mixes",
+    type=MIX,
+    multiple=True,
+    help="Measure a mix of `bench flows` on each layout. May be repeated. Defaults to app if --layout is given without "
+    "--batch.",
+)
+@option("--costs", is_flag=True, help="Also measure each flow of a mix alone, which shows the cost of mixing them.")
+@option(
     "--batch",
     "batches",
     type=ParsedParamType("list", _parse_batches),
     default=f"{BATCH_TRANSFERS_MAX},100",
     help="Transfers per call, between random customers. Each size is measured separately. The default applies only "
-    "without --mix and --untuned.",
+    "without --layout, --flows, --mix and --untuned.",
 )
 @option(
     "--untuned",
@@ -79,12 +97,12 @@ def _parse_batches(text: str) -> list[int]:
     type=MIX,
     multiple=True,
     help="Measure a mix on a tuned wallet: customers have placement keys, hot accounts are split automatically, and "
-    f"--cross-share defaults to {TUNED_CROSS_SHARE}. May be repeated.",
+    f"--cross-share defaults to {AUTOMATIC.gift_share}. May be repeated.",
 )
 @option(
     "--shops",
     type=click.IntRange(1, SHOPS_MAX),
-    help=f"Number of shops. Defaults to {SHOPS} for --mix, and to {UNTUNED_SHOPS} for --untuned.",
+    help=f"Number of shops. Defaults to {SHOPS} for --mix, {TENANT_SHOPS} per tenant, and otherwise {MANY_SHOPS}.",
 )
 @option(
     "--split-time",
@@ -96,10 +114,23 @@ def _parse_batches(text: str) -> list[int]:
 @option(
     "--split-shops",
     type=click.IntRange(0, SHOPS_MAX),
-    help="Split the fee account and this many of the busiest shops in advance, instead of automatically.",
+    help="Split the fee account and this many of the busiest shops in advance. By default, --mix splits automatically, "
+    f"and the tuned layout splits {SHOPS} shops.",
 )
 @option("--unique-ids/--no-unique-ids", default=True, help="The setting `unique_ids` of clusters with several groups.")
-@option("--generated-ids", is_flag=True, help="Let the client generate the ids of flows, instead of naming them.")
+@option(
+    "--ids",
+    type=click.Choice(get_args(IdKind)),
+    help="Ids of the flows: names, names with the payer's placement key, or ids that the client generates. Defaults to "
+    "keyed if the accounts have placement keys, and otherwise to named.",
+)
+@option("--generated-ids", is_flag=True, help="The same as --ids generated.")
+@option(
+    "--connections",
+    type=click.IntRange(1, CONNECTIONS_MAX),
+    default=1,
+    help="Clients among which each load process divides the requests of flows, as a fleet of small services would.",
+)
 @option(
     "--base",
     type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=False, path_type=Path),
@@ -111,7 +142,7 @@ def _parse_batches(text: str) -> list[int]:
     help="CPU quota of each emulated machine, in cores. The default depends on the cores and on the largest shape.",
 )
 @option("--rounds", type=click.IntRange(1, 100), default=1, help="Times to measure each load, for a median.")
-@options.timing_options(5.0, 1.0)
+@options.timing_options(5.0, 3.0)
 @option(
     "--rate",
     type=options.RATE,
@@ -129,12 +160,16 @@ def _parse_batches(text: str) -> list[int]:
     "--processes",
     type=click.IntRange(1, options.PROCESSES_MAX),
     default=1,
-    help="Load processes of every cluster, each with one client. Without this option, each group adds one.",
+    help="Load processes of every cluster. Without this option, each group adds one.",
 )
 @output_options
 @options.temporary_cluster_options
 def scale_out(
     shapes: Sequence[Shape],
+    layouts: Sequence[Layout] | None,
+    mixes: Sequence[Mix],
+    costs: bool,
+    generated_ids: bool,
     batches: Sequence[int],
     untuned: Sequence[Mix],
     tuned: Sequence[Mix],
@@ -153,7 +188,7 @@ def scale_out(
     per replica if there are enough, and otherwise a CPU quota, which needs root and a C compiler. If neither is
     possible, the result is a projection from CPU cost, and is labelled as such.
 
-    Example: `posting-engine bench scale-out --shapes 2x1,4x1 --untuned app --mix app --report scale-out.html`
+    Example: `posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --report curve.html`
     """
     load_options, outputs = LoadOptions(**values), Outputs(as_json, output, report)
     outputs.require_distinct()
@@ -161,9 +196,19 @@ def scale_out(
         load_options = load_options._replace(processes=None)
     if load_options.accounts > CUSTOMERS_MAX:
         raise click.UsageError(f"--accounts must be at most {CUSTOMERS_MAX}; got {load_options.accounts}")
-    loads = [*map(Load, untuned), *(Load(mix, is_tuned=True) for mix in tuned)]
-    if is_typed("batches") or not loads:  # Batches run last, because their history would slow the other loads.
-        loads += [Load(batch=batch) for batch in batches]
+    if generated_ids:
+        if load_options.ids not in (None, "generated"):
+            raise click.UsageError(f"--generated-ids contradicts --ids {load_options.ids}: pass only one of them")
+        load_options = load_options._replace(ids="generated")
+    loads = [*map(Load, untuned), *(Load(mix, layout=AUTOMATIC) for mix in tuned)]
+    if not is_typed("batches") and (layouts or mixes or loads):
+        mixes, batches = mixes or [parse_mix("app")] * bool(layouts), []
+    loads = _list_loads(loads, layouts or [UNTUNED], mixes, batches, has_single_flows=costs)
+    if load_options.ids == "keyed" and not all(load.layout.has_keys for load in loads):
+        raise click.UsageError(
+            "--ids keyed needs placement keys, which the untuned layout does not have: omit --ids, or pass --layout "
+            "partitioned,tuned"
+        )
     conditions, measurements, stop = MachineConditions(), list[Measurement](), None
     with tempfile.TemporaryDirectory(prefix="posting-engine-clock-") as folder:
         limit = _choose_limit(shapes, load_options, cpu_share, Path(folder))
@@ -176,12 +221,35 @@ def scale_out(
                 raise
             is_interrupt = isinstance(error, KeyboardInterrupt)
             stop = EngineStopped(ExitCode.INCOMPLETE, "the measurement was interrupted") if is_interrupt else error
-    settings = {**load_options._asdict(), "cpu_share": limit.share, "base": base and str(base)}
+    settings = {
+        **load_options._asdict(),
+        "generated_ids": load_options.ids == "generated",
+        "cpu_share": limit.share,
+        "base": base and str(base),
+    }
     settings = {name: value for name, value in settings.items() if value is not None}
     warnings = [f"Some measurements are missing: {stop}"] if stop else []
     outputs.emit(build_scale_out_report(measurements, limit, warnings, settings, conditions.figures()))
     if isinstance(stop, EngineStopped):
         raise EngineStopped(stop.code, f"the benchmark is incomplete: {stop}") from stop
+
+
+def _list_loads(
+    fixed_loads: Sequence[Load],
+    layouts: Sequence[Layout],
+    mixes: Sequence[Mix],
+    batches: Sequence[int],
+    *,
+    has_single_flows: bool,
+) -> list[Load]:
+    """Return each load once. Batches come last, because their history would slow the other loads."""
+    loads = [*fixed_loads, *(Load(mix, layout=layout) for layout in layouts for mix in mixes)]
+    if has_single_flows:
+        if not loads:
+            raise click.UsageError("--costs needs a mix of flows: pass one, such as --flows app")
+        loads += [single for load in loads for single in load.list_single_flows()]
+    loads += [Load(batch=batch, layout=layout) for layout in layouts for batch in batches]
+    return list({str(load): load for load in loads}.values())
 
 
 def _choose_limit(shapes: Sequence[Shape], load_options: LoadOptions, share: float | None, folder: Path) -> CpuLimit:
@@ -202,18 +270,17 @@ class _Series(NamedTuple):
 
     def measure(self, shapes: Sequence[Shape], loads: Sequence[Load]) -> Iterator[list[Measurement]]:
         """Yield the measurements of each cluster, after its balances were checked. Raises `EngineStopped`."""
-        for is_tuned in sorted({load.is_tuned for load in loads}):
-            layout_loads = [load for load in loads if load.is_tuned == is_tuned]
+        for layout in dict.fromkeys(load.layout for load in loads):
+            layout_loads = [load for load in loads if load.layout == layout]
             for shape, is_base in list_clusters(shapes, has_base_release=self.base_program is not None):
                 announce(f"Measuring {'the base ' * is_base}{shape}: {'; '.join(map(str, layout_loads))}.")
-                yield self._measure_cluster(shape, layout_loads, is_base=is_base, is_tuned=is_tuned)
+                yield self._measure_cluster(shape, layout, layout_loads, is_base=is_base)
 
     def _measure_cluster(
-        self, shape: Shape, loads: Sequence[Load], *, is_base: bool, is_tuned: bool
+        self, shape: Shape, layout: Layout, loads: Sequence[Load], *, is_base: bool
     ) -> list[Measurement]:
         load_options, limit, has_groups = self.load_options, self.limit, shape.groups > 1
         unique_ids = has_groups and load_options.unique_ids
-        splits_itself = has_groups and is_tuned and load_options.split_shops is None
         with (
             share_slow_clock(limit.clock_library, limit.share) as clock,
             run_temporary_cluster(
@@ -221,10 +288,10 @@ class _Series(NamedTuple):
                 options.LEDGER_DEFAULT,
                 self.temp_folder,
                 DEADLINE_S,
-                config=AUTOMATIC_SPLITS_CONFIG * splits_itself,
+                config=AUTOMATIC_SPLITS_CONFIG * load_options.splits_automatically(shape, layout),
                 program=self.base_program if is_base else None,
             ) as cluster,
         ):
-            wallet = load_options.build_wallet(options.create_run_name(), is_tuned=is_tuned)
+            wallet = load_options.build_wallet(options.create_run_name(), layout)
             run = ClusterRun(cluster, shape, load_options, limit, clock, is_base=is_base)
             return run.measure(wallet, options.LEDGER_DEFAULT, loads)

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from bench.harness.flows.ledger import PAGE_ITEMS, FlowLedger, IdGenerator, Leg, RequestFailed
 from bench.harness.flows.wallet import CASH_DEPOSIT, PRICE_COUNT, PRICE_MIN, BalanceChanges, Wallet
-from postingengine import Fault
+from postingengine import Fault, id_for
 
 FEE_PERCENT: Final = 2
 GIFT_CANDIDATES: Final = 12
@@ -41,7 +41,7 @@ class Flows:
 
     def __init__(self, ledger: FlowLedger, wallet: Wallet, process: int, preloaded_at_ns: int) -> None:
         self._ledger, self._wallet, self._preloaded_at_ns = ledger, wallet, preloaded_at_ns
-        self._ids = (wallet.derive_id(f"{process}-{number}") for number in itertools.count())
+        self._id_names = (f"{process}-{number}" for number in itertools.count())
         self._cumulative_shop_weights = list(itertools.accumulate(wallet.shop_weights))
         self.random = random.Random(f"{wallet.seed}/{process}")
         self.changes = BalanceChanges(Counter(), Counter())
@@ -66,9 +66,9 @@ class Flows:
         await self._write(self._post, self._draw_purchase())
 
     async def pay_person(self) -> None:
-        """Add to the promotional credit of a random customer."""
-        payee = self.random.choice(self._wallet.promo)
-        payer = self._draw_customer()
+        """Add to the promotional credit of a random customer of the payer's tenant."""
+        customer = self.random.randrange(self._wallet.customers)
+        payer, payee = self._wallet.cash[customer], self._draw_in_tenant(self._wallet.promo, customer)
         await self._write(self._post, Leg(self._create_id(payer), payer, payee, 1))
 
     async def send_gift(self) -> None:
@@ -90,8 +90,8 @@ class Flows:
 
     async def post_declined(self) -> None:
         """Try to pay from an empty account."""
-        payer = self.random.choice(self._wallet.empty)
-        leg = Leg(self._create_id(payer), payer, self._draw_shop(), PRICE_MIN)
+        payer = self._wallet.empty[customer := self.random.randrange(len(self._wallet.empty))]
+        leg = Leg(self._create_id(payer), payer, self._draw_shop(customer), PRICE_MIN)
         _expect(not await self._ledger.post(leg), "an empty account paid")
 
     async def post_again(self) -> None:
@@ -119,7 +119,7 @@ class Flows:
         """Pay with a fee, and then reverse both legs in one chain."""
         purchase, fee = legs = self._draw_purchase_and_fee()
         await self._write(self._post_chain, legs)
-        reversals = [leg._replace(id=self._create_id(fee.debit)) for leg in (fee, purchase)]
+        reversals = [leg._replace(id=self._create_id(purchase.debit)) for leg in (fee, purchase)]
         await self._write(self._post_chain, reversals, (fee.id, purchase.id))
 
     async def read_balance(self) -> None:
@@ -145,7 +145,8 @@ class Flows:
 
     async def list_sales(self) -> None:
         """List a shop's newest transfers."""
-        _expect(len(await self._ledger.list_recent(self._draw_shop())) <= PAGE_ITEMS, "a page of transfers is too long")
+        shop = self._draw_shop(self.random.randrange(self._wallet.customers))
+        _expect(len(await self._ledger.list_recent(shop)) <= PAGE_ITEMS, "a page of transfers is too long")
 
     async def read_statement(self) -> None:
         """Read the first page of a customer's statement."""
@@ -184,22 +185,30 @@ class Flows:
     def _draw_customer(self) -> UUID:
         return self.random.choice(self._wallet.cash)
 
-    def _draw_shop(self) -> UUID:
+    def _draw_in_tenant(self, accounts: Sequence[UUID], customer: int) -> UUID:
+        tenants = self._wallet.tenants
+        return accounts[self.random.randrange(customer % tenants, len(accounts), tenants)]
+
+    def _draw_shop(self, customer: int) -> UUID:
+        if self._wallet.has_tenants:
+            return self._draw_in_tenant(self._wallet.shops, customer)
         return self.random.choices(self._wallet.shops, cum_weights=self._cumulative_shop_weights)[0]
 
-    def _create_id(self, debit: UUID) -> UUID:
-        if self._wallet.has_generated_ids:
-            return cast(IdGenerator, self._ledger).generate_id(debit)
-        return next(self._ids)
+    def _create_id(self, payer: UUID) -> UUID:
+        if self._wallet.id_kind == "generated":
+            return cast(IdGenerator, self._ledger).generate_id(payer)
+        name = next(self._id_names)
+        return id_for(payer, name) if self._wallet.id_kind == "keyed" else self._wallet.derive_id(name)
 
     def _draw_purchase(self, customer: int | None = None) -> Leg:
-        payer = self._draw_customer() if customer is None else self._wallet.cash[customer]
-        return Leg(self._create_id(payer), payer, self._draw_shop(), PRICE_MIN + self.random.randrange(PRICE_COUNT))
+        customer = self.random.randrange(self._wallet.customers) if customer is None else customer
+        payer, shop = self._wallet.cash[customer], self._draw_shop(customer)
+        return Leg(self._create_id(payer), payer, shop, PRICE_MIN + self.random.randrange(PRICE_COUNT))
 
     def _draw_purchase_and_fee(self) -> tuple[Leg, Leg]:
-        purchase = self._draw_purchase()
-        fee_id = self._create_id(purchase.debit)
-        return purchase, Leg(fee_id, purchase.credit, self._wallet.fees, purchase.amount * FEE_PERCENT // 100)
+        purchase = self._draw_purchase(customer := self.random.randrange(self._wallet.customers))
+        fee_id, fees = self._create_id(purchase.debit), self._wallet.fee_accounts[customer % self._wallet.tenants]
+        return purchase, Leg(fee_id, purchase.credit, fees, purchase.amount * FEE_PERCENT // 100)
 
     def _name_sample_order(self, customer: int) -> str:
         return self._wallet.cash[customer].hex

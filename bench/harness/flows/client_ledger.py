@@ -1,13 +1,15 @@
 """Sends the requests of flows through the Python clients."""
 
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, closing
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, FlowLedger, Leg
 from operations.common.target import ClusterTarget
 from postingengine import AsyncClient, Client, Kind, Transfer
+from postingengine.ids import has_placement_key
 
 
 class ClientConnector(NamedTuple):
@@ -17,6 +19,8 @@ class ClientConnector(NamedTuple):
     addresses: tuple[str, ...]
     ledger: str
     is_blocking: bool = False
+    connections: int = 1
+    """The number of asyncio clients among which a ledger divides its requests."""
 
     def create_blocking_client(self) -> Client:
         """Return a new blocking client, which the caller must close."""
@@ -28,13 +32,14 @@ class ClientConnector(NamedTuple):
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[FlowLedger]:
-        """Yield a ledger with a new client."""
+        """Yield a ledger with new clients."""
         if self.is_blocking:
             with self.create_blocking_client() as blocking_client:
-                yield _ClientLedger(cast(AsyncClient, _AwaitableClient(blocking_client)), self.ledger)
+                yield _ClientLedger([cast(AsyncClient, _AwaitableClient(blocking_client))], self.ledger)
         else:
-            async with self.create_client() as client:
-                yield _ClientLedger(client, self.ledger)
+            async with AsyncExitStack() as stack:
+                clients = [await stack.enter_async_context(self.create_client()) for _ in range(self.connections)]
+                yield _ClientLedger(clients, self.ledger)
 
 
 class _AwaitableClient:
@@ -61,11 +66,16 @@ class _AwaitableClient:
 class _ClientLedger:
     """Implements `FlowLedger` with the calls that the manual's recipes use."""
 
-    def __init__(self, client: AsyncClient, ledger: str) -> None:
-        self._client, self._ledger = client, ledger
+    def __init__(self, clients: Sequence[AsyncClient], ledger: str) -> None:
+        self._clients, self._first_client, self._ledger = itertools.cycle(clients), clients[0], ledger
+
+    @property
+    def _client(self) -> AsyncClient:
+        """The client for the next request."""
+        return next(self._clients)
 
     def generate_id(self, debit: UUID) -> UUID:
-        return self._client.new_id_for(debit).uuid
+        return self._first_client.new_id_for(debit).uuid
 
     async def post(self, leg: Leg, order: str = "") -> bool:
         texts: dict[str, Any] = {}
@@ -97,8 +107,10 @@ class _ClientLedger:
         return (await self._client.commit(reservation, *leg[1:], ledger=self._ledger, id=leg.id)).posted
 
     async def post_from(self, first_source: UUID, leg: Leg) -> int | None:
-        sources = [first_source, leg.debit]
-        first, _ = await self._client.post_from(sources, leg.credit, leg.amount, ledger=self._ledger, id=leg.id)
+        sources, keyed_legs = [first_source, leg.debit], has_placement_key(leg.id.bytes)
+        first, _ = await self._client.post_from(
+            sources, leg.credit, leg.amount, ledger=self._ledger, id=leg.id, keyed_legs=keyed_legs
+        )
         return first.moved if first.posted else None
 
     async def read_balance(self, account: UUID) -> int:

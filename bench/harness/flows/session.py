@@ -6,7 +6,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -83,12 +83,18 @@ class Session:
         """End the current measurement early. A signal handler may call this method."""
         self.is_stopped = True
 
+    def start_processes(self, connector: Connector, count: int) -> AbstractContextManager[list[LoadProcess]]:
+        """Start `count` load processes with the same connection settings, as `connect_processes` does."""
+        return self.connect_processes([connector] * count, run_job)
+
     @contextmanager
-    def start_processes(
-        self, connector: Connector, count: int, run: Callable[[Job, Connection], None] = run_job
+    def connect_processes(
+        self, connectors: Sequence[Connector], run: Callable[[Job, Connection], None]
     ) -> Iterator[list[LoadProcess]]:
-        """Yield `count` connected load processes. On exit, collect their balance changes and end them."""
-        jobs = [Job(connector, self._wallet, next(self._process_numbers), self._preloaded_at_ns) for _ in range(count)]
+        """Yield one connected load process per connector. On exit, collect their balance changes and end them."""
+        jobs = [
+            Job(connector, self._wallet, next(self._process_numbers), self._preloaded_at_ns) for connector in connectors
+        ]
         with start_load_processes(run, jobs) as processes:
             for process in processes:
                 self._receive(process)

@@ -1,6 +1,7 @@
 """Posts batches from the concurrent callers of one process, with the messages of `bench.harness.flows.callers`.
 
-Each transfer moves cash of a random customer to the promotional credit of another. A tally counts transfers, not calls.
+Each transfer moves cash of a random customer to the promotional credit of another customer of the same tenant. The ids
+are keyed if those of the wallet are, and time-ordered otherwise. A tally counts transfers, not calls.
 """
 
 import asyncio
@@ -19,10 +20,10 @@ from bench.harness.balances import ExpectedBalances, IntArray
 from bench.harness.batches import batch_between, extract_outcomes
 from bench.harness.flows.callers import Completion, Job, Tally, Turn
 from bench.harness.flows.client_ledger import ClientConnector
-from bench.harness.flows.wallet import BalanceChanges
+from bench.harness.flows.wallet import BalanceChanges, copy_placement_keys
 from bench.harness.load_process import report_ready
 from bench.harness.scheduler import Scheduler, Start
-from engine.core.formats.records import AMOUNT
+from engine.core.formats.records import AMOUNT, DEBIT, ID
 from postingengine import AsyncClient, Fault, Outcome
 
 BATCH_FLOW: Final = "batch"
@@ -62,7 +63,10 @@ class _BatchCallers:
 
     def _draw_pairs(self, size: int, cross_share: float | None) -> IntArray:
         """Return the indexes of each transfer's debit and credit account, shape (size, 2)."""
-        pairs = self._rng.integers(0, self._wallet.customers, (size, 2))
+        customers, tenants = self._wallet.customers, self._wallet.tenants
+        pairs = self._rng.integers(0, customers, (size, 2))
+        if tenants > 1:
+            pairs[:, 1] = pairs[:, 0] % tenants + tenants * self._rng.integers(0, customers // tenants, size)
         if cross_share is not None:
             must_cross = self._rng.random(size) < cross_share
             for _ in range(REDRAWS_MAX):
@@ -77,6 +81,10 @@ class _BatchCallers:
         turn, ledger, size, cross_share = batch_turn
         pairs = self._draw_pairs(size, cross_share)
         rows = batch_between(self._changes.ids, pairs, time.time_ns(), ledger=ledger, rng=self._rng)
+        if self._wallet.id_kind == "keyed":
+            ids = self._rng.integers(0, 2**64, (size, 2), np.uint64)
+            copy_placement_keys(rows[:, DEBIT : DEBIT + 2].copy(), ids)
+            rows[:, ID : ID + 2] = ids
         try:
             results = await self._client.post_batch(rows.tobytes())
             if results.faults:

@@ -16,6 +16,7 @@ from bench.harness.local_cluster import BenchCluster
 from bench.harness.machine import read_cpu_ticks
 from bench.harness.process_pool import LoadProcess
 from bench.harness.scale_out.batch_callers import BatchTurn, run_batch_job
+from bench.harness.scale_out.layouts import Layout
 from bench.harness.scale_out.loads import Load, LoadOptions, Shape
 from bench.harness.scale_out.machines import CpuLimit, Machine
 from bench.harness.scale_out.results import CpuUse, Measurement
@@ -35,11 +36,13 @@ LIGHT_LOAD_S: Final = 1.5
 FIRST_LIGHT_LOAD_S: Final = 4.0
 """The same time for a cluster's first round of a mix, whose calls also make the servers load their code."""
 LIGHT_CALLERS: Final = 8
-"""Callers per client of that load.
+"""Callers per connection of that load.
 
 A full load would starve the unlimited processes. Clients would then take a leader for unresponsive, and avoid it for
 longer than a whole round lasts by their slow clocks.
 """
+SPLIT_DIRECTORY_S: Final = 10.0
+"""The time after which every router has read the directory of split accounts again."""
 SPLIT_CALLERS: Final = 64
 """Callers per client while the accounts are split."""
 REST_S: Final = 0.5
@@ -71,7 +74,8 @@ class ClusterRun:
         session = Session(EngineSystem(connector, cluster.ledger), wallet, cluster.target.deadline)
         for has_batches, similar_loads in groupby(loads, lambda load: load.batch is not None):
             count = self._options.count_processes(self._shape)
-            with session.start_processes(connector, count, run_batch_job if has_batches else run_job) as clients:
+            connectors = assign_routers(connector._replace(connections=self._options.connections), count)
+            with session.connect_processes(connectors, run_batch_job if has_batches else run_job) as clients:
                 for load in similar_loads:
                     measurements += self._measure_rounds(session, wallet, clients, load, is_first=not measurements)
         if (check := session.check()).status != "passed":
@@ -83,16 +87,18 @@ class ClusterRun:
     def _measure_rounds(
         self, session: Session, wallet: Wallet, clients: Sequence[LoadProcess], load: Load, *, is_first: bool
     ) -> Iterator[Measurement]:
-        options = self._options
-        if is_first and load.is_tuned and self._shape.groups > 1 and options.split_shops is not None:
-            self._split_accounts(wallet, options.split_shops)
-        if is_first and not load.batch:
-            self._run_unlimited(session, clients, load, LIGHT_CALLERS, FIRST_LIGHT_LOAD_S - LIGHT_LOAD_S)
-        if load.is_tuned and self._shape.groups > 1 and options.split_shops is None:
+        options, split_shops = self._options, self._options.count_split_shops(load.layout)
+        light_callers = 1 if load.batch else LIGHT_CALLERS * options.connections
+        if is_first and self._shape.groups > 1 and split_shops is not None:
+            self._split_accounts(wallet, load.layout, split_shops)
+        if is_first and not load.batch:  # Each connection must find every leader.
+            duration_s = FIRST_LIGHT_LOAD_S * options.connections**0.5 - LIGHT_LOAD_S
+            self._run_unlimited(session, clients, load, light_callers, duration_s)
+        if options.splits_automatically(self._shape, load.layout):
             self._run_unlimited(session, clients, load, SPLIT_CALLERS, options.split_time_s)
         for number in range(options.rounds):
             if not (load.batch and number):  # Batches need no connection to a leader, and would leave work behind.
-                self._run_unlimited(session, clients, load, 1 if load.batch else LIGHT_CALLERS, LIGHT_LOAD_S)
+                self._run_unlimited(session, clients, load, light_callers, LIGHT_LOAD_S)
             time.sleep(REST_S)
             try:
                 yield self._measure_round(session, clients, load)
@@ -107,18 +113,21 @@ class ClusterRun:
         self._start_load(clients, load, now_s, now_s, now_s + duration_s, callers_max=callers_max)
         self._collect(session, clients, load, duration_s)
 
-    def _split_accounts(self, wallet: Wallet, shop_count: int) -> None:
+    def _split_accounts(self, wallet: Wallet, layout: Layout, shop_count: int) -> None:
+        banks = [] if layout.splits_automatically else wallet.banks
         with self._cluster.target.connect() as server:
-            for account in (wallet.fees, *wallet.shops[:shop_count]):
+            for account in (wallet.fees, *banks, *wallet.shops[:shop_count]):
                 request = SplitAccountRequest(account=account.bytes, buckets=self._shape.groups)
                 server.call(server.admin.SplitAccount, request)
+        time.sleep(SPLIT_DIRECTORY_S)
 
     def _measure_round(self, session: Session, clients: Sequence[LoadProcess], load: Load) -> Measurement:
         options, speed, before = self._options, self._clock.speed, self._scrape_replicas()
         leaders = [pid for pid, metrics in before.items() if metrics.total("is_leader")]
         followers, routers = [pid for pid in before if pid not in leaders], self._local.router_pids
         machines: list[Machine] = [*zip(routers, leaders, strict=False), *([pid] for pid in followers)]
-        with self._limit.apply(machines, [client.pid for client in clients]):
+        client_pids = [client.pid for client in clients]
+        with self._limit.apply(machines, client_pids):
             start_s = time.monotonic() + START_DELAY_S
             begin_s, end_s = start_s + options.warm_up_s, start_s + options.warm_up_s + options.duration_s
             slow_start_s, measured_s = self._clock.slow_down(start_s, end_s), options.duration_s * speed
@@ -126,7 +135,7 @@ class ClusterRun:
             _sleep_until(start_s)
             self._start_load(clients, load, slow_start_s, slow_begin_s, slow_begin_s + measured_s)
             _sleep_until(begin_s)
-            cpu_before_s, ticks = {pid: read_cpu_s(pid) for pid in (*before, *routers)}, read_cpu_ticks()
+            cpu_before_s, ticks = {pid: read_cpu_s(pid) for pid in (*before, *routers, *client_pids)}, read_cpu_ticks()
             _sleep_until(end_s)
             cpu_s = {pid: read_cpu_s(pid) - used_s for pid, used_s in cpu_before_s.items()}
             host_busy = read_cpu_ticks().busy_share_since(ticks)
@@ -162,6 +171,9 @@ class ClusterRun:
             round(1000 * count("requests_total") / tally.total, 2) if counts_requests else None,
             self._count_split_accounts(),
             host_busy,
+            load.layout.name,
+            options.warm_up_s * speed,
+            round(max(cpu_s[pid] for pid in client_pids) / options.duration_s, 3),
         )
 
     def _start_load(
@@ -201,6 +213,15 @@ class ClusterRun:
     def _count_split_accounts(self) -> int:
         scrapes = scrape(self._local.router_metrics).values()
         return round(max((metrics.total("router_split_accounts") or 0 for metrics in scrapes), default=0))
+
+
+def assign_routers(connector: ClientConnector, count: int) -> list[ClientConnector]:
+    """Return the connectors of `count` clients, with an equal part of the routers each.
+
+    Clients that know all routers gather at a few of them, whose machines then limit the whole cluster.
+    """
+    routers = connector.addresses
+    return [connector._replace(addresses=routers[index % len(routers) :: count]) for index in range(count)]
 
 
 def _sleep_until(real_s: float) -> None:

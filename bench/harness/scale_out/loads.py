@@ -3,12 +3,11 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from bench.harness.flows.mix import Mix
-from bench.harness.flows.wallet import SHOPS, Wallet
+from bench.harness.flows.mix import Mix, parse_mix
+from bench.harness.flows.wallet import IdKind, Wallet
 from bench.harness.scale_out.batch_callers import BATCH_FLOW
+from bench.harness.scale_out.layouts import UNTUNED, Layout
 
-UNTUNED_SHOPS: Final = 10_000
-TUNED_CROSS_SHARE: Final = 0.1
 FLOW_CALLERS_PER_GROUP: Final = 256
 LARGE_BATCH_MIN: Final = 1000
 LARGE_CALLS_PER_GROUP: Final = 2
@@ -31,12 +30,15 @@ class Load(NamedTuple):
 
     mix: Mix = Mix(BATCH_FLOW, {BATCH_FLOW: 1.0})
     batch: int | None = None
-    is_tuned: bool = False
-    """Whether the load runs on a wallet with placement keys and split accounts."""
+    layout: Layout = UNTUNED
 
     def __str__(self) -> str:
         """Return the load's name in reports."""
-        return f"batches of {self.batch:,}" if self.batch else self.mix.name + ", tuned" * self.is_tuned
+        return (f"batches of {self.batch:,}" if self.batch else self.mix.name) + self.layout.label
+
+    def list_single_flows(self) -> list["Load"]:
+        """Return one load for each flow of a mix."""
+        return [] if self.batch else [self._replace(mix=parse_mix(flow)) for flow in self.mix.shares]
 
 
 class LoadOptions(NamedTuple):
@@ -54,7 +56,8 @@ class LoadOptions(NamedTuple):
     split_shops: int | None
     split_time_s: float
     unique_ids: bool
-    generated_ids: bool
+    ids: IdKind | None
+    connections: int
     seed: int
 
     def count_processes(self, shape: Shape) -> int:
@@ -69,18 +72,24 @@ class LoadOptions(NamedTuple):
             per_group = LARGE_CALLS_PER_GROUP if load.batch >= LARGE_BATCH_MIN else SMALL_CALLS_PER_GROUP
         return self.concurrency or max(1, per_group * shape.groups // self.count_processes(shape))
 
-    def build_mix(self, load: Load) -> Mix:
-        """Return the flows to run. On a tuned wallet, gifts to other groups replace some of the payments."""
-        if not load.is_tuned:
-            return load.mix
-        return load.mix.with_gifts(TUNED_CROSS_SHARE if self.cross_share is None else self.cross_share)
+    def count_split_shops(self, layout: Layout) -> int | None:
+        """Return the number of shops to split in advance, or None if no account is split in advance."""
+        is_splittable = layout.splits_automatically or layout.split_shops is not None
+        return self.split_shops if is_splittable and self.split_shops is not None else layout.split_shops
 
-    def build_wallet(self, run: str, *, is_tuned: bool) -> Wallet:
+    def splits_automatically(self, shape: Shape, layout: Layout) -> bool:
+        """Return whether the cluster's policy splits the hot accounts."""
+        return shape.groups > 1 and layout.splits_automatically and self.split_shops is None
+
+    def build_mix(self, load: Load) -> Mix:
+        """Return the flows to run. With placement keys, gifts to other groups may replace some of the payments."""
+        if not load.layout.has_keys:
+            return load.mix
+        return load.mix.with_gifts(load.layout.gift_share if self.cross_share is None else self.cross_share)
+
+    def build_wallet(self, run: str, layout: Layout) -> Wallet:
         """Return a wallet without a history."""
-        shops = self.shops or (SHOPS if is_tuned else UNTUNED_SHOPS)
-        wallet = Wallet(run, self.accounts, 0, self.seed, has_keys=is_tuned, shop_count=shops)
-        wallet.has_generated_ids = self.generated_ids
-        return wallet
+        return layout.build_wallet(run, self.accounts, self.shops, self.seed, self.ids)
 
 
 def list_clusters(shapes: Sequence[Shape], *, has_base_release: bool) -> list[tuple[Shape, bool]]:

@@ -9,7 +9,14 @@ import msgspec
 from bench.harness.report import Chart, Report, Table
 from bench.harness.results import FORMAT
 from bench.harness.scale_out.machines import CpuLimit
-from bench.harness.scale_out.results import Measurement, ScaleOutRow, compare_with_bases, find_warnings
+from bench.harness.scale_out.results import (
+    Measurement,
+    MixingCost,
+    ScaleOutRow,
+    compare_with_bases,
+    compare_with_single_flows,
+    find_warnings,
+)
 from bench.harness.summary import MoneyCheck
 from operations.files.plots import Axes, PlotSeries, format_number
 
@@ -40,7 +47,15 @@ def build_scale_out_report(
     note, ratio_name = note.format(limit=limit), "measured scale-out" if is_measured else "projected scale-out"
     run_warnings = (warning for run in measurements for warning in find_warnings(run, is_measured=is_measured))
     warnings = [*dict.fromkeys(run_warnings), *warnings]
-    summary = {"rows": rows, "method": limit.method, "note": note, "check": _CHECK, "warnings": warnings}
+    mixing_costs = compare_with_single_flows(rows)
+    summary = {
+        "rows": rows,
+        "mixing_costs": mixing_costs,
+        "method": limit.method,
+        "note": note,
+        "check": _CHECK,
+        "warnings": warnings,
+    }
     document = {
         "format": FORMAT,
         "workload": "scale-out",
@@ -57,6 +72,7 @@ def build_scale_out_report(
         [
             Table("Throughput", rate_columns, [*map(_format_rates, rows)]),
             Table("Leaders' requests, log records and CPU time per 1,000", cost_columns, [*map(_format_costs, rows)]),
+            *([_build_mixing_table(mixing_costs)] if mixing_costs else []),
         ],
         [note],
         warnings,
@@ -71,7 +87,7 @@ def _select_ratio(row: ScaleOutRow) -> float | None:
     return row.projected_scale_out if row.scale_out is None else row.scale_out
 
 
-def _label(row: ScaleOutRow) -> list[str]:
+def _label(row: ScaleOutRow | MixingCost) -> list[str]:
     return [row.load, f"{'base ' * row.is_base}{row.groups}x{row.replicas}"]
 
 
@@ -92,6 +108,11 @@ def _format_costs(row: ScaleOutRow) -> list[str]:
     cpu_us = (row.routers_us, row.leaders_us, row.followers_us, row.busiest_machine_us)
     costs = (row.requests_per_1000, row.records_per_1000, *cpu_us)
     return [*_label(row), *("-" if cost is None else f"{cost:,.1f}" for cost in costs)]
+
+
+def _build_mixing_table(costs: Sequence[MixingCost]) -> Table:
+    rows = [[*_label(cost), f"{cost.mixed_us:,.1f}", f"{cost.separate_us:,.1f}"] for cost in costs]
+    return Table("Servers' CPU time per 1,000 flows", ["load", "shape", "mixed ms", "each flow alone ms"], rows)
 
 
 def _build_chart(rows: Sequence[ScaleOutRow], ratio_name: str) -> Chart:

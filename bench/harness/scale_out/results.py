@@ -7,8 +7,12 @@ from typing import Final
 
 from msgspec import Struct
 
+from bench.harness.flows.mix import parse_mix
+
 HOST_BUSY_MAX: Final = 0.9
 """If the computer is busier than this, clients and machines wait for a processor."""
+MACHINE_BUSY_MIN: Final = 0.9
+"""If the busiest machine used less of its core, something other than the servers' CPU limited the rate."""
 
 
 class CpuUse(Struct):
@@ -45,6 +49,10 @@ class Measurement(Struct):
     split_accounts: int
     host_busy: float
     """The part of this computer's processors that was in use."""
+    layout: str
+    warm_up_s: float
+    client_busy: float
+    """The part of a real core that the busiest client used."""
 
 
 class ScaleOutRow(Struct):
@@ -70,10 +78,34 @@ class ScaleOutRow(Struct):
     records_per_1000: float
     requests_per_1000: float | None
     split_accounts: int
+    layout: str
     scale_out: float | None = None
     """The measured throughput relative to the base. None if the machines were not limited, or the base is missing."""
     projected_scale_out: float | None = None
     """The relative throughput if the busiest machine of both clusters used its whole core."""
+
+
+class MixingCost(Struct):
+    """The servers' CPU microseconds per flow of a mix on one cluster, and the weighted sum of its flows alone."""
+
+    groups: int
+    replicas: int
+    is_base: bool
+    load: str
+    mixed_us: float
+    separate_us: float
+
+
+def compare_with_single_flows(rows: Sequence[ScaleOutRow]) -> list[MixingCost]:
+    """Return the cost of each mix of several flows, if all of them were also measured alone."""
+    costs_us = {(row.layout, row.groups, row.replicas, row.is_base, row.mix): row.total_us for row in rows}
+    costs = []
+    for row in rows:
+        cluster, shares = (row.groups, row.replicas, row.is_base), parse_mix(row.mix).shares if row.mix else {}
+        if len(shares) > 1 and all((row.layout, *cluster, flow) in costs_us for flow in shares):
+            separate_us = sum(costs_us[row.layout, *cluster, flow] * share for flow, share in shares.items())
+            costs.append(MixingCost(*cluster, row.load, row.total_us, round(separate_us, 3)))
+    return costs
 
 
 def compare_with_bases(measurements: Sequence[Measurement], *, is_measured: bool) -> list[ScaleOutRow]:
@@ -122,6 +154,7 @@ def _summarize_rounds(rounds: Sequence[Measurement]) -> ScaleOutRow:
         median(lambda run: run.records_per_1000),
         None if first.requests_per_1000 is None else median(lambda run: run.requests_per_1000 or 0),
         rounds[-1].split_accounts,
+        first.layout,
     )
 
 
@@ -132,4 +165,12 @@ def find_warnings(measurement: Measurement, *, is_measured: bool) -> list[str]:
         problems.append("a leader changed during the load, so one machine may have run two leaders")
     if is_measured and measurement.host_busy > HOST_BUSY_MAX:
         problems.append("this computer was fully busy, so the rate is too low: stop other work, or lower --cpu-share")
+    if is_measured and (busy := measurement.cpu_s.busiest_machine / measurement.measured_s) < MACHINE_BUSY_MIN:
+        problems.append(
+            f"the busiest machine used only {busy:.0%} of its core and the busiest client "
+            f"{measurement.client_busy:.0%} of a real core, so the rate is not the servers' limit: raise "
+            "--concurrency, or lower --cpu-share"
+        )
+    if is_measured and measurement.latency_ms["p99"] > 1000 * min(measurement.warm_up_s, measurement.measured_s):
+        problems.append("slow flows outlast the warm-up or the measured time: raise --warm-up and --duration")
     return [f"{measurement.groups}x{measurement.replicas}, {measurement.load}: {problem}." for problem in problems]

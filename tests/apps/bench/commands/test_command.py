@@ -60,6 +60,10 @@ def invoke(*arguments: object) -> Result:
         ("flows --rate 0.1 --duration 1", "sends no flow"),
         ("scale-out --shapes 1x1,0x3", "'0x3' is not a shape"),
         ("scale-out --batch 100,", "'' is not a number of transfers"),
+        ("scale-out --layout tuned,sharded", "'sharded' is not a layout"),
+        ("scale-out --layout tuned,untuned --ids keyed", "needs placement keys"),
+        ("scale-out --ids named --generated-ids", "contradicts --ids named"),
+        ("scale-out --costs --batch 100", "needs a mix of flows"),
     ],
 )
 def test_bench_command_rejects_invalid_options_before_starting_anything(

@@ -225,6 +225,17 @@ def test_scale_out_benchmark_measures_a_tuned_wallet_against_the_base_of_another
     assert "Nx1, app, tuned" in page.read_text()
 
 
+def test_scale_out_benchmark_crosses_no_groups_on_the_partitioned_layout(tmp_path: Path) -> None:
+    load = "--layout partitioned --flows fee,promo --costs --batch 50 --connections 2 --rate 500 --accounts 200"
+    timing = "--duration 0.5 --warm-up 0 --json"
+    done = run_bench("scale-out", "--shapes", "2x1", *load.split(), *timing.split(), *temporary_cluster(tmp_path))
+    assert done.returncode == 0, done.stderr
+    summary = json.loads(done.stdout)["summary"]
+    rows = [(row["mix"], row["layout"], row["cross_share"]) for row in summary["rows"] if row["groups"] == 2]
+    assert rows == [(mix, "partitioned", 0) for mix in ("fee,promo", "fee", "promo", "")]
+    assert [cost["groups"] for cost in summary["mixing_costs"]] == [1, 2]
+
+
 def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_flow(engine: Engine) -> None:
     short = "--mix all --payer --concurrency 8 --duration 0.5 --warm-up 0 --customers 20 --history 50 --json"
     arguments = ("flows", *connect(engine), "--ledger", "WALLET", "--run", "wallet", *short.split())

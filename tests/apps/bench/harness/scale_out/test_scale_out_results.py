@@ -1,5 +1,7 @@
 """Tests the comparison of each cluster with its base, and the label of a projection."""
 
+from msgspec.structs import replace
+
 from bench.harness.report import render_html
 from bench.harness.scale_out.loads import Shape, list_clusters
 from bench.harness.scale_out.machines import CpuLimit
@@ -10,7 +12,24 @@ from bench.harness.scale_out.results import CpuUse, Measurement, compare_with_ba
 def measure(groups: int, replicas: int, posted: int, load: str = "app", changes: int = 0, host_busy: float = 0.5):
     use, latency_ms = CpuUse(1.0, 1.0, 0.0, 0.5 if groups > 1 else 1.0, changes), {"p50": 1.0, "p99": 2.0}
     return Measurement(
-        groups, replicas, groups == 1, load, load, 1, posted, 2.0, use, 0, latency_ms, 4, 4, 0, host_busy
+        groups,
+        replicas,
+        groups == 1,
+        load,
+        load,
+        1,
+        posted,
+        2.0,
+        use,
+        0,
+        latency_ms,
+        4,
+        4,
+        0,
+        host_busy,
+        "untuned",
+        1.0,
+        0.3,
     )
 
 
@@ -35,9 +54,26 @@ def test_one_group_of_this_release_is_its_own_base_unless_another_release_runs_t
     assert list_clusters(shapes, has_base_release=True) == [clusters[0], (Shape(1, 1), False), *clusters[1:]]
 
 
-def test_leader_changes_and_a_fully_busy_computer_cause_warnings() -> None:
-    assert not find_warnings(measure(1, 3, 100), is_measured=True)
-    assert len(find_warnings(measure(1, 3, 100, changes=2, host_busy=0.95), is_measured=True)) == 2
+def test_each_reason_to_distrust_a_measurement_causes_a_warning() -> None:
+    sound = replace(measure(1, 3, 100), measured_s=1.0)
+    assert not find_warnings(sound, is_measured=True)
+    doubts = {
+        "a leader changed": {"cpu_s": replace(sound.cpu_s, leader_changes=2)},
+        "fully busy": {"host_busy": 0.95},
+        "used only 50% of its core and the busiest client 30%": {"measured_s": 2.0},
+        "slow flows outlast": {"warm_up_s": 0.001},
+    }
+    for text, fields in doubts.items():
+        (warning,) = find_warnings(replace(sound, **fields), is_measured=True)
+        assert text in warning
+
+
+def test_mix_is_compared_with_the_weighted_sum_of_its_flows_on_the_same_layout() -> None:
+    mix, fee, balance = measure(1, 1, 1000, "fee,balance=3"), measure(1, 1, 1000, "fee"), measure(1, 1, 4000, "balance")
+    report = build_scale_out_report([mix, fee, balance], CpuLimit("cores"), [], {}, {})
+    assert report.tables[2].rows == [["fee,balance=3", "base 1x1", "2,000.0", "875.0"]]
+    other_layout = replace(balance, layout="tuned")
+    assert len(build_scale_out_report([mix, fee, other_layout], CpuLimit("cores"), [], {}, {}).tables) == 2
 
 
 def test_every_report_format_labels_a_projection_and_only_a_projection() -> None:
