@@ -11,9 +11,9 @@ CURVE: Final[dict[int, tuple[tuple[float, float], ...]]] = {
 }
 """The wallet mix's throughput relative to one group of the same build, by the share of transfers that cross groups.
 
-Each group has one replica, and shares one emulated core with its router. The values are from a single round. The shares
-of a row must ascend. After a change to the cost of cross-group payments, copy the columns `cross-group` and `measured
-scale-out` of this command into the table:
+Each group has one replica, and shares one emulated core with its router. The shares of a row must ascend. The
+values are provisional, because each is from one short round of a development script. To measure them again, copy the
+columns `cross-group` (as a fraction) and `measured scale-out` of this command into the table:
 
     posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --rounds 3
 """
