@@ -142,7 +142,7 @@ def _parse_batches(text: str) -> list[int]:
     help="CPU quota of each emulated machine, in cores. The default depends on the cores and on the largest shape.",
 )
 @option("--rounds", type=click.IntRange(1, 100), default=1, help="Times to measure each load, for a median.")
-@options.timing_options(5.0, 3.0)
+@options.timing_options(5.0, 1.0)
 @option(
     "--rate",
     type=options.RATE,

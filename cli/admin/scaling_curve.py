@@ -15,7 +15,7 @@ Each group has one replica, and shares one emulated core with its router. The sh
 values are provisional, because each is from one short round of a development script. To measure them again, copy the
 columns `cross-group` (as a fraction) and `measured scale-out` of this command into the table:
 
-    posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --rounds 3
+    posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --warm-up 3 --rounds 3
 """
 
 
