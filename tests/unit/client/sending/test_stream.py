@@ -7,6 +7,7 @@ from typing import Any
 
 import grpc
 import pytest
+import uvloop
 
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
@@ -14,6 +15,7 @@ from postingengine import AsyncClient, DeadlineExceeded, Outcome, Transfer, new_
 from postingengine import Fault as ClientFault
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed, PostingStream
+from postingengine.transfers import Kind, pack
 from postingengine.v1 import posting_service_pb2
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
 from tests.support.clients.fakes import FakePosting, ServingStreams, serving
@@ -368,3 +370,18 @@ async def test_timeout_of_an_unsent_batch_closes_only_an_unresponsive_stream(lat
     await asyncio.wait({patient})
     assert (call.numbers, patient.exception() is None) == (([1, 3], True) if late_s < ATTEMPT_S_MAX else ([1], False))
     await stream.close()
+
+
+def test_batch_can_follow_an_expired_batch_on_uvloop() -> None:
+    """A timer that is already due is a plain handle in uvloop, so the stream cannot read the time from it."""
+
+    async def post_after_expired_batch() -> None:
+        async with ServingStreams(FakePosting()) as server, AsyncClient(server.address) as client:
+            await open_stream(client)
+            stream, request = endpoint_of(client).stream, packed_request(pack(Kind.POST, new_id(), A, B, 5, 1), 1)
+            _, response = await asyncio.gather(
+                stream.post(request, 0.0), stream.post(request, WAIT_S_MAX), return_exceptions=True
+            )
+            assert isinstance(response, posting_service_pb2.PostTransfersResponse)
+
+    uvloop.run(post_after_expired_batch())
