@@ -1,7 +1,7 @@
 """Resolves the parameters `at`, `from` and `to`, which take a date if the request names a calendar."""
 
 import re
-from datetime import date
+from datetime import date, timedelta
 from typing import Final, Self
 
 from apps.gateway import outputs
@@ -10,6 +10,7 @@ from apps.gateway.schema_types import DATE_PATTERN, CalendarName
 from apps.gateway.sessions import Session
 from apps.gateway.values import format_time, parse_date, parse_time
 from operations.common.report_calendar import ReportCalendar
+from postingengine.periods import parse_period
 
 DATE_MIN: Final = date(1970, 1, 3)
 DATE_MAX: Final = date(2261, 12, 31)
@@ -51,6 +52,28 @@ class RequestDates:
     def parse_at(self, text: str) -> int:
         """Return the last nanosecond that `at` includes. A date includes nothing of its own day."""
         return self.parse_bound(text, "at") - bool(_DATE.fullmatch(text))
+
+    def parse_period(
+        self, start: str | None, at: str | None, through: str | None, period: str
+    ) -> tuple[int, int | None]:
+        """Return the first and the last nanosecond that a report includes. 0 is the beginning, and None is now."""
+        if period:
+            if start or at or through:
+                raise invalid_field("period", "sets the start and the end: leave out from, at and through")
+            try:
+                start, through = map(str, parse_period(period))
+            except ValueError as error:
+                raise invalid_field("period", f"is invalid: {error}") from None
+        if through is not None:
+            if at is not None:
+                raise invalid_field("through", "cannot be combined with at: send only one of them")
+            last_day = date.fromisoformat(parse_date(through, "through"))
+            if not DATE_MIN <= last_day < DATE_MAX:
+                raise invalid_field("through", f"must be from {DATE_MIN} and before {DATE_MAX}; got {last_day}")
+            self._calendar, at = self._calendar or ReportCalendar(), str(last_day + timedelta(days=1))
+        from_ns, at_ns = self.parse_bound(start, "from"), None if at is None else self.parse_at(at)
+        is_empty = at_ns is not None and start and self.render() and from_ns == at_ns + 1  # A weekend is empty.
+        return from_ns - bool(is_empty), at_ns
 
     def render(self) -> list[outputs.ResolvedDate] | None:
         """Return the dates that were resolved, or None if the request names no calendar."""

@@ -529,6 +529,10 @@ class TotalsQuery(Input):
     """The time of the totals, inclusive. The default is now."""
     from_time: TimeOrDate | None = field(default=None, name="from")
     """Start of a period, inclusive. Earlier entries form the opening balance."""
+    through: Date | None = None
+    """The last day to include, in place of `at`. Days are in UTC unless you choose a `calendar`."""
+    period: Text = ""
+    """A month (`2026-11`), quarter (`2026-Q4`) or year (`2026`), in place of `from` and `at`."""
     calendar: CalendarName | None = None
     """Allows dates in `at` and `from`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
     basis: BasisName = "booked"

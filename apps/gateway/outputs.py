@@ -317,7 +317,7 @@ class Totals(Struct):
     codes: list[CodeTotal] | None
     """With `by=code`, one total for each ledger and account code, in ascending order of both. Otherwise null."""
     dates: list[ResolvedDate] | None
-    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    """With `calendar`, `through` or `period`, the start of each date that bounds the totals. Otherwise null."""
     is_unordered: bool
     """Whether the groups' times are too far apart to share a cutoff, so that a transfer may count on only one side."""
 

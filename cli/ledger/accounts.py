@@ -48,7 +48,7 @@ from operations.common.connection import (
 )
 from operations.common.output import json_option, print_json, print_json_list, print_line, print_table
 from operations.common.references import Reference, format_reference
-from operations.common.report_calendar import CalendarName
+from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
 from operations.options.common import (
     BASIS_BY_NAME,
@@ -60,7 +60,7 @@ from operations.options.common import (
     with_server,
     with_server_to_read,
 )
-from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
+from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option, choose_end, through_option
 from operations.options.owners import OWNER, owners_option
 from operations.options.texts import (
     DESCRIPTION,
@@ -812,6 +812,7 @@ def _report_outcome(
     type=POINT_IN_TIME,
     help="Show balances as of this time in UTC, or the start of this date. Defaults to now.",
 )
+@through_option
 @calendar_option
 @basis_option
 @stale_option
@@ -822,6 +823,7 @@ def balance(
     server: Server,
     accounts: tuple[bytes, ...],
     at: date | PointInTime | None,
+    day_after: date | None,
     calendar: CalendarName | None,
     basis: str,
     consistency: Consistency | None,
@@ -837,9 +839,9 @@ def balance(
     If a group is unavailable, the command falls back to stale reads even without --stale. It then prints the age of the
     data and exits with INCOMPLETE.
 
-    Example: `posting-engine balance name:alice --at 2026-12-01`
+    Example: `posting-engine balance name:alice --through 2026-11-30`
     """
-    if at is None:
+    if (at := choose_end(at, day_after)) is None:
         print_accounts(
             server, accounts, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
         )
@@ -857,7 +859,8 @@ def balance(
     if as_json:
         print_json(
             [
-                _past_balance_to_json(account, ledger, response, time_ns, basis) | {"calendar": dates.used}
+                _past_balance_to_json(account, ledger, response, time_ns, basis)
+                | {"through": format_instant(last_ns), "calendar": dates.used}
                 for account, ledger, response in rows
             ]
         )
@@ -868,7 +871,7 @@ def balance(
             (
                 id_text(account),
                 server.code(ledger),
-                format_timestamp(time_ns),
+                format_instant(last_ns),
                 format_amount(signed(response.balance.balance), server.scale(ledger)),
                 format_amount(unsigned(response.balance.debits_posted), server.scale(ledger)),
                 format_amount(unsigned(response.balance.credits_posted), server.scale(ledger)),
@@ -882,6 +885,7 @@ def balance(
         numbers=["balance", "debits", "credits", *RESERVED_COLUMNS],
     )
     print_staleness(response.read_at for _, _, response in rows)
+    print_line(describe_coverage(basis, 0, last_ns))
     dates.print_calendar()
     if time_ns > time.time_ns():
         click.echo("so far: that time is yet to come")

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Sequence
-from datetime import date
 from functools import partial
 from pathlib import Path
 from typing import get_args
@@ -14,7 +13,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, load_chart
 from operations.common.connection import UNORDERED_WARNING
 from operations.common.output import json_option, print_json, print_line, print_table
-from operations.common.report_calendar import CalendarName
+from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.target import ClusterTarget
 from operations.common.totals_report import (
     BALANCE_COLUMNS,
@@ -30,9 +29,9 @@ from operations.common.totals_report import (
     render_totals_csv,
     reporting_faults,
 )
-from operations.common.values import PointInTime, format_timestamp, id_text
+from operations.common.values import format_timestamp, id_text
 from operations.options.common import basis_option, chart_option, server_options
-from operations.options.dates import PERIOD_BOUND, POINT_IN_TIME, DateOptions, calendar_option
+from operations.options.dates import DateOptions, PeriodBounds, calendar_option, period_options
 from operations.options.owners import owners_option
 from postingengine import AsyncClient, Basis, Totals
 from postingengine.total_lines import LEVELS_MAX, Grouping
@@ -46,19 +45,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 )
 @click.option("--ledger", help="Only this ledger, by code or number.")
 @owners_option
-@click.option(
-    "--at",
-    "end",
-    type=POINT_IN_TIME,
-    help="Include entries up to this time in UTC. A date means its start, so that whole day is left out.",
-)
-@click.option(
-    "--from",
-    "start",
-    type=PERIOD_BOUND,
-    default=0,
-    help="Also show the opening balance at this time, and the movements since.",
-)
+@period_options
 @calendar_option
 @basis_option
 @click.option(
@@ -86,8 +73,7 @@ def totals(
     codes: tuple[int, ...],
     ledger: str | None,
     owners: tuple[str, ...],
-    end: date | PointInTime | None,
-    start: date | int,
+    period: PeriodBounds,
     calendar: CalendarName | None,
     basis: str,
     grouping: Grouping,
@@ -105,7 +91,7 @@ def totals(
     If a group is unavailable, the command fails instead of printing a partial total. A past time takes longer the
     more transfers were booked after it, so a large ledger may need a longer --deadline.
 
-    Example: `posting-engine totals --name 'Sellers:*' --at 2026-12-01`
+    Example: `posting-engine totals --name 'Sellers:*' --through 2026-11-30`
     """
     if as_csv and as_json:
         raise click.UsageError("--csv and --json cannot be combined: choose one")
@@ -114,7 +100,7 @@ def totals(
         server.verify_cluster()
         ledger_number = 0 if ledger is None else server.ledger(ledger).number
         dates = DateOptions.from_server(calendar, server, basis)
-        from_ns, at = dates.resolve_bound(start), None if end is None else dates.resolve_point(end)
+        from_ns, at = dates.resolve_bound(period.start), period.end and dates.resolve_point(period.end)
 
     async def read() -> Totals:
         async with AsyncClient(server.address, credentials=server.identity, timeout_s=target.deadline) as client:
@@ -142,15 +128,16 @@ def totals(
         click.echo(UNORDERED_WARNING, err=True)
     at_ns = at.written_ns if at and result.at == at.last_ns else result.at
     if as_csv:
-        click.echo(render_totals_csv(reports, grouping, from_ns, at_ns, basis, calendar), nl=False)
+        click.echo(render_totals_csv(reports, grouping, from_ns, result.at, basis, calendar), nl=False)
     elif as_json:
-        period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
+        bounds = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
+        bounds["through"] = format_instant(result.at)
         ledgers = [_report_to_json(report, grouping) for report in reports]
         marks = {"is_unordered": True} if result.is_unordered else {}
-        print_json(period | {"basis": basis, "calendar": dates.used, "ledgers": ledgers} | marks)
+        print_json(bounds | {"basis": basis, "calendar": dates.used, "ledgers": ledgers} | marks)
     elif reports:
         _print_reports(reports, grouping, has_period=bool(from_ns))
-        print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(at_ns)}")
+        print_line(describe_coverage(basis, from_ns, result.at))
     if not (as_csv or as_json):
         dates.print_calendar()
 

@@ -97,7 +97,17 @@ class ReportCalendar:
 def format_instant(time_ns: int) -> str:
     """Format a time with its time of day even at midnight, because a bare date would look like an included day."""
     text = format_timestamp(time_ns)
-    return text if "T" in text else f"{text}T00:00:00Z"
+    return text if "T" in text or time_ns % DAY_NS or not text else f"{text}T00:00:00Z"
+
+
+def describe_coverage(basis: str, from_ns: int, last_ns: int) -> str:
+    """Say which transfers a report includes. Both times are inclusive, and `from_ns` is 0 without a start.
+
+    A date stands for its entire day in UTC.
+    """
+    start = f" from {format_timestamp(from_ns)}" if from_ns else ""
+    end = format_instant(last_ns) if (last_ns + 1) % DAY_NS else format_timestamp(last_ns + 1 - DAY_NS)
+    return f"{'value dates' if basis == 'value' else 'booked'}{start} up to and including {end}"
 
 
 def _parse_calendar(days: BusinessDays) -> Calendar:

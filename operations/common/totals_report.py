@@ -11,6 +11,7 @@ import grpc
 
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import ChartOfAccounts, SideName, on_side
+from operations.common.report_calendar import format_instant
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.spreadsheet import escape_cell
 from postingengine import Fault, IdBytes, Total, TotalLine, Totals
@@ -165,10 +166,11 @@ def render_totals_csv(
 ) -> str:
     """Render the lines as CSV. There are no rows for totals, so that the sum of a column is correct.
 
-    A last column names the calendar only if the user chose one, because older programs expect the other columns.
+    The column `at` has the last time that is included. A last column names the calendar only if the user chose one,
+    because older programs expect the other columns.
     """
     columns = ("ledger", *LABEL_COLUMNS[grouping], "accounts", *PERIOD_COLUMNS, *BALANCE_COLUMNS, "side")
-    period = {"from": format_timestamp(from_ns), "at": format_timestamp(at_ns), "basis": basis}
+    period = {"from": format_timestamp(from_ns), "at": format_instant(at_ns), "basis": basis}
     period |= {"calendar": calendar} if calendar else {}
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)

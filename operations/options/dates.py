@@ -1,9 +1,9 @@
-"""The option `--calendar`, and the options `--at`, `--from` and `--to` whose dates it governs."""
+"""The option `--calendar`, and the options such as `--at`, `--through` and `--month` whose dates it governs."""
 
 from collections.abc import Callable
-from datetime import date
-from functools import cached_property
-from typing import Final, Self
+from datetime import date, timedelta
+from functools import cached_property, partial, wraps
+from typing import Any, Final, NamedTuple, Self
 
 import click
 
@@ -12,6 +12,7 @@ from operations.common.output import print_line, print_note
 from operations.common.report_calendar import CALENDAR_NAMES, CalendarName, ReportCalendar
 from operations.common.values import PointInTime, parse_date_or_time, parse_point_in_time
 from operations.options.common import ParsedParamType
+from postingengine.periods import YEAR_MAX, parse_period
 from postingengine.v1.admin_service_pb2 import BusinessDays, ReadDaysRequest
 
 PERIOD_BOUND: Final = ParsedParamType("time", parse_date_or_time)
@@ -23,6 +24,89 @@ calendar_option = click.option(
     help="Start each date at midnight UTC (utc), or at the cutoff of the business day before it (business), as "
     "`day report` does.  [default: utc]",
 )
+
+
+def _parse_last_day(text: str) -> date:
+    """Parse the value of `--through` to the day after it, which is the same bound for `--at`. Raises ValueError."""
+    day = parse_date_or_time(text)
+    if not isinstance(day, date) or day.year > YEAR_MAX:
+        raise ValueError(f"{text!r} is not a date up to {YEAR_MAX}: write it as in 2026-11-30")
+    return day + timedelta(days=1)
+
+
+def _parse_named_period(unit: str, text: str) -> tuple[date, date]:
+    first, last = parse_period(text)
+    if last.month - first.month + 1 != _PERIOD_UNITS[unit][0]:
+        raise ValueError(f"{text!r} is not a {unit}: write it as in {_PERIOD_UNITS[unit][1]}")
+    return first, last + timedelta(days=1)
+
+
+_PERIOD_UNITS: Final = {"month": (1, "2026-11"), "quarter": (3, "2026-Q4"), "year": (12, "2026")}
+"""The number of months in each kind of period, and an example."""
+
+through_option = click.option(
+    "--through",
+    "day_after",
+    type=ParsedParamType("date", _parse_last_day),
+    help="Include entries up to the end of this day.",
+)
+
+
+def choose_end(at: date | PointInTime | None, day_after: date | None) -> date | PointInTime | None:
+    """Combine `--at` and `--through` to one value for `DateOptions.resolve_point`."""
+    if at is not None and day_after is not None:
+        raise click.UsageError("--at and --through cannot be combined: choose one")
+    return at or day_after
+
+
+class PeriodBounds(NamedTuple):
+    """The start and the end of a report, as `--from` and `--at` would state them."""
+
+    start: date | int
+    end: date | PointInTime | None
+
+
+def period_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that select a period, and pass them to the command as `period`, a `PeriodBounds`."""
+
+    @wraps(command)
+    def run(*arguments: Any, start: date | int, end: date | PointInTime | None, **options: Any) -> None:
+        period = PeriodBounds(start, choose_end(end, options.pop("day_after")))
+        for unit in _PERIOD_UNITS:
+            if (bounds := options.pop(unit)) is not None:
+                if any(period):
+                    raise click.UsageError(f"--{unit} sets the start and the end: leave out the other dates")
+                period = PeriodBounds(*bounds)
+        command(*arguments, period=period, **options)
+
+    options = [
+        click.option(
+            "--at",
+            "end",
+            type=POINT_IN_TIME,
+            help="Include entries up to this time in UTC. A date means its start, so that whole day is left out.",
+        ),
+        through_option,
+        click.option(
+            "--from",
+            "start",
+            type=PERIOD_BOUND,
+            default=0,
+            help="Also show the opening balance at this time, and the movements since.",
+        ),
+        *(
+            click.option(
+                f"--{unit}",
+                type=ParsedParamType(unit, partial(_parse_named_period, unit)),
+                help=f"Report this entire {unit}, such as {example}.",
+            )
+            for unit, (_, example) in _PERIOD_UNITS.items()
+        ),
+    ]
+    decorated: Callable[..., None] = run
+    for option in reversed(options):
+        decorated = option(decorated)
+    return decorated
 
 
 class DateOptions:

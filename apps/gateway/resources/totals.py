@@ -28,10 +28,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     accounts. A past time takes longer the more transfers were booked after it.
     """
     dates = await RequestDates.load(call.session, query.calendar, query.basis)
-    from_ns = dates.parse_bound(query.from_time, "from")
-    at_ns = None if query.at is None else dates.parse_at(query.at)
-    if at_ns is not None and query.from_time and dates.render() and from_ns == at_ns + 1:  # A weekend is empty.
-        from_ns = at_ns
+    from_ns, at_ns = dates.parse_period(query.from_time, query.at, query.through, query.period)
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
     is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner
     if _turns.locked():

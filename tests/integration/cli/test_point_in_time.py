@@ -36,8 +36,17 @@ async def test_booking_time_includes_its_transfer_and_a_date_means_the_start_of_
             ("value", "2025-03-08", 500),
         ):
             assert await read_balances("--basis", basis, "--at", at) == [expected] * 2, at
-        assert "up to 2025-03-07" in await cluster.command(
-            "totals", "--basis=value", "--from=2025-03-07", "--at=2025-03-07"
-        )
+        assert await read_balances("--basis=value", "--through=2025-03-07") == [500] * 2
+        assert await read_balances("--basis=value", "--through=2025-03-06") == [0] * 2
+        for option, label in (
+            ("--at=2025-03-07", "value dates up to and including 2025-03-06\n"),
+            ("--through=2025-03-07", "value dates up to and including 2025-03-07\n"),
+            ("--month=2025-03", "value dates from 2025-03-01 up to and including 2025-03-31\n"),
+            ("--quarter=2025-Q4", "value dates from 2025-10-01 up to and including 2025-12-31\n"),
+            ("--year=2025", "value dates from 2025-01-01 up to and including 2025-12-31\n"),
+        ):
+            assert label in await cluster.command("totals", "--basis=value", option)
+        empty_period = ("--basis=value", "--from=2025-03-07", "--at=2025-03-07", "--csv")
+        assert ",2025-03-06T23:59:59.999999Z," in await cluster.command("totals", *empty_period)
         assert (await client.balance_at(payee, entry.booked_at)).posted == 500
         assert (await client.totals(codes=[7], at=entry.booked_at)).ledgers["EUR"].balance == 500
