@@ -184,8 +184,8 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
         try:
             summary = importer.run(files, is_dry_run=dry_run)
         except BadRows as error:
-            for problem in error.problems:
-                _report(problem)
+            for line in "\n".join(error.problems).split("\n"):
+                _report(line)
             raise
     labels = {
         "accounts": "accounts",

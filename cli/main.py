@@ -14,6 +14,7 @@ import click
 from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from operations.files.errors import list_details
 
 COMMANDS_BY_TASK: Final = {
     "Start a cluster": {
@@ -225,6 +226,8 @@ def _run_command() -> int:
         return ExitCode.FAILED
     except EngineStopped as error:
         click.echo(f"posting-engine: {escape_for_terminal(str(error))}", err=True)
+        for line in list_details(error):
+            click.echo(escape_for_terminal(line), err=True)
         return error.code
     except PermissionError as error:
         if error.filename is None:

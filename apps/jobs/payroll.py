@@ -2,11 +2,13 @@
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import accumulate, chain, compress, islice
 from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.jobs.payroll_mapping import PayrollMapping, propose_payroll_mapping
 from apps.jobs.transfers import IdArray, Job, as_amounts, as_ids, build_transfer_rows
 from engine.core.formats.records import ID, Words
 from operations.files.amounts import (
@@ -17,22 +19,25 @@ from operations.files.amounts import (
     AccountCurrency,
     AmountParser,
 )
-from operations.files.cell_kinds import SUBTOTAL_LABEL, TOTAL_LABEL, is_void_flag_title, marks_void_row
+from operations.files.cell_kinds import ANY_SET_CELL, SUBTOTAL_LABEL, TOTAL_LABEL
+from operations.files.column_check import AmountTitle, CheckedTable, Direction, require_understood_columns
+from operations.files.column_profiles import RowBlock
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
-    SIGN_BY_SIDE,
     CsvDialect,
     HeaderRow,
     SplitAmountDetector,
-    find_debit_words,
     list_header_candidates,
+    quote_toml,
     require_heading_currency,
 )
 from operations.files.decoding import FileText, get_last_character
 from operations.files.errors import MatchingError
 from operations.files.formulas import unescape_formulas, unescape_start
+from operations.files.proposals import choose_header
 from operations.files.table_reader import TableReader, TableRules
+from operations.files.vocabulary import RowKind
 from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
@@ -67,24 +72,6 @@ FULL_WIDTH_TO_ASCII: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
 """Translation table from the full-width characters of East Asian keyboards to ASCII."""
 NET_PAY_TITLES: Final = frozenset({"net", "net pay", "net amount", "netto", "auszahlungsbetrag", "net à payer"})
 """Titles of a net pay column. If a file has such a column, its `amount` column may hold the gross pay."""
-DO_NOT_PAY_VALUES: Final = frozenset(
-    {
-        "on hold",
-        "do not pay",
-        "cancelled",
-        "canceled",
-        "rejected",
-        "blocked",
-        "gesperrt",
-        "storniert",
-        "annulé",
-        "deleted",
-        "voided",
-    }
-)
-"""Values in an ignored column that suggest that the line must not be paid."""
-SIDE_TITLE: Final = re.compile(r"s ?/ ?h|soll ?/ ?haben|d ?/ ?c|c ?/ ?d|dr ?/ ?cr|cr ?/ ?dr|debit ?/ ?credit")
-"""Matches the title of a debit/credit indicator column."""
 DECIMALS: Final = re.compile(r"[.,]([0-9]{1,2})$")
 UNSERVED_FILE_TITLES: Final = ("reason",)
 """Titles of the columns that appear only in the file of unpaid lines that `--unserved` writes.
@@ -94,6 +81,7 @@ They are ignored without a warning.
 TABLE_RULES: Final = TableRules(
     allows_short_last_row=True, allows_repeated_header=True, text_titles=("reference", "description")
 )
+NO_MAPPING: Final = PayrollMapping()
 LINES_MAX: Final = 1_000_000
 DUPLICATES_SHOWN_MAX: Final = 10
 
@@ -112,6 +100,7 @@ class PayrollLine(NamedTuple):
 
     That column may hold a spreadsheet's row count, or the payer's account.
     """
+    is_skipped: bool = False
 
 
 class Payroll(NamedTuple):
@@ -138,6 +127,10 @@ class Payroll(NamedTuple):
     """The titles of the columns that were ignored."""
     total_line: int | None = None
     """The number of the line that holds the total and is not a payment, if there is one."""
+    skipped_lines: Sequence[int] = ()
+    """The numbers of the lines that the mapping leaves out."""
+    proposed_lines: Sequence[str] = ()
+    """The lines of the mapping with which the file was read, if the user gave none and its titles are unusual."""
 
     def format_amount(self, amount: str) -> str:
         """Format an amount with the payroll file's decimal separator, so that it can be read back with the same
@@ -181,19 +174,27 @@ def read_payroll(
     repeated: bool = False,
     dialect: CsvDialect = DETECTED_DIALECT,
     unchecked_titles: Collection[str] = (),
+    mapping: PayrollMapping = NO_MAPPING,
 ) -> Payroll:
     """Parse a payroll file. Raise `MatchingError` with the line number and the reason if it is invalid.
 
     - `decimal`: the decimal separator, if the file is ambiguous.
     - `default_description`: the description for lines without one.
     - `repeated`: whether several lines may have the same account, amount and reference.
-    - `unchecked_titles`: the columns whose cells never mark a line as cancelled, as a debit or as a total.
+    - `unchecked_titles`: the columns that are harmless, as with `keep.TITLE = true` in the `mapping`.
     """
-    header, titles = _find_header(text, account_currency, dialect)
-    lines = CompressedList(_read_lines(text, header, titles, unchecked_titles))
+    kept = {**mapping.decisions.kept, **{title.lower(): frozenset([ANY_SET_CELL]) for title in unchecked_titles}}
+    mapping = mapping._replace(decisions=mapping.decisions._replace(kept=kept))
+    table = _find_table(text, account_currency, dialect, mapping)
+    titles, mapping = table.titles, table.mapping
+    lines = CompressedList(_read_lines(table))
     total = lines.pop() if lines and _is_total(lines) else None
+    skipped = CompressedList(line for line in lines if line.is_skipped) if mapping.decisions.skipped else ()
+    if skipped:
+        lines = CompressedList(line for line in lines if not line.is_skipped)
     if not lines:
-        raise MatchingError("the file has no lines below its header: add one line per payment")
+        reason = "the mapping skips all lines" if skipped else "the file has no lines below its header"
+        raise MatchingError(f"{reason}: add one line per payment")
     if not total and [*filter(None, titles)][-1] == "amount" and get_last_character(text).isdigit():
         _require_complete_file(lines)
     accounts = as_ids(_parse_id_cell(line, "account", parse_id) for line in lines)
@@ -203,9 +204,12 @@ def read_payroll(
         refused_ids = as_ids(_parse_id_cell(line, TRANSFER, parse_id) for line in lines)
         if len(np.unique(refused_ids, axis=0)) < len(lines):
             raise MatchingError("the file lists the same refused transfer twice: remove one of the two lines")
-    parser = _build_amount_parser(lines, [total] if total else [], account_currency, decimal)
+    unit = account_currency._replace(scale=0) if mapping.has_minor_units else account_currency
+    parser = _build_amount_parser(lines, [total] if total else [], unit, decimal)
+    _check_columns(table, parser, account_currency, total.number if total else 0)
     amounts = [_parse_amount(line, parser) for line in lines]
-    if total and _parse_amount(total, parser) != sum(amounts):
+    skipped_sum = sum(_parse_leniently(line.cells.get("amount", ""), parser) or 0 for line in skipped)
+    if total and _parse_amount(total, parser) - sum(amounts) not in (0, skipped_sum):
         message = f"line {total.number} has the total {total.cells['amount']}, but the lines above it add up to"
         raise MatchingError(
             f"{message} {whole_units(sum(amounts), account_currency.scale):f}: check whether a line is missing, or "
@@ -217,71 +221,167 @@ def read_payroll(
         _require_no_duplicates(lines, accounts, amounts)
     ignored_titles = [title for title in titles if title and title not in TITLES and title not in UNSERVED_FILE_TITLES]
     total_line = total.number if total else None
-    return Payroll(lines, accounts, amounts, references, texts, refused_ids, parser.decimal, ignored_titles, total_line)
-
-
-def _find_header(text: FileText, account_currency: AccountCurrency, dialect: CsvDialect) -> tuple[HeaderRow, list[str]]:
-    """Find the header row, which may follow a heading. Return the row and its titles in canonical form."""
-    missing_title = REQUIRED_TITLES[0]
-    for header in list_header_candidates(text, dialect):
-        titles = _canonicalize_titles(header)
-        missing_titles = [required_title for required_title in REQUIRED_TITLES if required_title not in titles]
-        if not missing_titles:
-            if duplicate_title := next((title for title in TITLES if titles.count(title) > 1), None):
-                duplicate_cells = " and ".join(
-                    cell for cell, title in zip(header.cells, titles, strict=True) if title == duplicate_title
-                )
-                raise MatchingError(f"the file has two columns {duplicate_title!r}, {duplicate_cells}: rename one")
-            title = header.cells[titles.index("amount")]
-            net = next((cell for cell in header.cells if _strip_title_currency(cell.lower()) in NET_PAY_TITLES), title)
-            if net != title and _strip_title_currency(title.lower()) not in NET_PAY_TITLES:
-                raise MatchingError(
-                    f"the file has the columns {title} and {net}, and either could be the amount: remove the one that "
-                    "is not to be paid"
-                )
-            if (unit := _parse_title(title.lower())[1]) and not _is_currency(unit, account_currency):
-                raise MatchingError(
-                    f"the column {title!r} is in {unit.upper()}, but the accounts are in {account_currency.currency}: "
-                    "check the file and --from"
-                )
-            if CURRENCY not in titles and not unit:
-                require_heading_currency(text, header, account_currency.currency)
-            return header, titles
-        missing_title = missing_titles[0] if len(missing_titles) < len(REQUIRED_TITLES) else missing_title
-    message = f"the file has no header with the column {missing_title!r}"
-    raise MatchingError(
-        f"{message}: the header must name the columns account and amount; reference and description may follow"
+    return Payroll(
+        lines,
+        accounts,
+        amounts,
+        references,
+        texts,
+        refused_ids,
+        parser.decimal,
+        ignored_titles,
+        total_line,
+        [line.number for line in skipped],
+        mapping.proposed_lines,
     )
 
 
-def _canonicalize_titles(header: HeaderRow) -> list[str]:
+class _Table(NamedTuple):
+    """A payroll file with its header and its mapping."""
+
+    text: FileText
+    header: HeaderRow
+    titles: list[str]
+    """The title of each column, in canonical form."""
+    mapping: PayrollMapping
+
+    def list_own_titles(self) -> list[str]:
+        """Return the lower-case titles by which a mapping names the columns. Some have only a number."""
+        titles = [cell.lower() for cell in self.header.cells]
+        return [
+            title if title and titles.index(title) == index else f"column {index + 1}"
+            for index, title in enumerate(titles)
+        ]
+
+
+def _find_table(
+    text: FileText, account_currency: AccountCurrency, dialect: CsvDialect, mapping: PayrollMapping
+) -> _Table:
+    """Find the header row, which may follow a heading."""
+    missing_title, headers = REQUIRED_TITLES[0], list(list_header_candidates(text, dialect))
+    for header in headers:
+        if {*REQUIRED_TITLES, TRANSFER} <= set(header.cells):  # A file of unpaid lines always has the usual form.
+            mapping = PayrollMapping(decisions=mapping.decisions._replace(skipped={}))
+        table = _Table(text, header, _canonicalize_titles(header, mapping), mapping)
+        own_titles = table.list_own_titles()
+        missing_titles = [
+            title for title in (*mapping.field_by_title, *mapping.decisions.skipped) if title not in own_titles
+        ]
+        missing_titles += [title for title in REQUIRED_TITLES if title not in table.titles]
+        if not missing_titles:
+            _require_clear_titles(table, account_currency)
+            return table
+        if not {*REQUIRED_TITLES, *mapping.field_by_title}.isdisjoint(table.titles):
+            missing_title = missing_titles[0]
+    message = (
+        f"the file has no header with the column {missing_title!r}: the header must name the columns account and "
+        "amount, or --mapping must name theirs"
+    )
+    if (own_header := choose_header(headers)) is None:
+        raise MatchingError(message)
+    proposed = propose_payroll_mapping(own_header, message)._replace(decisions=mapping.decisions)
+    if mapping.field_by_title:
+        raise MatchingError(message, proposed.proposed_lines)
+    return _find_table(text, account_currency, dialect, proposed)
+
+
+def _require_clear_titles(table: _Table, account_currency: AccountCurrency) -> None:
+    """Refuse a header with two candidates for one field, or below a heading that names another currency."""
+    cells, titles = table.header.cells, table.titles
+    if duplicate_title := next((title for title in TITLES if titles.count(title) > 1), None):
+        names = [cell for cell, title in zip(cells, titles, strict=True) if title == duplicate_title]
+        raise MatchingError(
+            f"the file has two columns {duplicate_title!r}, {' and '.join(names)}: rename one, or map one in --mapping",
+            _list_choices(duplicate_title, names),
+        )
+    title = cells[titles.index("amount")]
+    net = next((cell for cell in cells if _strip_title_currency(cell.lower()) in NET_PAY_TITLES), title)
+    is_mapped = title.lower() in table.mapping.field_by_title
+    if net != title and not is_mapped and _strip_title_currency(title.lower()) not in NET_PAY_TITLES:
+        raise MatchingError(
+            f"the file has the columns {title} and {net}, and either could be the amount: name the one that is to be "
+            "paid in --mapping",
+            _list_choices("amount", [net, title]),
+        )
+    if CURRENCY not in titles and not _parse_title(title.lower())[1]:
+        require_heading_currency(table.text, table.header, account_currency.currency)
+
+
+def _list_choices(field: str, names: Sequence[str]) -> list[str]:
+    return ["[columns]", f"{field} = {quote_toml(names[0])}  # or {', '.join(map(quote_toml, names[1:]))}"]
+
+
+def _check_columns(table: _Table, parser: AmountParser, account_currency: AccountCurrency, total_line: int) -> None:
+    """Raise `MatchingError` if a column could change the meaning of a line, and is not understood."""
+    own_titles, decisions = table.list_own_titles(), table.mapping.decisions
+    field_by_title = dict(zip(own_titles, table.titles, strict=True))
+    names = {title: cell or title for title, cell in zip(own_titles, table.header.cells, strict=True)}
+    amount_title = own_titles[table.titles.index("amount")]
+    understood_fields = (*REQUIRED_TITLES, CURRENCY, TRANSFER, *UNSERVED_FILE_TITLES * (TRANSFER in table.titles))
+
+    def read_blocks() -> Iterator[RowBlock]:
+        rules = TABLE_RULES._replace(text_titles=())
+        for lines, columns, _ in TableReader(table.text, table.header, own_titles, rules).read_chunks():
+            are_paid = [
+                line != total_line
+                and not any(decisions.is_skipped(title, columns[title][index]) for title in decisions.skipped)
+                for index, line in enumerate(lines)
+            ]
+            paid_columns = {title: list(compress(cells, are_paid)) for title, cells in columns.items()}
+            yield RowBlock(list(compress(lines, are_paid)), paid_columns)
+
+    minor_line = "" if table.mapping.has_minor_units else f"amount_minor = {quote_toml(names[amount_title])}"
+    checked_table = CheckedTable(
+        RowKind.PAYROLL,
+        Direction.FIXED,
+        [title for title, field in field_by_title.items() if field not in understood_fields],
+        [title for title, field in field_by_title.items() if field in TABLE_RULES.text_titles],
+        [AmountTitle(amount_title, names[amount_title].translate(FULL_WIDTH_TO_ASCII), minor_line)],
+        decisions,
+        read_blocks,
+        lambda block: [_parse_leniently(cell, parser) or 0 for cell in block.columns[amount_title]],
+        lambda cell: _parse_leniently(cell, parser),
+        account_currency.scale,
+        [account_currency.currency],
+        states_currency=CURRENCY in table.titles,
+        names=names,
+    )
+    try:
+        require_understood_columns(checked_table)
+    except MatchingError as error:
+        error.details[:0] = table.mapping.proposed_lines or ["[columns]"]
+        raise
+
+
+def _parse_leniently(cell: str, parser: AmountParser) -> int | None:
+    with suppress(ValueError):
+        return parser.parse(_clean_cell("amount", cell))
+    return None
+
+
+def _canonicalize_titles(header: HeaderRow, mapping: PayrollMapping) -> list[str]:
     """Translate the column titles of a payroll's header row to the standard English titles. An exact standard title
     takes precedence over its synonyms.
 
     If the row has the exact titles `account` and `amount`, synonyms of the text columns are ignored, so that a payroll
     that was started by an earlier version keeps its fingerprint.
     """
-    titles = [cell.lower() for cell in header.cells]
+    titles, fields = [cell.lower() for cell in header.cells], mapping.field_by_title
+    titles = [fields.get(title) or (f"{title} (not mapped)" if title in fields.values() else title) for title in titles]
     translatable = (
         {CURRENCY}
         if all(required_title in titles for required_title in REQUIRED_TITLES)
         else {*TITLE_SYNONYMS.values()}
     )
     translatable.difference_update(titles)
+    are_kept = [cell.lower() in mapping.decisions.kept for cell in header.cells]
     for index, title in enumerate(titles):
         canonical = _parse_title(title)[0]
         cells = [row[index] for row in header.sample_rows if index < len(row) and row[index]]
-        if canonical in translatable and not (canonical == CURRENCY and any(map(DATE.fullmatch, cells))):
-            titles[index] = canonical
-    for index, title in enumerate(titles if CURRENCY not in titles else ()):
-        cells = [row[index] for row in header.sample_rows if index < len(row) and row[index]]
-        if (
-            cells
-            and title not in TITLES
-            and all(cell.upper() in CURRENCIES or cell in CURRENCIES_BY_SYMBOL for cell in cells)
+        if canonical in translatable and not (
+            canonical == CURRENCY and (are_kept[index] or any(map(DATE.fullmatch, cells)))
         ):
-            titles[index] = CURRENCY
-            break
+            titles[index] = canonical
     return titles
 
 
@@ -314,64 +414,32 @@ def _is_currency(currency_text: str, account_currency: AccountCurrency) -> bool:
     )
 
 
-def _read_lines(
-    text: FileText, header: HeaderRow, titles: Sequence[str], unchecked_titles: Collection[str]
-) -> Iterator[PayrollLine]:
+def _read_lines(table: _Table) -> Iterator[PayrollLine]:
     """Yield the non-empty lines below the header, skipping repeated header rows."""
+    text, header, titles, mapping = table
     keys = [title if title in TITLES else str(index) for index, title in enumerate(titles)]
     split_detector = (
         SplitAmountDetector(keys, "amount")
         if header.separator == "," and titles[-1] != "amount" and TRANSFER not in titles
         else None
     )
-    unchecked = set(map(str.lower, unchecked_titles))
-    are_checked = [
-        unchecked.isdisjoint((title, cell.lower())) for title, cell in zip(titles, header.cells, strict=True)
-    ]
-    ignored_titles = {
-        key: title
-        for key, title in compress(zip(keys, titles, strict=True), are_checked)
-        if title not in (*TITLES, *UNSERVED_FILE_TITLES)
-    }
-    flag_keys = {key for key, title in ignored_titles.items() if is_void_flag_title(title)}
-    side_keys, first_sides = (
-        {key for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)},
-        dict[str, str](),
-    )
-    debit_words = {key: find_debit_words(header.list_samples(int(key))) for key in ignored_titles}
+    own_titles, decisions = table.list_own_titles(), mapping.decisions
+    are_checked = [not any(map(decisions.is_kept, pair)) for pair in zip(titles, own_titles, strict=True)]
+    skip_indexes = {title: own_titles.index(title) for title in decisions.skipped}
     for row in TableReader(text, header, keys, TABLE_RULES).read_rows(str.strip):
         if row.line_number > LINES_MAX:
             raise MatchingError(f"the file has more than {LINES_MAX} lines: divide it, and give each part a --name")
         cells = {title: cell for title in TITLES if (cell := _clean_cell(title, row.cell(title)))}
         if split_detector:
             split_detector.observe(row)
-        for key, title in ignored_titles.items():
-            cell = row.cell(key)
-            side = cell if key in side_keys else _find_side(cell, debit_words[key])
-            if (
-                cell.lower() in DO_NOT_PAY_VALUES
-                or (side and side != first_sides.setdefault(key, side))
-                or (key in flag_keys and marks_void_row(title, cell))
-            ):
-                raise MatchingError(
-                    f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not be "
-                    "paid, but the payroll ignores that column: remove the line, or pass --unchecked-column "
-                    f"{title!r} if all lines are to be paid"
-                )
         find_label = SUBTOTAL_LABEL.match if cells.get("account", "").isdecimal() else SUBTOTAL_LABEL.fullmatch
         says_sum = "account" in cells and any(map(find_label, compress(row.cells, are_checked)))
+        is_skipped = any(decisions.is_skipped(title, row.cells[index]) for title, index in skip_indexes.items())
         yield PayrollLine(
-            row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
+            row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum, is_skipped
         )
     if split_detector:
         split_detector.require_no_split_amount()
-
-
-def _find_side(cell: str, debit_words: Collection[str]) -> str:
-    """Return "debit", "credit" or "" for a cell, given the result of `find_debit_words` for its column."""
-    if not debit_words:
-        return ""
-    return "debit" if cell.lower() in debit_words else "credit" * (SIGN_BY_SIDE.get(cell.lower()) == 1)
 
 
 def _clean_cell(title: str, cell: str) -> str:

@@ -134,6 +134,8 @@ class ParsedStatement(NamedTuple):
     """The daily balances taken from the file's running balance column."""
     skipped_checks: tuple[str, ...] | None = None
     """The checks that a CSV file has no data for, each with its reason. It is None for the other formats."""
+    proposed_lines: tuple[str, ...] = ()
+    """The lines of the mapping with which a CSV file was read, if the user gave none and no built-in mapping fits."""
 
     def list_skipped_checks(self) -> tuple[str, ...]:
         """Return a description, for the user, of each check that could not run on this statement."""

@@ -4,11 +4,11 @@ import re
 import sys
 import tomllib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
 from heapq import merge
-from itertools import chain, islice, pairwise
+from itertools import chain, islice, pairwise, repeat
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -18,10 +18,9 @@ from apps.matching.column_contents import (
     choose_currency_column,
     has_amounts,
     has_currencies,
-    has_statuses,
-    names_currency,
 )
 from apps.matching.lines import FEE_TEXT_PREFIX, DayBalances, LineKind, ParsedLine, ParsedLines, ParsedStatement
+from apps.matching.proposals import propose_mapping
 from operations.files.amounts import (
     CURRENCIES,
     CURRENCIES_BY_SYMBOL,
@@ -32,35 +31,31 @@ from operations.files.amounts import (
 from operations.files.cell_kinds import (
     ANY_SET_CELL,
     BALANCE_LABELS,
-    FAILED_STATUS,
-    STATUS_TITLE,
     TOTAL_LABELS,
-    VALID_TITLE,
-    is_listed,
-    is_void_flag_title,
-    marks_void_row,
 )
+from operations.files.column_check import AmountTitle, CheckedTable, Direction, require_understood_columns
+from operations.files.column_profiles import RowBlock
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
     HEADER_ROWS_MAX,
-    MAPPING_BYTES_MAX,
-    MAPPING_LINE_BYTES_MAX,
     SIGN_BY_SIDE,
     CsvDialect,
     CsvRow,
     HeaderRow,
     SplitAmountDetector,
-    find_debit_words,
     list_header_candidates,
     quote_toml,
     require_heading_currency,
 )
+from operations.files.currencies import names_currency
 from operations.files.dates import detect_date_order, parse_day, require_no_compact_times
+from operations.files.decisions import Decisions, format_rule, pop_decisions, read_mapping_file
 from operations.files.decoding import FileText
 from operations.files.errors import MatchingError
-from operations.files.input_files import InputFileError, read_input_file, require_short_lines
-from operations.files.table_reader import TableReader, TableRules
+from operations.files.proposals import choose_header
+from operations.files.table_reader import CHUNK_ROWS, TableReader, TableRules
+from operations.files.vocabulary import SETTLED_WORDS, STATUS_TITLE_WORDS, RowKind, split_words
 
 # A mapping is a TOML file that says what each CSV column means. Each supported provider has a built-in mapping.
 
@@ -74,10 +69,10 @@ SINGLE_COLUMN_FIELDS: Final = frozenset(
 MULTI_COLUMN_FIELDS: Final = frozenset({"fees", "references", "text"})
 COLUMN_KEYS_HELP: Final = (
     f"{', '.join(sorted(SINGLE_COLUMN_FIELDS | MULTI_COLUMN_FIELDS))}; map a signed amount as `net`, and a debit or "
-    "credit indicator as `side`; `currency` may be a column or a currency code"
+    "credit indicator as `side`; `currency` may be a column or a currency code; `minor_units = true` reads cents"
 )
 """The keys allowed in the `[columns]` table of a CSV column mapping file, as text for help and errors."""
-OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "batch_has_payout", "several_currencies", "check_totals")
+OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "keep", "batch_has_payout", "several_currencies", "check_totals")
 KINDS: Final = {"payment": LineKind.PAYMENT, "refund": LineKind.REFUND, "fee": LineKind.FEE, "payout": LineKind.PAYOUT}
 REQUIRED_FIELDS: Final = frozenset({"date"})
 """The keys that every CSV column mapping must define.
@@ -100,8 +95,7 @@ class ColumnMapping(NamedTuple):
     """Maps each lower-case value of the CSV `type` column to a kind of statement line: payment, refund, fee or
     payout.
     """
-    skipped: dict[str, frozenset[str]]
-    """For each column title, the cell values that mark a row as having moved no money."""
+    decisions: Decisions
     has_payout: bool
     """Whether the provider's report has a row for each payout, so that the rows of a settlement batch add up to zero.
 
@@ -119,6 +113,15 @@ class ColumnMapping(NamedTuple):
     """Whether the text above this file's header row names the account's currency."""
     checks_totals: bool = True
     """Whether a row is refused if it has a label such as "Total", and the sum of the rows before or after it."""
+    sign_by_side: Mapping[str, int] = SIGN_BY_SIDE
+    """The sign of a row's amount, by the lower-case cell of the `side` column."""
+    has_minor_units: bool = False
+    skip_titles: tuple[str, ...] = ()
+    """The titles in `decisions.skipped` as the mapping writes them."""
+    proposed_lines: tuple[str, ...] = ()
+    """The text of the mapping, if it was proposed for this file."""
+    names: Mapping[str, str] = {}
+    """This file's titles as it writes them, by their lower-case forms."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
         """Return a copy of the column mapping that uses the column titles found in this file's header.
@@ -145,7 +148,7 @@ class ColumnMapping(NamedTuple):
         Of the columns that hold references, one is enough. The same applies to the columns that mark rows to skip.
         """
         missing_titles = {title for title in self.required_titles if title.lower() not in titles}
-        for alternatives in (self.columns.get("references", ()), tuple(self.skipped)):
+        for alternatives in (self.columns.get("references", ()), self.skip_titles):
             if not any(title.lower() in titles for title in alternatives):
                 missing_titles |= set(alternatives[:1])
         return sorted(missing_titles)
@@ -182,18 +185,24 @@ def load_built_in_mapping(name: str) -> ColumnMapping:
 def read_mapping(path: Path) -> ColumnMapping:
     """Load a CSV column mapping from a TOML file. Raise `MatchingError` with the reason if it is invalid."""
     try:
-        data = read_input_file(path, MAPPING_BYTES_MAX)
-        require_short_lines(data, bytes_max=MAPPING_LINE_BYTES_MAX)
-        document = tomllib.loads(b"".join(data).decode("utf-8-sig"))
-    except (InputFileError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        document = read_mapping_file(path)
+    except ValueError as error:
         raise MatchingError(
             f"the mapping {path} cannot be read: {error}; pass a readable TOML file as --mapping"
         ) from error
-    except RecursionError as error:
-        raise MatchingError(
-            f"the mapping {path} cannot be read: its lists are nested too deep; use flat lists"
-        ) from error
+    return _parse_mapping(document, path)
+
+
+def _parse_mapping(document: dict[str, Any], path: Path) -> ColumnMapping:
     columns = _get_table(document, "columns", path)
+    skip_titles = tuple(title for table in (document, columns) for title in _get_table(table, "skip", path))
+    try:
+        decisions, sign_by_side = pop_decisions([document, columns]), _pop_sides(columns)
+    except ValueError as error:
+        raise MatchingError(f"the mapping {path} cannot be used: {error}; correct it") from error
+    # An empty list in `skip` has always declared its column harmless.
+    harmless = {title: frozenset([ANY_SET_CELL]) for title, cells in decisions.skipped.items() if not cells}
+    has_minor_units = columns.pop("minor_units", False) is True
     if unknown_keys := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
         "columns",
         *OTHER_MAPPING_KEYS,
@@ -227,17 +236,30 @@ def read_mapping(path: Path) -> ColumnMapping:
         {name: titles[0] for name, titles in single_fields.items()},
         {name: _to_strings(titles) for name, titles in columns.items() if name in MULTI_COLUMN_FIELDS},
         {cell.lower(): KINDS[kind] for kind, cells in kinds.items() for cell in _to_strings(cells)},
-        {
-            title: frozenset([ANY_SET_CELL] if cells is True else map(str.lower, _to_strings(cells)))
-            for title, cells in _get_table(document, "skip", path).items()
-        },
+        decisions._replace(kept={**decisions.kept, **harmless}),
         bool(document.get("batch_has_payout", True)),
         bool(document.get("several_currencies", False)),
         {name: titles[1:] for name, titles in single_fields.items() if titles[1:]},
         currency,
         is_of_one_account,
         checks_totals=bool(document.get("check_totals", True)),
+        sign_by_side=sign_by_side,
+        has_minor_units=has_minor_units,
+        skip_titles=skip_titles,
     )
+
+
+def _pop_sides(columns: dict[str, Any]) -> Mapping[str, int]:
+    """Reduce `side = { column = ..., values = ... }` to its title, and return the signs. Raises `ValueError`."""
+    if not isinstance(side := columns.get("side"), dict):
+        return SIGN_BY_SIDE
+    values = side.get("values")
+    if side.keys() != {"column", "values"} or not isinstance(values, dict):
+        raise ValueError('`side` must be a title, or have the form { column = "D/K", values = { K = "credit" } }')
+    if unknown_cells := [cell for cell, name in values.items() if name not in ("debit", "credit")]:
+        raise ValueError(f'the side of {unknown_cells[0]!r} must be "debit" or "credit"')
+    columns["side"] = side["column"]
+    return SIGN_BY_SIDE | {cell.lower(): SIGN_BY_SIDE[name] for cell, name in values.items()}
 
 
 def _to_strings(value: object) -> tuple[str, ...]:
@@ -334,6 +356,21 @@ def read_settlement(
     invalid.
     """
     mapping, all_rows = _read_table(text, mappings, account_currency, hints.dialect)
+    try:
+        yield from _split_by_account(all_rows, mapping, account_currency, hints, number)
+    except MatchingError as error:
+        if mapping.proposed_lines:
+            error.details[:0] = ["# The file was read with this mapping, which you can save:", *mapping.proposed_lines]
+        raise
+
+
+def _split_by_account(
+    all_rows: CompressedList[CsvRow],
+    mapping: ColumnMapping,
+    account_currency: AccountCurrency,
+    hints: FormatHints,
+    number: str | None,
+) -> Iterator[ParsedStatement]:
     title = mapping.column.get("account")
     if title is None:
         yield from _build_statements(all_rows, mapping, account_currency, hints)
@@ -379,14 +416,15 @@ def _build_statements(
         if label in PENDING_LABELS or (label in BALANCE_LABELS and line in edge_lines)
     }
     rows = all_rows
-    if unbooked_labels or (mapping.skipped and not is_paypal):
+    if unbooked_labels or (mapping.decisions.skipped and not is_paypal):
         rows = CompressedList(
             row for row in all_rows if row.line_number not in unbooked_labels and not _is_skipped(row, mapping)
         )
     formats = _detect_formats(rows, mapping, account_currency, hints)
-    _check_unmapped_columns(rows, mapping, formats)
     if mapping.checks_totals and has_total_label:
         _require_no_total(rows, mapping, formats)
+    if rows and mapping.name not in BUILT_IN_MAPPINGS:
+        _check_columns(rows, mapping, formats, account_currency)
     gap, balance_only_rows = "", list[CsvRow]()
     if is_paypal:
         unmoved_lines, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
@@ -427,6 +465,7 @@ def _build_statements(
             gap_note=gap,
             is_plain_csv=mapping.is_plain,
             day_balances=day_balances,
+            proposed_lines=mapping.proposed_lines,
             skipped_checks=skipped_checks + (() if is_summed else ("missing rows (no usable running balance)",)),
         )
 
@@ -462,16 +501,12 @@ def _group_into_batches(
                 f"line {row.line_number} is in {currency}, but the account is in {account_currency.currency}"
             )
     if currency_error is not None and not (batches and mapping.has_currencies):
+        title = detected_title or mapping.column.get("currency", "").lower()
         advice = (
-            "; in the mapping, set several_currencies = true or, if all amounts are in the account's currency, "
-            f'currency = "{default_currency}"'
+            "; in the mapping, set several_currencies = true to leave such rows out or, if all amounts are in the "
+            f'account\'s currency, currency = "{default_currency}" and {format_rule("keep", title)}'
         )
-        if detected_title:
-            raise MatchingError(
-                f"{currency_error}; the column {detected_title!r} was read as the currency of the amounts"
-                f"{advice if batches else ': check the account, or set `currency` in the mapping'}"
-            )
-        raise MatchingError(f"{currency_error}{advice if batches and mapping.name not in BUILT_IN_MAPPINGS else ''}")
+        raise MatchingError(f"{currency_error}{advice if title and mapping.name not in BUILT_IN_MAPPINGS else ''}")
     del rows_by_currency[account_currency.currency.upper()]
     return batches, rows_by_currency
 
@@ -489,12 +524,15 @@ def _detect_currency_column(rows: Sequence[CsvRow], mapping: ColumnMapping, curr
         return None
     amount_titles = mapping.amount_titles
     rows_with_amounts = (row for row in rows if any(map(row.cell, amount_titles)))
-    return choose_currency_column(rows_with_amounts, _find_columns(rows, has_currencies), currency)
+    titles = [title for title in _find_columns(rows, has_currencies) if title not in mapping.decisions.kept]
+    return choose_currency_column(rows_with_amounts, titles, currency)
 
 
-def _find_status_columns(rows: Sequence[CsvRow]) -> set[str]:
-    """Return the titles of the columns that say whether a payment succeeded."""
-    return {*filter(STATUS_TITLE.fullmatch, rows[0].index_by_title if rows else ()), *_find_columns(rows, has_statuses)}
+def _has_status_column(rows: Sequence[CsvRow]) -> bool:
+    """Return whether a column says that the payments succeeded."""
+    title_words = split_words(" ".join(rows[0].index_by_title if rows else ()))
+    titles = _find_columns(rows, lambda cells: not SETTLED_WORDS.isdisjoint(map(str.lower, cells)))
+    return bool(titles) or not STATUS_TITLE_WORDS.isdisjoint(title_words)
 
 
 def _list_skipped_checks(rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_currency_column: bool) -> Iterator[str]:
@@ -517,7 +555,7 @@ def _list_skipped_checks(rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_
             yield f"the currency ({', '.join(map(repr, titles))} gives {', '.join(cells)} only in some rows)"
         else:
             yield "the currency (no column found)"
-    if not (mapping.skipped or _find_status_columns(rows) - mapping.mapped_titles):
+    if not (mapping.decisions.skipped or mapping.decisions.kept or _has_status_column(rows)):
         yield "failed payments (no status column)"
     if "account" not in mapping.column:
         yield "the account number (no column mapped)"
@@ -600,15 +638,12 @@ def _read_table(
     nearest_miss = _NearMiss(sys.maxsize, "", [])
     headers = list(list_header_candidates(text, dialect))
     for header in headers:
-        titles = [cell.lower() for cell in header.cells]
+        titles = [cell.lower() or f"column {number}" for number, cell in enumerate(header.cells, 1)]
+        titles += [""] * ("" in header.cells)
         for mapping in (candidate.resolve_titles(titles) for candidate in mappings):
             missing_titles = mapping.find_missing_titles(titles)
             if not missing_titles:
-                completed_mapping = _add_currency_column(mapping, titles, header.sample_rows)
-                if "currency" not in completed_mapping.column and not _find_fixed_currency(completed_mapping):
-                    has_heading = require_heading_currency(text, header, account_currency.currency)
-                    completed_mapping = completed_mapping._replace(has_currency_heading=has_heading)
-                return completed_mapping, _read_rows(text, header, titles, completed_mapping)
+                return _apply_mapping(text, header, mapping, account_currency)
             if 3 * len(missing_titles) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
                 nearest_miss = min(nearest_miss, _NearMiss(len(missing_titles), mapping.name, missing_titles))
     if (
@@ -622,8 +657,29 @@ def _read_table(
         if nearest_miss.titles
         else ""
     )
-    advice = f"describe them with --mapping FILE, as {MAPPINGS_FOLDER / 'adyen.toml'} does"
-    raise MatchingError(f"the file's columns do not match {names}{hint}: {advice}")
+    message = f"the file's columns do not match {names}{hint}: describe them with --mapping FILE"
+    if (own_header := choose_header(headers)) is None:
+        raise MatchingError(message)
+    proposal = propose_mapping(own_header)
+    if not proposal.is_certain or len(mappings) == 1:
+        raise MatchingError(
+            message, ["# Check these lines, complete them, and save them as the mapping:", *proposal.lines]
+        )
+    mapping = _parse_mapping(tomllib.loads(proposal.text), Path("the proposed mapping"))
+    return _apply_mapping(text, own_header, mapping._replace(proposed_lines=tuple(proposal.lines)), account_currency)
+
+
+def _apply_mapping(
+    text: FileText, header: HeaderRow, mapping: ColumnMapping, account_currency: AccountCurrency
+) -> tuple[ColumnMapping, CompressedList[CsvRow]]:
+    """Return the mapping with this file's currency column or heading, and the data rows."""
+    titles = [cell.lower() for cell in header.cells]
+    mapping = mapping._replace(names=dict(zip(titles, header.cells, strict=True)))
+    mapping = _add_currency_column(mapping, titles, header.sample_rows)
+    if "currency" not in mapping.column and not _find_fixed_currency(mapping):
+        has_heading = require_heading_currency(text, header, account_currency.currency)
+        mapping = mapping._replace(has_currency_heading=has_heading)
+    return mapping, _read_rows(text, header, titles, mapping)
 
 
 def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequence[Sequence[str]]) -> ColumnMapping:
@@ -639,8 +695,8 @@ def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequen
         cells = {row[index] for row in rows if index < len(row) and row[index]}
         if cells and all(cell in CURRENCIES_BY_SYMBOL or re.fullmatch("[A-Za-z]{3}", cell) for cell in cells):
             if not title and index and titles[index - 1] in amounts and CURRENCIES.issuperset(cells):
-                titles[index] = "currency"
-            if re.fullmatch(
+                titles[index] = "" if f"column {index + 1}" in mapping.decisions.kept else "currency"
+            if titles[index] not in mapping.decisions.kept and re.fullmatch(
                 f"currency(?: code)?|ccy|curr?\\.?|waehrung|{paypal.TITLE_TRANSLATIONS['currency']}", titles[index]
             ):
                 return mapping._replace(column=mapping.column | {"currency": titles[index]})
@@ -664,14 +720,14 @@ def _read_translated_paypal(
 
 def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: ColumnMapping) -> CompressedList[CsvRow]:
     """Return the CSV file's data rows, keeping only the columns that the column mapping and the safety checks need."""
-    needed_titles = {*mapping.mapped_titles, *mapping.skipped}
+    needed_titles = {*mapping.mapped_titles, *mapping.decisions.skipped}
     if mapping.name not in BUILT_IN_MAPPINGS:  # The checks must also see untitled columns and those with equal titles.
         titled_indexes = set(
             {title: index for index, title in enumerate(titles) if title or "" in needed_titles}.values()
         )
         titles = [title if index in titled_indexes else f"column {index + 1}" for index, title in enumerate(titles)]
+        needed_titles.update(titles)
     needed_titles.update(filter(RUNNING_BALANCE_TITLE.fullmatch, titles))
-    needed_titles.update(_find_significant_columns(header, titles, mapping))
     if mapping.name == paypal.MAPPING_NAME:
         first_row_cells = zip(titles, header.sample_rows[0] if header.sample_rows else (), strict=False)
         needed_titles |= {
@@ -698,80 +754,62 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
     return rows
 
 
-def _find_significant_columns(header: HeaderRow, titles: Sequence[str], mapping: ColumnMapping) -> Iterator[str]:
-    """Yield the titles of CSV columns that could hold a status, a side, an account, a currency or a balance.
-
-    They are checked even if the user's column mapping ignores them.
-    """
-    for index, title in enumerate(titles if mapping.name not in BUILT_IN_MAPPINGS else ()):
-        cells = [row[index].lower() for row in header.sample_rows if index < len(row)]
-        if (
-            STATUS_TITLE.fullmatch(title)
-            or ACCOUNT_TITLE.fullmatch(title)
-            or is_void_flag_title(title)
-            or set(cells) <= SIGN_BY_SIDE.keys()
-            or find_debit_words(cells)
-            or any(has_contents(cells) for has_contents in (has_currencies, has_amounts, has_statuses))
-        ):
-            yield title
-
-
-def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> None:
-    """Raise `MatchingError` if a CSV column that the column mapping ignores shows that a row would be misread, for
-    example because the payment failed.
-    """
-    mapped_titles, status_titles = mapping.mapped_titles, _find_status_columns(rows)
-    number_titles = set(_find_columns(rows, has_amounts)) - status_titles
-    titles = (
-        [
-            name
-            for name in rows[0].index_by_title
-            if name not in mapped_titles and not RUNNING_BALANCE_TITLE.fullmatch(name)
-        ]
-        if rows and mapping.name not in BUILT_IN_MAPPINGS
-        else []
-    )
-    skip_titles, net = (
-        {name.lower() for name in mapping.skipped},
-        mapping.column.get("gross") or mapping.column.get("net"),
-    )
-    for title in titles:
-        if ACCOUNT_TITLE.fullmatch(title) and not (title in skip_titles or "account" in mapping.column):
+def _check_columns(
+    rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats, account_currency: AccountCurrency
+) -> None:
+    """Raise `MatchingError` if a column could change the meaning of a row, and is not understood."""
+    all_titles, amount_titles, currency = rows[0].index_by_title, mapping.amount_titles, account_currency.currency
+    text_titles = {
+        mapping.column.get("type", ""),
+        *mapping.columns.get("text", ()),
+        *mapping.columns.get("references", ()),
+    }
+    text_titles = set(map(str.lower, text_titles))
+    understood_titles = {title.lower() for field, title in mapping.column.items() if field != "type"}
+    understood_titles.update(map(str.lower, amount_titles))
+    for title in all_titles.keys() - mapping.mapped_titles - mapping.decisions.skipped.keys():
+        if ACCOUNT_TITLE.fullmatch(title) and "account" not in mapping.column:
             _require_one_account(rows, title, mapping)
-        if is_void_flag_title(title) and title not in skip_titles:
-            _require_no_void_row(rows, title)
-        has_dashes = "-" in find_debit_words(row.cell(title) for row in islice(rows, HEADER_ROWS_MAX))
-        is_status = title in status_titles and title not in skip_titles
-        for row in () if title in number_titles else rows:
-            reason = (
-                f"line {row.line_number} has {row.cell(title)!r} under {title!r}, a column that the mapping ignores"
-            )
-            if is_status and FAILED_STATUS.match(row.cell(title)):
-                raise MatchingError(
-                    f"{reason}: if some of its values mark rows that moved no money, list those values in the "
-                    "mapping's [skip]"
-                )
-            is_out = (
-                SIGN_BY_SIDE.get(row.cell(title).lower(), 0) < 0
-                and (has_dashes or row.cell(title) != "-")
-                and "side" not in mapping.column
-            )
-            if is_out and net and _parse_amount_cell(row, net, formats) > 0:
-                raise MatchingError(
-                    f"{reason}: if it distinguishes debits from credits, make that column the mapping's `side`; "
-                    "otherwise map it as `text`"
-                )
+    currency_title = mapping.column.get("currency") or _detect_currency_column(rows, mapping, currency) or ""
 
-
-def _require_no_void_row(rows: Sequence[CsvRow], title: str) -> None:
-    """Raise `MatchingError` if a column such as `is_deleted` or `voided_at` says that a row moved no money."""
-    if row := next((row for row in rows if marks_void_row(title, row.cell(title))), None):
-        key = quote_toml(title, is_key=True)
-        cells = f"[{quote_toml(row.cell(title))}]" if VALID_TITLE.fullmatch(title) else "true"
-        raise MatchingError(
-            f"line {row.line_number} has {row.cell(title)!r} under {title!r}, a column that the mapping ignores: in "
-            f"the mapping's [skip], write {key} = {cells} to leave such rows out, or {key} = [] to import them"
+    def read_blocks() -> Iterator[RowBlock]:
+        booked_rows = (
+            row
+            for row in rows
+            if any(map(row.cell, amount_titles))
+            and not (mapping.has_currencies and not names_currency(row.cell(currency_title) or currency, currency))
         )
+        while block := list(islice(booked_rows, CHUNK_ROWS)):
+            columns = zip(*(row.cells for row in block), strict=True)
+            yield RowBlock([row.line_number for row in block], dict(zip(all_titles, columns, strict=True)))
+
+    def read_amounts(block: RowBlock) -> list[int]:
+        cells = zip(*block.columns.values(), strict=True)
+        block_rows = map(CsvRow, block.lines, cells, repeat(all_titles), repeat(0))
+        return [money.gross - money.fee for money in (_parse_row_amounts(row, mapping, formats) for row in block_rows)]
+
+    def parse_amount(text: str) -> int | None:
+        with suppress(MatchingError):
+            return _parse_amount_cell(CsvRow(0, (text,), {"": 0}, 1), "", formats) if text else None
+        return None
+
+    minor_line = "" if mapping.has_minor_units else "minor_units = true"
+    table = CheckedTable(
+        RowKind.PAYMENTS,
+        Direction.SIDE if "side" in mapping.column or "debit" in mapping.column else Direction.SIGN,
+        [title for title in all_titles if title not in understood_titles],
+        text_titles,
+        [AmountTitle(title.lower(), title, minor_line) for title in amount_titles],
+        mapping.decisions,
+        read_blocks,
+        read_amounts,
+        parse_amount,
+        account_currency.scale,
+        [currency],
+        states_currency=bool(mapping.currency) or "currency" in mapping.column,
+        names=mapping.names,
+    )
+    require_understood_columns(table)
 
 
 def _require_no_total(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> None:
@@ -868,12 +906,13 @@ def _find_fixed_currency(mapping: ColumnMapping) -> str | None:
     Otherwise return None.
     """
     titles = (mapping.column.get(field, "") for field in ("net", "credit", "gross", "debit"))
+    titles = (title for title in titles if not mapping.decisions.is_kept(title.lower()))
     matches = (CURRENCY_IN_TITLE.search(title) for title in titles) if "currency" not in mapping.column else ()
     return mapping.currency or next((match[1] for match in matches if match), None)
 
 
 def _is_skipped(row: CsvRow, mapping: ColumnMapping) -> bool:
-    return any(is_listed(row.cell(title), cells) for title, cells in mapping.skipped.items())
+    return any(mapping.decisions.is_skipped(title, row.cell(title)) for title in mapping.decisions.skipped)
 
 
 def _detect_formats(
@@ -884,7 +923,8 @@ def _detect_formats(
     amounts = ((row.line_number, row.cell(title)) for row in rows for title in titles)
     date_title = mapping.column["date"]
     try:
-        parser = AmountParser(amounts, account_currency.currency.upper(), account_currency.scale, hints.decimal)
+        scale = 0 if mapping.has_minor_units else account_currency.scale
+        parser = AmountParser(amounts, account_currency.currency.upper(), scale, hints.decimal)
         require_no_compact_times((row.line_number, row.cell(date_title)) for row in rows if not hints.day_order)
         dates = ((row.line_number, row.cell(date_title)) for row in rows)
         order = hints.day_order or detect_date_order(dates, is_recent=True)
@@ -945,12 +985,16 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
         amount = _parse_amount_cell(row, mapping.column[name], formats) if name in mapping.column else 0
         if not amount or name not in ("gross", "net") or not (title := mapping.column.get("side")):
             return amount
-        if row.cell(title).lower() not in SIGN_BY_SIDE:
+        if row.cell(title).lower() not in mapping.sign_by_side:
             raise MatchingError(
                 f"line {row.line_number}, {title}: {row.cell(title)!r} is not a side (debit or credit); expected one "
-                f"of {', '.join(SIGN_BY_SIDE)}"
+                f"of {', '.join(mapping.sign_by_side)}: translate it under [columns] in --mapping",
+                [
+                    f"side = {{ column = {quote_toml(title)}, values = {{ {quote_toml(row.cell(title), is_key=True)} = "
+                    '"?" } }  # "debit" for money that leaves the bank account, or "credit"'
+                ],
             )
-        return abs(amount) * SIGN_BY_SIDE[row.cell(title).lower()]
+        return abs(amount) * mapping.sign_by_side[row.cell(title).lower()]
 
     filled_titles = [title for name in ("gross", "net") if (title := mapping.column.get(name)) and row.cell(title)]
     if len(filled_titles) == 1 and {"gross", "net"} <= mapping.column.keys():  # The difference would become a fee.

@@ -1,7 +1,7 @@
-"""Recognizes what a cell of a table holds, such as a date, a marker for null, a total's label or a failed status."""
+"""Recognizes what a cell of a table holds, such as a date, a marker for null, a set flag or a total's label."""
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from enum import IntEnum
 from typing import Final
 
@@ -33,22 +33,8 @@ eindsaldo
 """
 BALANCE_LABELS: Final = frozenset(map(str.strip, _BALANCE_LABELS_TEXT.split(",")))
 """The lower-case labels of a row that states a balance rather than a payment."""
-STATUS_TITLE: Final = re.compile(r"(?:(?:transaction|payment|buchungs)[ _]?)?(?:status|state|statut|état|estado|stato)")
-FAILED_STATUS: Final = re.compile(
-    "revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut"
-    "|delet|gelöscht",
-    re.IGNORECASE,
-)
-"""Matches the values of a status column that mean that the payment failed."""
-VOID_TITLE: Final = re.compile(
-    r"(?:is|was|ist|date)?[ _-]?(?:soft[ _-]?)?"
-    r"(?:deleted?|deletion|removed|void|voided|cancel|cancell?ed|cancellation|failed|rejected|declined|reverted|storno"
-    r"|storniert|gelöscht|geloescht|annulé)[ _-]?(?:at|on|am|by|date|datum|time|ts|flag|ind|yn)?\??"
-)
-"""Matches the lower-case title of a flag or a time that is set only in rows that moved no money."""
-VALID_TITLE: Final = re.compile(r"(?:is)?[ _-]?(?:active|valid|posted|booked|success|successful)\??")
-"""Matches the lower-case title of a flag that is false only in rows that moved no money."""
-_FALSE_WORDS: Final = frozenset({"f", "false", "n", "no", "0", "0.0", "nein", "falsch", "non", "faux"})
+_FALSE_WORDS: Final = frozenset({"f", "false", "n", "no", "0", "0.0", "0.00", "0,00", "nein", "falsch", "non", "faux"})
+_TRUE_WORDS: Final = frozenset({"t", "true", "y", "yes", "1", "1.0", "x", "j", "ja", "wahr", "oui", "vrai"})
 _UNSET_WORDS: Final = _FALSE_WORDS | {"", "-", *map(str.lower, NULL_WORDS)}
 _PLACEHOLDER_DATES: Final = ("0000-00-00", "0001-01-01", "1900-01-01", "1970-01-01", "9999-12-31")
 ANY_SET_CELL: Final = "\0"
@@ -76,19 +62,19 @@ def is_set(cell: str) -> bool:
     return cell.lower() not in _UNSET_WORDS and not cell.startswith(_PLACEHOLDER_DATES)
 
 
+def list_unset(cells: Iterable[str]) -> list[str]:
+    """Return the cells for which `is_set` does not hold, without a call per cell."""
+    return [cell for cell in cells if cell.lower() in _UNSET_WORDS or cell.startswith(_PLACEHOLDER_DATES)]
+
+
+def is_true(cell: str) -> bool:
+    """Return whether a cell is a word for true."""
+    return cell.lower() in _TRUE_WORDS
+
+
 def is_listed(cell: str, listed_cells: Collection[str]) -> bool:
     """Return whether a mapping's list of lower-case cells covers a cell."""
     return cell.lower() in listed_cells or (ANY_SET_CELL in listed_cells and is_set(cell))
-
-
-def is_void_flag_title(title: str) -> bool:
-    """Return whether a lower-case title, such as `deleted_at` or `is_active`, names a column for `marks_void_row`."""
-    return bool(VOID_TITLE.fullmatch(title) or VALID_TITLE.fullmatch(title))
-
-
-def marks_void_row(title: str, cell: str) -> bool:
-    """Return whether a cell of a column that passes `is_void_flag_title` says that its row moved no money."""
-    return cell.lower() in _FALSE_WORDS if VALID_TITLE.fullmatch(title) else is_set(cell)
 
 
 def classify_cell(cell: str) -> CellKind:

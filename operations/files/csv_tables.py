@@ -34,18 +34,6 @@ SIGN_BY_SIDE.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "
 """The sign of a row's amount, keyed by the lower-case text in the CSV's debit/credit indicator column."""
 
 
-def find_debit_words(sample: Iterable[str]) -> frozenset[str]:
-    """Return the lower-case cells that mean a debit in a column, or none unless most of its first cells name a side.
-
-    A dash counts only if the column has a plus sign too, because it often stands for an empty cell.
-    """
-    cells = [cell.strip().lower() for cell in sample]
-    fillers = ("",) if "+" in cells else ("", "-")
-    are_sides = [cell in SIGN_BY_SIDE for cell in cells if cell not in fillers]
-    debit_words = (word for word, sign in SIGN_BY_SIDE.items() if sign < 0 and word not in fillers)
-    return frozenset(debit_words if 2 * sum(are_sides) > len(are_sides) else ())
-
-
 def quote_toml(text: str, *, is_key: bool = False) -> str:
     """Return a text as a mapping must write it, for advice that the user can paste."""
     return text if is_key and re.fullmatch("[A-Za-z0-9_-]+", text) else json.dumps(text, ensure_ascii=False)

@@ -211,7 +211,7 @@ def _lift_state(fields: AccountFields) -> AccountFields:
 
 def _overlay(current: AccountFields, new: AccountFields, file_fields: Collection[str]) -> AccountFields:
     """Return `current` with the values of `new` in the fields that its file has."""
-    names = {name for name in AccountFields.__struct_fields__ if name in file_fields}
+    names = {name for name in AccountFields.__struct_fields__ if name in file_fields or f"{name}_minor" in file_fields}
     names |= {"debit_block", "credit_block"} if "status" in names else set()
     changes = {name: getattr(new, name) for name in names}
     kept_pairs = {key: value for key, value in current.metadata.items() if METADATA_PREFIX + key not in file_fields}

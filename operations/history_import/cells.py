@@ -13,6 +13,7 @@ from engine.core.settings import Ledger
 from operations.common.values import parse_id
 from operations.files.amounts import AmountParser
 from operations.files.cell_kinds import SUBTOTAL_LABEL
+from operations.files.decisions import format_rule
 from operations.files.errors import MatchingError
 from operations.history_import.mapping import ID_FIELDS, Column, FileKind, Source
 from operations.history_import.tables import Chunk, FileFormats, Table
@@ -146,10 +147,10 @@ def require_no_total(chunk: Chunk) -> None:
     """Refuse a row that has a label such as "Total" in place of a known account."""
     for _, title in _list_id_columns(chunk):
         for label in filter(_TOTAL_ID.match, chunk.columns[title]):
-            if not chunk.layout.is_kept(title, label):
+            if not chunk.layout.decisions.is_kept(title, label):
                 raise ValueError(
                     f"{label!r} could be an id or the label of a total row: write "
-                    f"{chunk.layout.format_rule('skip', title, label)} under [{chunk.layout.kind}] in --mapping to "
+                    f"{format_rule('skip', title, [label])} under [{chunk.layout.kind}] in --mapping to "
                     "leave the row out; if it is an account, add it to a file of accounts"
                 )
 

@@ -53,7 +53,7 @@ class EntryConverter:
     def __init__(self, table: Table, formats: FileFormats, directory: AccountDirectory) -> None:
         """Prepare the conversion. Raises `MatchingError` if the file does not say which amounts are debits."""
         sources, self._directory = table.layout.sources, directory
-        self._has_two_columns = {"debit", "credit"} <= sources.keys()
+        self._has_two_columns = table.layout.has_two_amounts
         if not self._has_two_columns and "side" not in sources:
             raise MatchingError(
                 "a positive amount could be a debit or a credit: map the column that says which as `side`, or write "

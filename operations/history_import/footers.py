@@ -7,6 +7,7 @@ from itertools import compress, islice
 from typing import Final
 
 from operations.files.cell_kinds import BALANCE_LABELS, SUBTOTAL_LABEL
+from operations.files.decisions import format_rule
 from operations.history_import.mapping import FileKind
 from operations.history_import.problems import Problems, format_location
 from operations.history_import.tables import Chunk, Table
@@ -65,7 +66,7 @@ class FooterFilter:
             cells = chunk.columns[title]
             if _are_codes(cells):
                 continue
-            labels = {cell for cell in filter(label.match, cells) if not self._layout.is_kept(title, cell)}
+            labels = {cell for cell in filter(label.match, cells) if not self._layout.decisions.is_kept(title, cell)}
             if labels:
                 for line, cell in compress(zip(chunk.lines, cells, strict=True), map(labels.__contains__, cells)):
                     self._add_problem(line, title, cell, "the label of a total, a balance or a comment")
@@ -91,7 +92,7 @@ class FooterFilter:
             is_doubtful = other_count > 0 and (is_unusual or has_label)
         else:
             is_doubtful = other_count > 1 and is_unusual
-        if is_doubtful and not id.startswith(NAMED_PREFIXES) and not self._layout.is_kept(title, id):
+        if is_doubtful and not id.startswith(NAMED_PREFIXES) and not self._layout.decisions.is_kept(title, id):
             self._add_problem(line, title, id, "a footer, because the last row differs from the others")
 
     def _add_problem(self, line: int, title: str, cell: str, reading: str) -> None:
@@ -99,6 +100,6 @@ class FooterFilter:
         self._problems.add(
             format_location(self._path, line),
             f"{cell!r} could be an id or {reading}: under [{layout.kind}] in --mapping, write "
-            f"{layout.format_rule('skip', title, cell)} to leave the row out, or "
-            f"{layout.format_rule('keep', title, cell)} to import it",
+            f"{format_rule('skip', title, [cell])} to leave the row out, or "
+            f"{format_rule('keep', title, [cell])} to import it",
         )

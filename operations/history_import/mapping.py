@@ -1,7 +1,6 @@
 """Says which columns of an exported file hold each field of an account, transfer, reservation or balance."""
 
 import re
-import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
@@ -11,9 +10,8 @@ from zoneinfo import available_timezones
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.files.cell_kinds import ANY_SET_CELL, NULL_MARKER
-from operations.files.csv_tables import MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX, quote_toml
-from operations.files.input_files import InputFileError, read_input_file, require_short_lines
+from operations.files.cell_kinds import NULL_MARKER
+from operations.files.decisions import Decisions, pop_decisions, read_mapping_file
 
 Column: TypeAlias = Sequence[str]
 
@@ -37,13 +35,20 @@ _PAYMENT_FIELDS: Final = (
 STATE_FIELDS: Final = ("status", "debit_block", "credit_block")
 ID_FIELDS: Final = frozenset({"id", "entry", "debit", "credit", "account", "counterparty", "reverses"})
 FIELDS: Final = {
-    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft", *STATE_FIELDS),
+    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft", "overdraft_minor", *STATE_FIELDS),
     FileKind.TRANSFERS: (*_PAYMENT_FIELDS, "reverses", "linked"),
-    FileKind.ENTRIES: ("entry", *(field for field in _PAYMENT_FIELDS if field not in ("id", "counterparty"))),
+    FileKind.ENTRIES: (
+        "entry",
+        *(field for field in _PAYMENT_FIELDS if field not in ("id", "counterparty")),
+        "debit_minor",
+        "credit_minor",
+    ),
     FileKind.HOLDS: (*_PAYMENT_FIELDS, "expires_at"),
     FileKind.BALANCES: ("account", "balance", "balance_minor"),
 }
 METADATA_PREFIX: Final = "metadata."
+LINE_TITLE: Final = "@line"
+"""The title under which a mapping finds the number of each row's line, for a file without ids."""
 _OTHER_TITLES: Final = {"ledger": ("currency",), "booked_at": ("date",), "opened_at": ("date",)}
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]+)\}")
 
@@ -91,25 +96,14 @@ class Layout(NamedTuple):
 
     kind: FileKind
     sources: Mapping[str, Source]
-    skipped: Mapping[str, frozenset[str]] = {}
-    """For each normalized title, the lower-case cells that exclude a row from the import."""
-    kept: Mapping[str, frozenset[str]] = {}
-    """For each normalized title, the lower-case cells such as "reverted" or "total" that must not stop the import."""
+    decisions: Decisions = Decisions()
     negative_amounts: str = ""
     """"swap" or "absolute" for a negative amount in a row that names its sides, or empty for the kind's default."""
-
-    def format_rule(self, rule: str, title: str, cell: str | None = None) -> str:
-        """Return the mapping's line that applies `skip` or `keep` to a cell, or to all cells of a column."""
-        return f"{rule}.{quote_toml(title, is_key=True)} = {'true' if cell is None else f'[{quote_toml(cell)}]'}"
-
-    def is_kept(self, title: str, cell: str) -> bool:
-        """Return whether the mapping declares a doubtful cell harmless."""
-        return not self.kept.get(title, frozenset()).isdisjoint((cell.lower(), ANY_SET_CELL))
 
     @property
     def titles(self) -> set[str]:
         """The normalized titles of all columns that the layout needs."""
-        return {title for source in self.sources.values() for title in source.titles} | set(self.skipped)
+        return {title for source in self.sources.values() for title in source.titles} | set(self.decisions.skipped)
 
     def complete(self, titles: Collection[str]) -> "Layout":
         """Add the fields that a file has under their default titles.
@@ -117,11 +111,12 @@ class Layout(NamedTuple):
         The mapping does not apply to a file that has none of its columns but all required default titles.
         """
         if self.titles and self.titles.isdisjoint(titles):
-            default = self._replace(sources={}, skipped={}).complete(titles)
+            default = self._replace(sources={}, decisions=self.decisions._replace(skipped={})).complete(titles)
             if not default.find_missing(titles):
                 return default
         defaults = {title: Source(title) for title in titles if title.startswith(METADATA_PREFIX)}
-        mapped_titles = self._replace(skipped={}).titles  # A column still holds its field if it also selects rows.
+        # A column still holds its field if it also selects rows.
+        mapped_titles = self._replace(decisions=Decisions()).titles
         for field in FIELDS[self.kind]:
             for title in (*_OTHER_TITLES.get(field, ()), field):
                 if title in titles and title not in mapped_titles:
@@ -135,10 +130,15 @@ class Layout(NamedTuple):
             sides = ("account", "counterparty") if self.is_one_sided else ("debit", "credit")
             required = ["id", "booked_at", *sides, "amount"]
         if self.kind is FileKind.ENTRIES:
-            has_two_columns = {"debit", "credit"} <= self.sources.keys()
-            required = ["entry", "booked_at", "account", "debit" if has_two_columns else "amount"]
+            required = ["entry", "booked_at", "account", "debit" if self.has_two_amounts else "amount"]
         unmapped = [field for field in required if self.sources.keys().isdisjoint((field, f"{field}_minor"))]
-        return [*sorted(self.titles.difference(titles)), *unmapped]
+        return [*sorted(self.titles.difference(titles, [LINE_TITLE])), *unmapped]
+
+    @property
+    def has_two_amounts(self) -> bool:
+        """Whether the lines of journal entries have separate columns for debits and credits."""
+        sides = {field.removesuffix("_minor") for field in self.sources}
+        return self.kind is FileKind.ENTRIES and {"debit", "credit"} <= sides
 
     @property
     def is_one_sided(self) -> bool:
@@ -160,19 +160,18 @@ def read_layouts(path: Path | None) -> dict[FileKind, Layout]:
     if path is None:
         return layouts
     try:
-        data = read_input_file(path, MAPPING_BYTES_MAX)
-        require_short_lines(data, bytes_max=MAPPING_LINE_BYTES_MAX)
-        for name, table in tomllib.loads(b"".join(data).decode("utf-8-sig")).items():
+        for name, table in read_mapping_file(path).items():
             if name not in layouts or not isinstance(table, dict):
                 raise ValueError(f"{name!r} is not one of the tables {', '.join(f'[{kind}]' for kind in FileKind)}")
-            layouts[FileKind(name)] = _parse_layout(FileKind(name), table)
-    except (InputFileError, ValueError, msgspec.ValidationError, RecursionError) as error:
+            layouts[FileKind(name)] = parse_layout(FileKind(name), table)
+    except (ValueError, msgspec.ValidationError) as error:
         raise EngineStopped(ExitCode.USAGE, f"the mapping {path} cannot be used: {error}; correct it") from error
     return layouts
 
 
-def _parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
-    skipped, kept = (_parse_cell_lists(table.pop(key, {})) for key in ("skip", "keep"))
+def parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
+    """Convert one table of a mapping. Raises `ValueError` or `msgspec.ValidationError` if it is invalid."""
+    decisions = pop_decisions([table], normalize_title)
     negative_amounts = table.pop("negative_amounts", "")
     if negative_amounts not in ("", "swap", "absolute"):
         raise ValueError(f'negative_amounts must be "swap" or "absolute"; got {negative_amounts!r}')
@@ -187,15 +186,6 @@ def _parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
     return Layout(
         kind,
         {field: Source(source) if isinstance(source, str) else source for field, source in sources.items()},
-        skipped,
-        kept,
+        decisions,
         str(negative_amounts),
     )
-
-
-def _parse_cell_lists(table: object) -> dict[str, frozenset[str]]:
-    cell_lists = dict[str, frozenset[str]]()
-    for title, cells in msgspec.convert(table, dict[str, list[str] | bool]).items():
-        listed = [ANY_SET_CELL] * cells if isinstance(cells, bool) else cells
-        cell_lists[normalize_title(title)] = frozenset("" if cell == NULL_MARKER else cell.lower() for cell in listed)
-    return cell_lists

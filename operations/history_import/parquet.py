@@ -1,6 +1,6 @@
 """Reads the columns of a Parquet file as text, without changing any value."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, Final
@@ -8,6 +8,7 @@ from typing import Any, Final
 import numpy as np
 
 from operations.common.extras import import_extra
+from operations.files.csv_tables import HEADER_ROWS_MAX
 from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES
 from operations.files.table_reader import CHUNK_ROWS
@@ -38,6 +39,8 @@ class ParquetReader:
         except (self._arrow.ArrowException, OSError) as error:
             raise MatchingError(f"the file cannot be read as Parquet ({error}): export it again") from error
         self._path, self.names, types = path, list(schema.names), self._arrow.types
+        if repeated := [name for name in self.names if self.names.count(name) > 1]:
+            raise MatchingError(f"the file has several columns {repeated[0]!r}: rename all but one")
         value_types = {field.name: getattr(field.type, "value_type", field.type) for field in schema}
         self.exact_bounds: dict[str, int] = {
             name: 1 << int(np.finfo(f"float{kind.bit_width}").nmant)
@@ -49,9 +52,6 @@ class ParquetReader:
             *self.exact_bounds
         }
         """The columns whose text has a decimal point in every locale."""
-        self._text_names = [
-            name for name, kind in value_types.items() if types.is_string(kind) or types.is_large_string(kind)
-        ]
         int96_names = {column.path for column in metadata.schema if column.physical_type == "INT96"}
         is_from_spark = any(key.startswith(_SPARK_KEY_PREFIX) for key in metadata.metadata or ())
         self._utc_names = int96_names if is_from_spark else set[str]()
@@ -59,20 +59,30 @@ class ParquetReader:
         """The columns whose times may be in UTC or local, because the writers of the type INT96 disagree."""
 
     def read_samples(self) -> dict[str, list[str]]:
-        """Return the first cells of each column of texts, by name."""
-        names = [name for name in self._text_names if self.names.count(name) == 1]
-        _, columns = next(self.read_chunks(names), (None, [])) if names else (None, [])
-        return dict(zip(names, columns, strict=False))
+        """Return the first cells of each column, by name."""
+        _, columns = next(self.read_chunks(self.names, self.names), (None, [[]] * len(self.names)))
+        return {name: cells[:HEADER_ROWS_MAX] for name, cells in zip(self.names, columns, strict=True)}
 
-    def read_chunks(self, names: Sequence[str]) -> Iterator[tuple[range, list[list[str]]]]:
-        """Yield the numbers of some consecutive rows, and their cells in these columns."""
+    def read_chunks(
+        self, names: Sequence[str], ignored_names: Collection[str] = ()
+    ) -> Iterator[tuple[range, list[list[str]]]]:
+        """Yield the numbers of some consecutive rows, and their cells in these columns.
+
+        The columns in `ignored_names` may have any type and inexact numbers, because they are not imported.
+        """
         first_row = 1
         try:
             with self._parquet.ParquetFile(self._path, **_READ_OPTIONS) as file:
                 for batch in file.iter_batches(CHUNK_ROWS, columns=names, use_threads=False):
                     batch.validate(full=True)  # The reader does not check that texts are UTF-8.
                     numbers = range(first_row, first_row + len(batch))
-                    yield numbers, [self._format_column(name, batch.column(name), first_row) for name in names]
+                    columns = [
+                        self._format_ignored(batch.column(name))
+                        if name in ignored_names
+                        else self._format_column(name, batch.column(name), first_row)
+                        for name in names
+                    ]
+                    yield numbers, columns
                     first_row += len(batch)
                 if first_row - 1 != file.metadata.num_rows:
                     raise MatchingError(
@@ -84,6 +94,12 @@ class ParquetReader:
                 f"the rows from {first_row} on are damaged or have an unknown type ({error}): export them again as "
                 "text, numbers, times or UUIDs"
             ) from error
+
+    def _format_ignored(self, column: Any) -> list[str]:
+        try:
+            return list(map(str.strip, column.cast("string").fill_null("").to_pylist()))
+        except self._arrow.ArrowException:
+            return [str(cell or "") for cell in column.to_pylist()]
 
     def _format_column(self, name: str, column: Any, first_row: int) -> list[str]:
         column = getattr(column, "storage", column)

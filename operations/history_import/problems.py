@@ -1,9 +1,11 @@
 """Collects the bad rows of an import's files."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.formatting import escape_for_terminal
 from operations.history_import.parquet import is_parquet
 
 PROBLEMS_MAX: Final = 50
@@ -38,9 +40,10 @@ class Problems:
         """Return the number of problems."""
         return len(self._messages)
 
-    def add(self, location: str, message: str) -> None:
-        """Record a problem. Raises `BadRows` after `PROBLEMS_MAX` problems."""
-        if (text := f"{location}: {message}") not in self._messages:  # The transfers of an entry share a line.
+    def add(self, location: str, message: str, details: Iterable[str] = ()) -> None:
+        """Record a problem, with further lines of `details`. Raises `BadRows` after `PROBLEMS_MAX` problems."""
+        text = "\n".join(map(escape_for_terminal, (f"{location}: {message}", *details)))
+        if text not in self._messages:  # The transfers of an entry share a line.
             self._messages.append(text)
         if len(self._messages) == PROBLEMS_MAX:
             self.require_none("the remaining rows")

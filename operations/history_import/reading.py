@@ -14,9 +14,10 @@ import numpy.typing as npt
 
 from engine.core.formats.records import TIMESTAMP, Flag, as_records
 from operations.common.output import report_progress
-from operations.files.errors import MatchingError
+from operations.files.errors import MatchingError, list_details
 from operations.files.input_files import InputFileError
 from operations.files.table_reader import CHUNK_ROWS
+from operations.history_import.column_check import check_columns
 from operations.history_import.entries import EntryConverter
 from operations.history_import.footers import FooterFilter
 from operations.history_import.mapping import FileKind, Layout
@@ -156,7 +157,7 @@ class FileReader:
     def require_used_mapping(self, kind: FileKind, *, is_optional: bool = False) -> None:
         """Report the files of a kind that were read without the mapping, although it was probably meant for them."""
         for table in (table for table in self._unmapped_tables if table.layout.kind is kind):
-            may_hide_status = self._files.layouts[kind].skipped and table.ignored_columns
+            may_hide_status = self._files.layouts[kind].decisions.skipped and table.ignored_columns
             if may_hide_status or not (is_optional or kind in self._mapped_kinds):
                 self._problems.add(
                     str(table.path),
@@ -171,16 +172,21 @@ class FileReader:
         try:
             yield
         except (MatchingError, InputFileError) as error:
-            self._problems.add(str(path), f"{error} (the rest of this file was not checked)")
+            self._problems.add(str(path), f"{error} (the rest of this file was not checked)", list_details(error))
 
     def _open(self, path: Path, kind: FileKind) -> tuple[SourceFile, Table, RowEncoder, Iterator[Chunk]]:
         file, table = self.sources.add_file(path, kind), Table(path, self._files.layouts[kind], self._files.formats)
+        if table.proposed_lines:
+            self._report(f"{path}: reading the file with this mapping, which you can save for --mapping:")
+            for line in table.proposed_lines:
+                self._report(f"  {line}")
         if table.ignored_columns:
             self._report(f"{path}: ignoring the columns {', '.join(table.ignored_columns)}")
         if table.missing_titles:
             self._unmapped_tables.append(table)
         else:
             self._mapped_kinds.add(kind)
+        check_columns(table, self._files.formats, self._directory)
         order = FileOrder(not self._files.sorts and self._files.order != NEWEST_FIRST, self.latest_ns)
         encoder = RowEncoder(table, self._files.formats, self._directory, order, time.time_ns())
         return file, table, encoder, table.read_chunks(partial(self._problems.add, str(path)), file)

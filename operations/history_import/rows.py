@@ -160,7 +160,7 @@ class RowEncoder:
     def __init__(
         self, table: Table, formats: FileFormats, directory: AccountDirectory, order: FileOrder, now_ns: int
     ) -> None:
-        self._table, self._directory, self._order, self._now_ns = table, directory, order, now_ns
+        self._directory, self._order, self._now_ns = directory, order, now_ns
         amount_field = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}.get(table.layout.kind, "amount")
         self._amounts = AmountColumn(table, amount_field, formats)
         time_fields = ("booked_at", "opened_at", "value_date", "expires_at")
@@ -174,9 +174,10 @@ class RowEncoder:
         names = [
             normalize_account_name(name or other) for name, other in zip(chunk.read("name"), id_names, strict=True)
         ]
-        overdrafts = list(map(self._amounts.parse, [cell or "0" for cell in chunk.read("overdraft")], ledgers))
+        overdraft_cells = chunk.read(self._amounts.field)
+        overdrafts = list(map(self._amounts.parse, [cell or "0" for cell in overdraft_cells], ledgers))
         if min(overdrafts) < 0:
-            raise ValueError(f"the overdraft {chunk.read('overdraft')[0]!r} is negative: write it without a sign")
+            raise ValueError(f"the overdraft {overdraft_cells[0]!r} is negative: write it without a sign")
         limits = [cell or "debits" * bool(amount) for cell, amount in zip(chunk.read("limit"), overdrafts, strict=True)]
         encoded = self._encode_shared_fields(chunk, b"".join(ids), overdrafts, "opened_at")
         fields = as_records(encoded.rows)
@@ -249,7 +250,6 @@ class RowEncoder:
         if not (is_one_sided or has_negatives):
             return accounts, others, amounts, None
         if is_one_sided and not chunk.has("side"):
-            self._table.require_signed_debits(chunk, amounts)
             is_debit = np.array([amount < 0 for amount in amounts])
         else:
             if has_negatives and not rule:

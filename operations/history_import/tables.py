@@ -1,6 +1,6 @@
-"""Applies a mapping to a CSV or Parquet file of any size, and yields its rows as columns of text."""
+"""Applies a mapping to a CSV, .xlsx or Parquet file of any size, and yields its rows as columns of text."""
 
-import re
+import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress, islice
@@ -9,46 +9,25 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
-from operations.files.cell_kinds import (
-    ANY_SET_CELL,
-    FAILED_STATUS,
-    STATUS_TITLE,
-    VALID_TITLE,
-    is_listed,
-    is_void_flag_title,
-    marks_void_row,
-)
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
     CsvDialect,
     HeaderRow,
     SplitAmountDetector,
-    find_debit_words,
     list_header_candidates,
-    quote_toml,
+    require_heading_currency,
 )
 from operations.files.decoding import decode_file
 from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES, InputFile, require_short_lines
+from operations.files.proposals import choose_header
 from operations.files.table_reader import SkippedLines, TableReader, TableRules, clear_nulls
-from operations.history_import.mapping import ID_FIELDS, Column, FileKind, Layout, normalize_title
+from operations.history_import.mapping import LINE_TITLE, Column, FileKind, Layout, normalize_title, parse_layout
 from operations.history_import.parquet import ParquetReader, is_parquet
+from operations.history_import.proposals import propose_layout
 
 SPLIT_AMOUNT_SAMPLE_ROWS: Final = 1000
 """After this many rows, an amount with an unquoted comma is recognized only by the length of its row."""
-_UNBOOKED_STATUS: Final = re.compile(f"{FAILED_STATUS.pattern}|pending|draft|unposted", re.IGNORECASE)
-_DOUBTFUL_STATUSES: Final = {
-    FileKind.ACCOUNTS: re.compile("frozen|blocked|closed|suspended|locked|gesperrt", re.IGNORECASE),
-    FileKind.TRANSFERS: _UNBOOKED_STATUS,
-    FileKind.ENTRIES: _UNBOOKED_STATUS,
-    FileKind.HOLDS: re.compile(f"{FAILED_STATUS.pattern}|expired|released|captured", re.IGNORECASE),
-}
-"""The values of a status column that must not be ignored, by kind of file."""
-_STATE_FLAG_TITLES: Final = {
-    FileKind.ACCOUNTS: re.compile("(?:is|date)?_?(?:frozen|blocked|closed|suspended|locked)_?(?:at|on|date|flag)?"),
-    FileKind.HOLDS: re.compile("(?:is|date)?_?(?:expired|released|captured)_?(?:at|on|date|flag)?"),
-}
-"""The titles of further flags and times that must not be ignored if they are set, by kind of file."""
 
 
 class FileFormats(NamedTuple):
@@ -114,42 +93,39 @@ class LineTally:
         return chunk.select(is_kept)
 
 
+def _list_titles(names: Sequence[str]) -> list[str]:
+    """Return the normalized titles. A column without a title of its own is named by its number, as in `column_3`."""
+    titles = dict[str, None]()
+    for number, title in enumerate(map(normalize_title, names), 1):
+        unique_title = title or f"column_{number}"
+        while unique_title in titles:
+            unique_title += f"_{number}"
+        titles[unique_title] = None
+    return list(titles)
+
+
 class Table:
     """One input file with its mapping. Its methods raise `MatchingError` or `InputFileError` if it is malformed."""
 
     def __init__(self, path: Path, layout: Layout, formats: FileFormats) -> None:
         self.path, self._dialect = path, formats.dialect
+        self._header = HeaderRow(",", 0, [], [])
         self._parquet = ParquetReader(path) if is_parquet(path) else None
         names = self._parquet.names if self._parquet else self._open_csv(layout, formats.encoding)
-        self._all_titles = titles = list(map(normalize_title, names))
-        self.layout = layout.complete(titles)
-        if missing := self.layout.find_missing(titles):
-            raise MatchingError(
-                f"the file has no column {missing[0]!r}: rename a column, or map it under [{layout.kind}] in --mapping"
-            )
-        self.missing_titles = sorted(layout.titles.difference(titles))
-        """The columns of the mapping, if the file has none of them and is therefore read by its default titles."""
-        mapped_titles = {title for source in self.layout.sources.values() for title in source.titles}
-        self._status_titles = [
-            title
-            for title in titles
-            if title in self.layout.skipped or (STATUS_TITLE.fullmatch(title) and title not in mapped_titles)
-        ]
-        state_title = _STATE_FLAG_TITLES.get(layout.kind)
-        self._flag_titles = [
-            title
-            for title in titles
-            if title not in mapped_titles
-            and (is_void_flag_title(title) or (state_title and state_title.fullmatch(title)))
-        ]
-        self._debit_words = self._find_side_columns(names)
-        if repeated := [title for title in self.layout.titles if titles.count(title) > 1]:
+        titles = _list_titles(names)
+        self.layout, self.proposed_lines = layout.complete(titles), list[str]()
+        """`proposed_lines` is the mapping with which the file is read, if the user's mapping omits required fields."""
+        if self.layout.find_missing(titles):
+            names = self._apply_proposal(layout, names)
+            titles = _list_titles(names)
+        plain_titles = list(map(normalize_title, names))
+        if repeated := [title for title in self.layout.titles if plain_titles.count(title) > 1]:
             raise MatchingError(f"the file has several columns {min(repeated)!r}: rename all but one")
-        self._names = {
-            title: name
-            for title, name in zip(titles, names, strict=True)
-            if title in self.layout.titles or title in (*self._status_titles, *self._flag_titles, *self._debit_words)
-        }
+        self._all_titles = titles
+        self.names = {title: name or title for title, name in zip(self._all_titles, names, strict=True)}
+        """The name of each column as the file writes it, by normalized title."""
+        self.missing_titles = sorted(layout.titles.difference(self._all_titles, [LINE_TITLE]))
+        """The columns of the mapping, if the file has none of them and is therefore read by its default titles."""
         self.ignored_columns = [name for name in names if name and normalize_title(name) not in self.layout.titles]
         self._text_titles = {
             title
@@ -172,18 +148,29 @@ class Table:
 
     def read_chunks(self, report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
         """Yield all rows except blank and skipped rows. `report` receives a message per row with too many cells."""
-        for chunk in self._read_parquet(self._parquet, tally) if self._parquet else self._read_csv(report, tally):
-            kept = chunk
-            if not any(map(all, chunk.columns.values())):
-                is_filled = list(map(any, zip(*chunk.columns.values(), strict=True)))
-                kept = tally.select(kept, is_filled, "empty in all imported columns")
-            for title, skipped_cells in self.layout.skipped.items():
+        return self._read_chunks([title for title in self.names if title in self.layout.titles], report, tally)
+
+    def read_all_columns(self) -> Iterator[Chunk]:
+        """Yield the rows of `read_chunks` with the ignored columns too."""
+        return self._read_chunks(self._all_titles, lambda _: None, LineTally())
+
+    def _read_chunks(self, titles: Sequence[str], report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
+        decisions, mapped_titles = self.layout.decisions, self.layout.titles
+        chunks = (
+            self._read_parquet(self._parquet, titles, tally) if self._parquet else self._read_csv(titles, report, tally)
+        )
+        for chunk in chunks:
+            kept, columns = chunk, [cells for title, cells in chunk.columns.items() if title in mapped_titles]
+            if LINE_TITLE in mapped_titles:
+                kept = chunk._replace(columns={**chunk.columns, LINE_TITLE: list(map(str, chunk.lines))})
+            if not any(map(all, columns)):
+                kept = tally.select(kept, list(map(any, zip(*columns, strict=True))), "empty in all imported columns")
+            for title in decisions.skipped:
                 cells = kept.columns[title]
-                is_kept = {cell: not is_listed(cell, skipped_cells) for cell in set(cells)}
+                is_kept = {cell: not decisions.is_skipped(title, cell) for cell in set(cells)}
                 kept = tally.select(
                     kept, [*map(is_kept.__getitem__, cells)], f"skipped by the mapping for their {title}"
                 )
-            self._require_known_statuses(kept)
             if kept.lines:
                 yield kept
 
@@ -192,66 +179,42 @@ class Table:
         for chunk in self.read_chunks(lambda _: None, LineTally()):
             yield from zip(chunk.lines, chunk.read(field), strict=True)
 
-    def require_signed_debits(self, chunk: Chunk, amounts: Sequence[int]) -> None:
-        """Refuse a statement's positive amount if a column that is not mapped as `side` calls its row a debit."""
-        for title, words in self._debit_words.items():
-            cells = chunk.columns[title]
-            debit_cells = {
-                cell for cell in set(cells) if cell.lower() in words and not self.layout.is_kept(title, cell)
-            }
-            are_debits = list(map(debit_cells.__contains__, cells))
-            if max(compress(amounts, are_debits), default=0) > 0:
-                index = next(index for index, amount in enumerate(amounts) if amount > 0 and are_debits[index])
-                raise MatchingError(
-                    f"line {chunk.lines[index]} has {cells[index]!r} under {title!r} and a positive amount, so it "
-                    f"could be a withdrawal or a deposit: under [{self.layout.kind}] in --mapping, write side = "
-                    f"{quote_toml(title)} if that column decides, or {self.layout.format_rule('keep', title)} if the "
-                    "amount's sign decides"
-                )
+    def require_currency(self, currency: str) -> None:
+        """Refuse a file whose text above the header names only other currencies."""
+        if not self._parquet:
+            require_heading_currency(self._text, self._header, currency)
 
-    def _find_side_columns(self, names: Sequence[str]) -> dict[str, frozenset[str]]:
-        """Return the cells that mean a debit by title, for a statement whose sides depend only on its signs."""
-        sources = self.layout.sources
-        is_payment = self.layout.kind in (FileKind.TRANSFERS, FileKind.HOLDS)
-        if not (is_payment and self.layout.is_one_sided) or "side" in sources:
-            return {}
-        samples = (
-            self._parquet.read_samples()
-            if self._parquet
-            else {name: self._header.list_samples(index) for index, name in enumerate(names)}
-        )
-        id_titles = {title for field in ID_FIELDS & sources.keys() for title in sources[field].titles}
-        words_by_title = {normalize_title(name): find_debit_words(cells) for name, cells in samples.items()}
-        return {title: words for title, words in words_by_title.items() if words and title not in id_titles}
-
-    def _require_known_statuses(self, chunk: Chunk) -> None:
-        layout, kind = self.layout, self.layout.kind
-        for title in dict.fromkeys(self._status_titles + self._flag_titles) if kind in _DOUBTFUL_STATUSES else ():
-            cells, is_flag = chunk.columns[title], title in self._flag_titles
-            for cell in dict.fromkeys(cells) if ANY_SET_CELL not in layout.kept.get(title, ()) else ():
-                is_doubtful = marks_void_row(title, cell) if is_flag else _DOUBTFUL_STATUSES[kind].match(cell)
-                if is_doubtful and not layout.is_kept(title, cell):
-                    listed_cell = None if is_flag and not VALID_TITLE.fullmatch(title) else cell
-                    advice = f"{layout.format_rule('skip', title, listed_cell)} to leave such rows out"
-                    if kind is FileKind.ACCOUNTS:
-                        advice = (
-                            f"a `status` that reflects it, {advice}"
-                            if is_flag
-                            else f"status = {quote_toml(title)} to respect that value"
-                        )
-                    raise MatchingError(
-                        f"line {chunk.lines[cells.index(cell)]} has {cell!r} under {title!r}, which the import would "
-                        f"ignore: under [{kind}] in --mapping, write {advice}, or "
-                        f"{layout.format_rule('keep', title, listed_cell)} to import them like all others"
-                    )
+    def _apply_proposal(self, layout: Layout, names: list[str]) -> list[str]:
+        """Map the missing fields, and return the names of the columns. Raises `MatchingError` if there is a choice."""
+        missing = self.layout.find_missing(_list_titles(names))[0]
+        message = f"the file has no column {missing!r}: rename a column, or map it under [{layout.kind}] in --mapping"
+        if self._parquet:
+            samples = self._parquet.read_samples()
+        else:
+            candidates = list_header_candidates(self._text, self._dialect)
+            self._header = (None if layout.titles else choose_header(candidates)) or self._header
+            names = self._header.cells
+            samples = {name: self._header.list_samples(index) for index, name in enumerate(names)}
+        if missing in layout.titles:
+            raise MatchingError(message, [f"# The file has the columns {', '.join(map(repr, samples))}."])
+        proposal = propose_layout(self.path, layout, samples)
+        if proposal.is_certain:
+            sources = parse_layout(layout.kind, tomllib.loads(proposal.text)[layout.kind]).sources
+            self.layout = layout._replace(sources={**sources, **layout.sources}).complete(_list_titles(names))
+        if self.layout.find_missing(_list_titles(names)):
+            raise MatchingError(
+                message, ["# Check these lines, complete them, and save them as the mapping:", *proposal.lines]
+            )
+        self.proposed_lines = proposal.lines
+        return names
 
     def _list_names(self, field: str) -> list[str]:
         source = self.layout.sources.get(field)
-        return [self._names[title] for title in source.titles] if source else []
+        return [self.names.get(title, title) for title in source.titles] if source else []
 
     def _open_csv(self, layout: Layout, encoding: str | None) -> list[str]:
         def rank(header: HeaderRow) -> tuple[int, int, int]:
-            titles = list(map(normalize_title, header.cells))
+            titles = _list_titles(header.cells)
             completed = layout.complete(titles)
             return len(completed.find_missing(titles)), header.number, -len(completed.sources)
 
@@ -259,14 +222,14 @@ class Table:
         self._text = decode_file(data, encoding, self._dialect.sheet)
         require_short_lines(data, data.line_end)
         candidates = list_header_candidates(self._text, self._dialect)
-        self._header = min(candidates, key=rank, default=HeaderRow(",", 0, [], []))
+        self._header = min(candidates, key=rank, default=self._header)
         return self._header.cells
 
     def _find_title(self, *fields: str) -> str | None:
         sources = self.layout.sources
         return next((title for field in fields if field in sources for title in sources[field].titles), None)
 
-    def _read_csv(self, report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
+    def _read_csv(self, selected: Sequence[str], report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
         titles, amount_title = self._all_titles, self._find_title("amount", "balance", "overdraft")
         rules = TableRules(
             allows_repeated_header=True,
@@ -282,19 +245,19 @@ class Table:
                 for row in islice(sample.read_rows(), SPLIT_AMOUNT_SAMPLE_ROWS):
                     detector.observe(row)
             detector.require_no_split_amount()
-        reader = TableReader(
-            self._text, self._header, titles, rules._replace(text_titles=self._text_titles), self._names
-        )
+        reader = TableReader(self._text, self._header, titles, rules._replace(text_titles=self._text_titles), selected)
         reader.skipped = tally.skipped
         for lines, columns, _ in reader.read_chunks(report):
             yield Chunk(lines, columns, self.layout)
         tally.line_count = reader.line_count
 
-    def _read_parquet(self, reader: ParquetReader, tally: LineTally) -> Iterator[Chunk]:
-        for numbers, columns in reader.read_chunks(list(self._names.values())):
+    def _read_parquet(self, reader: ParquetReader, titles: Sequence[str], tally: LineTally) -> Iterator[Chunk]:
+        names = dict(zip(self._all_titles, reader.names, strict=True))
+        ignored_names = {names[title] for title in titles if title not in self.layout.titles}
+        for numbers, columns in reader.read_chunks([names[title] for title in titles], ignored_names):
             tally.line_count += len(numbers)
             cleared = {
                 title: clear_nulls(cells, numbers, title, self._dialect, is_text=title in self._text_titles)
-                for title, cells in zip(self._names, columns, strict=True)
+                for title, cells in zip(titles, columns, strict=True)
             }
             yield Chunk(numbers, cleared, self.layout)

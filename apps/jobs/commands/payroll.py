@@ -2,12 +2,14 @@
 
 from datetime import date
 from pathlib import Path
+from typing import Final
 
 import click
 
 from apps.jobs.commands.options import JobOptions, PayDayType, job_options, name_option
 from apps.jobs.commands.output import print_preview
 from apps.jobs.payroll import Payroll, read_payroll
+from apps.jobs.payroll_mapping import PayrollMapping, read_payroll_mapping
 from apps.jobs.runs.client import translate_job_errors
 from apps.jobs.runs.payroll import PayrollRun, pay_payroll, preview_payroll, read_payroll_file
 from apps.jobs.transfers import Job
@@ -22,6 +24,8 @@ from operations.options.common import CODE_MAX, ID, with_router
 from operations.options.tables import null_option, quotes_option, sheet_option
 from operations.options.texts import description_option
 
+SKIPPED_LINES_SHOWN_MAX: Final = 20
+
 
 @click.command(name="payroll")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
@@ -32,6 +36,11 @@ from operations.options.texts import description_option
     "--code", type=click.IntRange(0, CODE_MAX), default=0, help="The transfers' code, with a meaning that you define."
 )
 @description_option
+@click.option(
+    "--mapping",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="TOML file whose table [columns] names other columns, and the values of lines to skip or to keep.",
+)
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if the file is ambiguous.")
 @click.option("--encoding", help="Encoding of a file that is not UTF-8, such as cp1252.")
 @quotes_option
@@ -48,8 +57,8 @@ from operations.options.texts import description_option
     "unchecked_titles",
     metavar="TITLE",
     multiple=True,
-    help="Skip the check that this column marks no line as cancelled, as a debit or as a total. Such lines are then "
-    "paid. May be repeated.",
+    help="Skip the check that each value of this column is harmless. Lines that it marks as cancelled, as a debit or "
+    "as a total are then paid. May be repeated.",
 )
 @click.option(
     "--late",
@@ -79,6 +88,7 @@ def command(
     name: str,
     code: int,
     description: str,
+    mapping: Path | None,
     decimal: str | None,
     encoding: str | None,
     quotes: str | None,
@@ -98,6 +108,9 @@ def command(
     another language (Konto, Montant) and may name the currency: Amount (EUR). A last line labelled Total must equal the
     sum of the others. The whole file is refused if a line is invalid or appears twice.
 
+    The file is also refused if another column, such as a status, has a value that is not known as harmless. The error
+    prints the lines for --mapping that decide each value. Notes are not read, so remove a line that is not to be paid.
+
     If the job is stopped and started again, it pays each line once, even if its day has been closed since. The list is
     fixed at the first start, so another list for the same --day needs a --name, unless it is a corrected --unserved
     file or you pass --corrected. Until the payroll is finished, a list of the same payer is refused under any other day
@@ -113,6 +126,7 @@ def command(
     ledger = fetch_account_ledger(server, payer)
     with translate_job_errors(server):
         account_currency = AccountCurrency(server.code(ledger), server.scale(ledger))
+        payroll_mapping = read_payroll_mapping(mapping) if mapping else PayrollMapping()
         payroll = read_payroll_file(
             file,
             encoding,
@@ -125,6 +139,7 @@ def command(
                 repeated=repeated,
                 dialect=CsvDialect(quotes, nulls),
                 unchecked_titles=unchecked_titles,
+                mapping=payroll_mapping,
             ),
             sheet,
         )
@@ -140,6 +155,15 @@ def command(
 
 
 def _report_ignored(file: Path, payroll: Payroll) -> None:
+    if payroll.proposed_lines:
+        print_note(f"{file}: read with this mapping, which you can save for --mapping:")
+        for line in payroll.proposed_lines:
+            print_note(f"  {line}")
+    if skipped := payroll.skipped_lines:
+        numbers = ", ".join(map(str, skipped[:SKIPPED_LINES_SHOWN_MAX])) + ", ..." * bool(
+            skipped[SKIPPED_LINES_SHOWN_MAX:]
+        )
+        print_note(f"{file}: lines skipped by the mapping, and not paid ({len(skipped)}): {numbers}")
     if payroll.ignored_titles:
         print_note(f"{file}: not read: {', '.join(payroll.ignored_titles)}")
     if payroll.total_line:

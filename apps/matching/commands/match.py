@@ -23,7 +23,6 @@ from apps.matching.session.session import MatchingSession, MatchOptions, transla
 from apps.matching.settlement import (
     BUILT_IN_MAPPINGS,
     COLUMN_KEYS_HELP,
-    MAPPINGS_FOLDER,
     ColumnMapping,
     FormatHints,
     load_built_in_mapping,
@@ -111,9 +110,9 @@ def account_options(command: Command) -> Command:
 @account_options
 @click.option(
     "--mapping",
-    help=f"Column mapping for a CSV file: {', '.join(BUILT_IN_MAPPINGS)}, or your own TOML file modelled "
-    f"on {MAPPINGS_FOLDER / 'adyen.toml'}. Its [columns] table may have {COLUMN_KEYS_HELP}. Its "
-    "[skip] table lists, by column title, the values of rows to leave out.  [default: detected]",
+    help=f"Column mapping for a CSV file: {', '.join(BUILT_IN_MAPPINGS)}, or your own TOML file. Its [columns] "
+    f"table may have {COLUMN_KEYS_HELP}. `skip.TITLE` lists the values of rows to leave out, and `keep.TITLE` the "
+    "harmless values.  [default: detected, or proposed from the file]",
 )
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a CSV file is ambiguous.")
 @click.option(
@@ -188,8 +187,10 @@ def files(
 
     FILES are imported oldest first. Without FILES, only the open items are shown.
 
-    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's balance export and itemized reports, and PayPal's
-    activity. Each line is imported once, even if files overlap or repeat it in another format or language. A file is
+    Reads camt.053, MT940, BAI2, a bank's CSV or .xlsx file, Adyen's settlement details, Stripe's balance export and
+    itemized reports, and PayPal's activity.
+
+    Each line is imported once, even if files overlap or repeat it in another format or language. A file is
     refused as a whole if it does not add up, if it may only repeat another file, or if its opening balance shows that
     an earlier statement is missing. If only a CSV file's running balance or a BAI2 closing balance shows a gap, the
     file is imported, and the amount and days are reported as `missing`. `--forget` withdraws a wrong file.

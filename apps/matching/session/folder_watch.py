@@ -13,6 +13,7 @@ from apps.matching.session.session import MatchingSession
 from engine.exit_codes import EngineStopped
 from engine.host.paths import is_file
 from operations.common.output import print_note
+from operations.files.errors import list_details
 from postingengine import Fault
 
 POLL_INTERVAL_S: Final = 1.0
@@ -133,7 +134,8 @@ def watch_folder(
                 errors = session.import_files(sorted({*paths, *filter(Path.exists, refusals)}))  # Some may be gone.
                 for path, error in errors.items():
                     if refusals.get(path) != str(error):
-                        print_note(f"not imported: {error}")
+                        for line in (f"not imported: {error}", *list_details(error)):
+                            print_note(line)
                 refusals = {path: str(error) for path, error in errors.items()}
                 previous_version, current_version = current_version, _load_version(session)
                 if current_version[STATEMENT_VERSION_SLICE] != previous_version[STATEMENT_VERSION_SLICE]:

@@ -233,6 +233,10 @@ class MatchingSession:
                         else ""
                     )
                     print_note(f"{path}: {summary}{left_out}")
+                    if proposed_lines := statements_by_path[path][0].proposed_lines:
+                        print_note(f"{path}: read with this mapping, which you can save for --mapping:")
+                        for line in proposed_lines:
+                            print_note(f"  {line}")
                     checks = (check for statement in statements for check in statement.list_skipped_checks())
                     if skipped_checks := ", ".join(dict.fromkeys(checks)):
                         print_note(f"{path}: not checked: {skipped_checks}")

@@ -79,7 +79,7 @@ def test_other_numbers_are_no_running_balance(import_columns: Import, session: M
 
 
 def test_failed_payment_is_refused_under_any_title(import_columns: Import) -> None:
-    assert "line 52 has 'Declined' under 'result'" in import_columns("Result", *["Completed"] * 50, "Declined")
+    assert "line 52 has 'Declined' under 'Result'" in import_columns("Result", *["Completed"] * 50, "Declined")
 
 
 def test_only_checks_without_data_are_reported_as_skipped(import_columns: Import) -> None:

@@ -14,7 +14,7 @@ from apps.matching.reader import ReadOptions, read_file
 from apps.matching.remittance import detect_wrap_width, read_remittance
 from apps.matching.settlement import FormatHints, read_mapping
 from operations.files.amounts import AccountCurrency
-from operations.files.errors import MatchingError
+from operations.files.errors import MatchingError, list_details
 from operations.files.input_files import InputFileError, read_input_file, require_short_lines
 from tests.support.apps.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
 
@@ -373,24 +373,29 @@ def test_bank_csv_supports_several_debit_notations(tmp_path: Path) -> None:
         amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;3,80")
     assert amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;4,00") == [900, -480, -20]
     for content, key in (("Sum;State|7,00;DONE|5,00;DECLINED", "skip"), ("Sum;Way|7,00;Credit|5,00;Debit", "side")):
-        with pytest.raises(MatchingError, match=f"line 3 has .* a column that the mapping ignores: .*{key}"):
+        with pytest.raises(MatchingError, match=r"line 3 has .* not known as harmless") as raised:
             amounts('net = "Sum"', content)
+        assert any(line.startswith(f"  {key}") for line in list_details(raised.value))
     assert amounts('net = "Sum"', "Sum;Way;Note|7,00;Credit;-|-5,00;Debit;-") == [700, -500]
-    assert amounts('net = "Sum"\n[skip]\nState = "Failed"', "Sum;State|7,00;Storno|5,00;FAILED") == [700]
+    rules = 'net = "Sum"\n[skip]\nState = "Failed"\n[keep]\nState = "Storno"'
+    assert amounts(rules, "Sum;State|7,00;Storno|5,00;FAILED") == [700]
     assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
     with pytest.raises(MatchingError, match="line 2 is in USD"):
         amounts('net = "Sum"', "Sum;Währung|5,00;USD")
     for content in ("Sum;Currency|5,00;EUR|6,00;USD", "Sum;Ccy|5,00;usd", "Sum;;Text|5,00;USD;x"):
         with pytest.raises(MatchingError, match=r"(?i)is in USD"):
             amounts('net = "Sum"', content)
-        assert amounts('net = "Sum"\ncurrency = "EUR"', content)[0] == 500
+        with pytest.raises(MatchingError, match=r"(?i)is in USD"):
+            amounts('net = "Sum"\ncurrency = "EUR"', content)
+        assert amounts('net = "Sum"\nkeep = { currency = true, ccy = true, "column 3" = true }', content)[0] == 500
+    assert amounts('net = "Sum"\ncurrency = "EUR"', "Sum;Original amount;Currency|5,00;5,50;USD") == [500]
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Sum"')
     with pytest.raises(MatchingError, match="the file's heading says USD"):
         read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=ReadOptions(mapping=read_mapping(mapping)))
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
     with pytest.raises(MatchingError, match="line 2, S/H: 'X' is not a side"):
         amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
-    with pytest.raises(MatchingError, match="line 2 is in USD"):
+    with pytest.raises(MatchingError, match="'Sum USD' is in USD"):
         amounts('net = "Sum USD"', "Sum USD|5,00")
 
 
@@ -422,7 +427,7 @@ def test_csv_currency_is_optional_and_other_currencies_are_skipped(tmp_path: Pat
     content = "Day,Amount (EUR),Ref\n2027-01-04,-5.00,R-1\n"
     assert [one.amount for one in read(tmp_path, content, told=told)[0].lines] == [-500]
     mapping.write_text(mapping.read_text().replace("EUR", "CHF"))
-    with pytest.raises(MatchingError, match="line 2 is in CHF, but the account is in EUR"):
+    with pytest.raises(MatchingError, match="is in CHF, but the accounts are in EUR"):
         read(tmp_path, content.replace("EUR", "CHF"), told=ReadOptions(mapping=read_mapping(mapping)))
     dollars = '"01/14/2027","11:00","A","Payment","Completed","USD","7","0","7","T4","","Credit"\n'
     assert read(tmp_path, PAYPAL + dollars)[0].skipped_note.startswith("1 row in USD, 1 row held, pending or")

@@ -72,6 +72,7 @@ def import_books(
     is_dry_run: bool = False,
     notes: list[str] | None = None,
     unique_ids: bool = False,
+    ledgers: Sequence[Ledger] = (Ledger(1, "EUR", 2),),
     **contents: str | bytes | list[str],
 ) -> BatchSummary:
     """Save `contents` as files next to `folder`, and import them. Each key is a kind of file, or `mapping`.
@@ -91,7 +92,7 @@ def import_books(
     with (
         mock.patch("operations.common.cluster_file.secrets", randbits=lambda _: 7, token_hex=lambda _: "ab" * 16),
         mock.patch("operations.history_import.replicas.gc"),  # Collecting the objects of all tests would take seconds.
-        open_import(folder, [Ledger(1, "EUR", 2)], shape, notes.append) as importer,
+        open_import(folder, ledgers, shape, notes.append) as importer,
     ):
         summary = importer.run(files, is_dry_run=is_dry_run)
     notes += (line.replace(f"{folder.parent}/", "") for line in importer.report.format_lines())

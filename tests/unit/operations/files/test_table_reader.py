@@ -109,9 +109,10 @@ def with_column(title: str, *cells: str) -> str:
 @pytest.mark.parametrize(("title", "cells"), [("is_deleted", ("f", "t")), ("voided_at", ("", "2024-03-16"))])
 def test_statement_and_payroll_stop_at_a_deleted_row(tmp_path: Path, title: str, cells) -> None:
     text = with_column(title, *cells)
-    for read, advice in ((read_statement, rf"{title} = true .* {title} = \[\]"), (read_payments, "--unchecked-column")):
-        with pytest.raises(MatchingError, match=f"line 3 has .* under '{title}'.*{advice}"):
+    for read in (read_statement, read_payments):
+        with pytest.raises(MatchingError, match=f"line 3 has .* under '{title}'") as raised:
             read(tmp_path, text, CsvDialect())
+        assert f"skip.{title} = true" in "".join(raised.value.details)
     assert read_statement(tmp_path, text, CsvDialect(), f"skip.{title} = true") == ["text 0"]
     assert len(read_statement(tmp_path, text, CsvDialect(), f"skip.{title} = []")) == 2
     assert len(read_payroll(text, EURO, parse_id, unchecked_titles=[title.upper()]).lines) == 2

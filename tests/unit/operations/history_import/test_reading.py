@@ -64,7 +64,8 @@ def test_doubtful_file_is_refused_with_its_cause(tmp_path: Path, files: dict, me
 
 def find_advice(problem: str) -> list[str]:
     """Return the lines of a mapping that a refusal offers."""
-    return re.findall(r'(?:skip|keep)\.(?:\w+|".*?") = (?:true|\[".*?"\])|(?:side|negative_amounts) = ".*?"', problem)
+    rules = r'(?:skip|keep)\.(?:\w+|".*?") = (?:true|\[".*?"\])|negative_amounts = ".*?"|side = {.*}'
+    return re.findall(rules, re.sub("(?m)^ *#.*", "", problem))
 
 
 def follow_advice(folder: Path, kind: str = "transfers", mapping: str = "", **files) -> list[str]:
@@ -110,7 +111,7 @@ def test_ignored_side_column_is_refused_until_the_mapping_decides(tmp_path: Path
     columns = {title: cells for title, *cells in zip(*(line.split(",") for line in text.split()), strict=True)}
     files = {"accounts": ACCOUNTS, "transfers": write_parquet(columns) if title == "parquet" else text}
     run = partial(import_books, tmp_path / "data", is_dry_run=True)
-    for line, balance in zip(find_advice(list_problems(tmp_path / "data", **files)), (70, 130), strict=True):
+    for line, balance in zip(find_advice(list_problems(tmp_path / "data", **files))[1:], (130, 70), strict=True):
         assert run(mapping=f"[transfers]\n{line}", balances=f"account,balance\nann,{balance}\n", **files).transfers == 2
     assert run(accounts=ACCOUNTS, transfers=text.replace(",30,", ",-30,")).transfers == 2
 

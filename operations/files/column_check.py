@@ -1,0 +1,456 @@
+"""Refuses a table unless every column that could change the meaning of a row is understood.
+
+A column that a mapping ignores can say that a row failed, is a test, has another currency or unit, or moved its money
+the other way. The words for that cannot be listed, so the import, `match` and a payroll all work the other way round:
+
+1. Count the values of each column that gives no id, time, account, side or amount.
+2. Pass the columns that cannot single out rows: empty columns, data that differs in every row, and descriptions.
+3. In every other column, pass the values that `vocabulary` knows as harmless, or that the mapping decides.
+4. If values remain, read the amounts. Pass the values that the signs or a running balance prove harmless.
+5. Refuse the file with the remaining values, their counts and sums, and the lines of the mapping that decide them.
+
+The invariant is that no value passes because it is missing from a list. The check writes nothing.
+
+For example, `txn_status` has `posted` and `RJCT`. Step 3 passes `posted`. The file has no running balance, so it is
+refused until the mapping lists `RJCT` in `skip` or in `keep`.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum, auto
+from itertools import islice, repeat
+from typing import Final, NamedTuple
+
+from operations.files import vocabulary as known
+from operations.files.cell_kinds import ANY_SET_CELL, NULL_WORDS, CellKind, classify_cell, is_set, is_true
+from operations.files.column_profiles import (
+    CATEGORIES_MAX,
+    BalanceEvidence,
+    ColumnProfile,
+    RowBlock,
+    ValueTally,
+    tally_values,
+)
+from operations.files.csv_tables import SIGN_BY_SIDE, quote_toml
+from operations.files.currencies import find_title_currency, is_currency, names_currency
+from operations.files.dates import is_epoch_time
+from operations.files.decisions import Decisions, format_rule
+from operations.files.errors import MatchingError
+from operations.files.vocabulary import RowKind, split_words
+from postingengine.amounts import whole_units
+
+VALUE_CHARACTERS_MAX: Final = 40
+BALANCE_CANDIDATES_MAX: Final = 3
+SIGN_ROWS_MIN: Final = 8
+"""The number of rows from which an unknown value that always has one sign is taken to repeat that sign."""
+_STATUSES_MAX: Final = 8
+_DECIMALS: Final = re.compile(r"[.,](?:[0-9]{2,}|[1-9])")
+_EMPTY_CELLS: Final = NULL_WORDS | {"", "-"}
+
+
+class Direction(Enum):
+    """The part of a row that says which way its money moves."""
+
+    SIGN = auto()
+    SIDE = auto()
+    """A mapped side, or separate columns for debits and credits."""
+    ACCOUNTS = auto()
+    """A payer and a payee. Some systems list them for a refund as for its payment."""
+    FIXED = auto()
+    """Nothing, because all rows are paid out."""
+
+
+class AmountTitle(NamedTuple):
+    """A column that is read as amounts."""
+
+    title: str
+    name: str
+    """The title as the file writes it."""
+    minor_line: str
+    """The mapping's line that reads the column in minor units, or empty if the mapping already does."""
+
+
+class CheckedTable(NamedTuple):
+    """A reader's view of one table. Titles are spelled as in `decisions` and in the blocks."""
+
+    kind: RowKind
+    direction: Direction
+    titles: Sequence[str]
+    """The columns that the mapping ignores, or stores only as text."""
+    text_titles: Collection[str]
+    amount_titles: Sequence[AmountTitle]
+    decisions: Decisions
+    read_blocks: Callable[[], Iterable[RowBlock]]
+    """Starts a pass over the rows that the mapping does not skip."""
+    read_amounts: Callable[[RowBlock], Sequence[int]]
+    """Returns the signed amounts as they would be booked, with 0 for an unreadable amount."""
+    parse_amount: Callable[[str], int | None]
+    scale: int
+    """The number of decimal places in the results of `read_amounts` and `parse_amount`."""
+    currencies: Collection[str]
+    """The currencies of the accounts."""
+    section: str = "columns"
+    """The table of the mapping in which the user decides."""
+    states_currency: bool = False
+    """Whether the mapping gives the currency, as a column or as a code."""
+    read_currencies: Callable[[RowBlock], Sequence[str]] | None = None
+    """Returns the currency of each row's account. It is needed only if there are several `currencies`."""
+    account_titles: Sequence[str] = ()
+    """The columns that identify the account to which a running balance belongs."""
+    side_lines: Sequence[str] = ()
+    """The lines that a mapping needs in addition to `side`, to turn some rows around."""
+    names: Mapping[str, str] = {}
+    """The titles as the file writes them, if that differs."""
+
+
+class _Subject(Enum):
+    """The aspect of a row that a column could change."""
+
+    STATUS = "whether a row moved money"
+    CURRENCY = "the currency of a row"
+    OTHER = "the meaning of a row"
+
+
+class _Doubt(NamedTuple):
+    subject: _Subject
+    values: list[str]
+    """The values that are neither known as harmless nor decided."""
+
+
+class _Finding(NamedTuple):
+    """A column that needs a decision."""
+
+    reason: str
+    details: list[str]
+    """Lines of TOML. The comments show the column's values, and the other lines can decide them."""
+
+
+def require_understood_columns(table: CheckedTable) -> None:
+    """Raise `MatchingError` unless the table passes the check. Its details show the values, and the deciding lines."""
+    if findings := [*_check_amount_titles(table), *_ColumnCheck(table).run()]:
+        others = f", and so on for {len(findings) - 1} more" * bool(findings[1:])
+        raise MatchingError(
+            f"{findings[0].reason}{others}: decide with the lines below, under [{table.section}] in --mapping",
+            (line for finding in findings for line in finding.details),
+        )
+
+
+def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
+    """Yield each column of amounts whose title names another currency, or may name another unit."""
+    for title, name, minor_line in table.amount_titles:
+        if table.decisions.is_kept(title):
+            continue
+        keep_line, currency = format_rule("keep", title), find_title_currency(name)
+        others = {code for code in (_list_currencies(table) if currency else ()) if not names_currency(currency, code)}
+        if others:
+            yield _Finding(
+                f"the column {name!r} is in {currency}, but the accounts are in {', '.join(sorted(others))}",
+                [_describe_total(table, name), f"{keep_line}  # only if its title names the wrong currency"],
+            )
+        words = {word for word in split_words(name) if not is_currency(word)}
+        cells = (cell for block in table.read_blocks() for cell in block.columns[title])
+        has_unit = not words.isdisjoint(known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS)
+        if (
+            minor_line
+            and table.scale
+            and (has_unit or not (words <= known.MAJOR_TITLE_WORDS or any(map(_DECIMALS.search, cells))))
+        ):
+            choices = [
+                f"{minor_line}  # if they are in minor units, such as cents",
+                f"{keep_line}  # if they are in major units",
+            ]
+            yield _Finding(
+                f"the amounts under {name!r} may not be in major units", [_describe_total(table, name), *choices]
+            )
+
+
+def _list_currencies(table: CheckedTable) -> Collection[str]:
+    if len(table.currencies) == 1 or table.read_currencies is None:
+        return table.currencies
+    return {code for block in table.read_blocks() for code in table.read_currencies(block)} - {""}
+
+
+def _describe_total(table: CheckedTable, name: str) -> str:
+    rows = total = 0
+    for block in table.read_blocks():
+        rows, total = rows + len(block.lines), total + sum(table.read_amounts(block))
+    return f"# The column {name!r} has {rows} {'row' if rows == 1 else 'rows'}, sum {whole_units(total, table.scale):f}"
+
+
+def _consists_of(text: str, words: Collection[str], fillers: Collection[str] = ()) -> bool:
+    """Return whether a text has one of the `words`, and otherwise only `fillers`."""
+    own_words = [word for word in split_words(text) if word in words or word not in fillers]
+    return bool(own_words) and all(word in words for word in own_words)
+
+
+def _get_sign(value: str) -> int:
+    return SIGN_BY_SIDE.get(value.lower(), 0)
+
+
+class _ColumnCheck:
+    """One check of the columns that give no amounts."""
+
+    def __init__(self, table: CheckedTable) -> None:
+        self._table = table
+        self._profiles = {title: ColumnProfile() for title in table.titles}
+        self._tallies: dict[str, dict[str, ValueTally]] = {}
+        self._positives = self._negatives = 0
+
+    def run(self) -> Iterator[_Finding]:
+        """Yield each column that has undecided values."""
+        titles = [title for title in self._table.titles if not self._table.decisions.is_kept(title)]
+        if titles:
+            self._count_values()
+        doubts = {title: doubt for title in titles if (doubt := self._find_doubt(title)).values}
+        balances = self._read_amounts(doubts) if doubts else []
+        for title, doubt in doubts.items():
+            if values := self._drop_proven(title, doubt, balances):
+                remaining = doubt._replace(values=values)
+                yield _Finding(self._describe_first(title, remaining), list(self._explain(title, remaining)))
+
+    def _count_values(self) -> None:
+        profiles = dict(self._profiles)
+        for block in self._table.read_blocks():
+            for title, profile in list(profiles.items()):
+                profile.add(block.columns[title])
+                if not profile.is_complete and self._is_descriptive(title):
+                    del profiles[title]  # So many values are no statuses, sides or currencies.
+            if not profiles:
+                return
+
+    def _get_name(self, title: str) -> str:
+        return self._table.names.get(title, title)
+
+    def _has_status_title(self, title: str) -> bool:
+        words = split_words(self._get_name(title))
+        if words == ["state"] and all(re.fullmatch("[A-Z]{2}|", value) for value in self._profiles[title].counts):
+            return {"city", "zip", "address"}.isdisjoint(split_words(" ".join(self._table.titles)))
+        return any(word in known.STATUS_TITLE_WORDS or word.endswith("status") for word in words)
+
+    def _is_descriptive(self, title: str) -> bool:
+        name = self._get_name(title)
+        words = [word for word in split_words(name) if len(word) > 1 and not is_currency(word)]
+        descriptive_words = known.DESCRIPTIVE_TITLE_WORDS | {"state"}
+        if self._table.kind is RowKind.ACCOUNTS:
+            descriptive_words |= known.KIND_TITLE_WORDS
+        return not self._has_status_title(title) and (
+            title in self._table.text_titles
+            or name == "#"
+            or _consists_of(" ".join(words), descriptive_words, known.TITLE_FILLERS)
+            or (known.ID_TITLE_WORDS.issuperset(words) and not {"id", "no", "nr", "number"}.isdisjoint(words))
+        )
+
+    def _find_doubt(self, title: str) -> _Doubt:
+        profile, table = self._profiles[title], self._table
+        filled = [value for value in profile.counts if value not in _EMPTY_CELLS]
+        harmless = known.HARMLESS_STATUSES[table.kind]
+        if not filled:
+            subject, values = _Subject.OTHER, []
+        elif self._has_currencies(title, filled):
+            is_known = len(table.currencies) == 1
+            values = [value for value in filled if not (is_known and names_currency(value, *table.currencies))]
+            subject, values = _Subject.CURRENCY, [] if self._has_original_currencies(title) else values
+        elif not self._is_descriptive(title) and _consists_of(self._get_name(title), harmless, known.STATUS_FILLERS):
+            # A flag such as `is_active`, or a time such as `settled_at`, must be set in every row.
+            subject, values = _Subject.STATUS, [value for value in profile.counts if not _is_set_flag(value)]
+        elif self._has_statuses(title):
+            values = [value for value in profile.counts if not _consists_of(value, harmless, known.STATUS_FILLERS)]
+            subject = _Subject.STATUS
+        else:
+            subject, values = _Subject.OTHER, self._list_unknown_values(title, filled)
+        return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
+
+    def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
+        is_descriptive = self._is_descriptive(title)
+        codes = [
+            value
+            for value in filled
+            if (is_currency(value) and not (is_descriptive and value.istitle())) or value in self._table.currencies
+        ]
+        return 2 * len(codes) >= len(filled) + is_descriptive
+
+    def _has_original_currencies(self, title: str) -> bool:
+        """Return whether a column of currencies belongs to other amounts than the booked ones."""
+        table = self._table
+        originals = {
+            other: profile.has_amounts
+            for other, profile in self._profiles.items()
+            if not known.ORIGINAL_TITLE_WORDS.isdisjoint(split_words(self._get_name(other)))
+        }
+        is_stated = table.states_currency or any(find_title_currency(amount.name) for amount in table.amount_titles)
+        return title in originals or (is_stated and bool(originals) and all(originals.values()))
+
+    def _has_statuses(self, title: str) -> bool:
+        values = self._profiles[title].counts
+        if self._has_status_title(title):
+            return True
+        if self._is_descriptive(title):
+            settled_rows = sum(count for value, count in values.items() if value.lower() in known.SETTLED_WORDS)
+            is_categorical = len(values) <= _STATUSES_MAX and "" not in values
+            return is_categorical and _STATUSES_MAX * settled_rows >= values.total()
+        statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
+        return any(_consists_of(value, statuses, ("umsatz",)) for value in values)
+
+    def _list_unknown_values(self, title: str, filled: Sequence[str]) -> list[str]:
+        """Return the doubtful values of a column that holds neither statuses nor currencies."""
+        profile, table = self._profiles[title], self._table
+        sides = [value for value in profile.counts if _get_sign(value) and (value != "-" or "+" in profile.counts)]
+        if self._is_descriptive(title):
+            has_sides = sides and title not in table.text_titles and "" not in profile.counts
+            if not (has_sides and (len(profile.counts) <= 2 or len(sides) == len(profile.counts))):
+                return []
+        elif self._cannot_single_out_rows(title):
+            return []
+        if table.kind is RowKind.PAYROLL:
+            harmless = known.PAY_WORDS
+        elif table.direction is Direction.SIGN:
+            harmless = known.CHANNEL_WORDS if len(filled) > 1 else known.PAYMENT_WORDS
+        else:
+            harmless = known.PAYMENT_WORDS | (known.REFUND_WORDS if table.direction is Direction.SIDE else set())
+        unknown = [value for value in filled if value not in sides and not _consists_of(value, harmless)]
+        if unknown:
+            # A letter is no side in a column that is not understood, and an empty cell may be its "no".
+            return [value for value in profile.counts if not _consists_of(value, harmless) or value in sides]
+        has_one_side = len(set(map(_get_sign, sides))) == 1
+        return (
+            sides
+            if table.direction is Direction.SIGN or (table.direction is Direction.FIXED and not has_one_side)
+            else []
+        )
+
+    def _cannot_single_out_rows(self, title: str) -> bool:
+        """Return whether a column with an unknown title treats all rows alike."""
+        profile, words = self._profiles[title], split_words(self._get_name(title))
+        statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
+        if not any(map(is_set, profile.counts)):
+            return statuses.isdisjoint(words) or self._table.kind is not RowKind.PAYMENTS
+        if not known.VERSION_TITLE_WORDS.isdisjoint(words):
+            return len(profile.counts) == 1
+        # A participle, as in `closed_at`, reports an event, which may have happened to all rows.
+        has_event = any(word.endswith(("ed", "iert")) and word not in known.DESCRIPTIVE_TITLE_WORDS for word in words)
+        return profile.is_data and not has_event
+
+    def _read_amounts(self, doubts: Mapping[str, _Doubt]) -> list[BalanceEvidence]:
+        """Tally the rows of the doubtful columns, and return the evidence of each possible running balance."""
+        table = self._table
+        candidates = [
+            title
+            for title, profile in self._profiles.items()
+            if profile.has_amounts or not known.BALANCE_TITLE_WORDS.isdisjoint(split_words(title))
+        ]
+        candidates.sort(key=lambda title: known.BALANCE_TITLE_WORDS.isdisjoint(split_words(title)))
+        has_balances = table.kind is RowKind.PAYMENTS and table.direction in (Direction.SIGN, Direction.SIDE)
+        balances = [
+            BalanceEvidence(title, list(doubts), table.parse_amount)
+            for title in candidates[: BALANCE_CANDIDATES_MAX * has_balances]
+        ]
+        self._tallies = {title: {value: ValueTally() for value in self._profiles[title].counts} for title in doubts}
+        for block in table.read_blocks():
+            amounts = table.read_amounts(block)
+            self._positives += sum(amount > 0 for amount in amounts)
+            self._negatives += sum(amount < 0 for amount in amounts)
+            for title, doubt in doubts.items():
+                read_currencies = table.read_currencies if doubt.subject is _Subject.CURRENCY else None
+                currencies = read_currencies(block) if read_currencies else [""] * len(amounts)
+                tally_values(self._tallies[title], block.lines, block.columns[title], amounts, currencies)
+            for evidence in balances:
+                accounts = zip(repeat(""), *(block.columns[title] for title in table.account_titles), strict=False)
+                evidence.add(block, amounts, accounts)
+        return balances
+
+    def _drop_proven(self, title: str, doubt: _Doubt, balances: Iterable[BalanceEvidence]) -> list[str]:
+        """Return the doubtful values that neither the accounts, the signs nor a running balance prove harmless."""
+        tallies, table = self._tallies[title], self._table
+        if doubt.subject is _Subject.CURRENCY:
+            return [value for value in doubt.values if not table.read_currencies or tallies[value].foreign_rows]
+        confirmed = {value for evidence in balances for value in evidence.list_confirmed(title)}
+        values = [value for value in doubt.values if value not in confirmed]
+        if doubt.subject is _Subject.STATUS or table.direction is not Direction.SIGN:
+            return values
+        unexplained = [value for value in values if not self._is_explained_by_sign(value, tallies[value])]
+        has_only_gaps = _EMPTY_CELLS.issuperset(unexplained) and len(unexplained) < len(values) and "+" not in tallies
+        return [] if not unexplained or has_only_gaps or self._repeats_signs(tallies) else values
+
+    def _is_explained_by_sign(self, value: str, tally: ValueTally) -> bool:
+        """Return whether a value names a side or a kind of payment that agrees with the signs of its rows."""
+        if sign := _get_sign(value):
+            return not tally.positives if sign < 0 else bool(self._positives) or not tally.negatives
+        if _consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS):
+            are_others_positive = self._positives - tally.positives > self._negatives - tally.negatives
+            return bool(self._negatives) and not (tally.positives if are_others_positive else tally.negatives)
+        return bool(self._negatives) and _consists_of(value, known.PAYMENT_WORDS)
+
+    def _repeats_signs(self, tallies: Mapping[str, ValueTally]) -> bool:
+        """Return whether a column has one value for all positive amounts, and another for all negative amounts."""
+        signs = {value: bool(tally.positives) - bool(tally.negatives) for value, tally in tallies.items()}
+        if sorted(signs.values()) != [-1, 1] or any(_get_sign(value) == -sign for value, sign in signs.items()):
+            return False
+        return any(map(_get_sign, signs)) or min(tally.rows for tally in tallies.values()) >= SIGN_ROWS_MIN
+
+    def _describe_first(self, title: str, doubt: _Doubt) -> str:
+        """Name the line of the rarest undecided value, which is the likeliest to be an exception."""
+        tallies, name = self._tallies[title], self._get_name(title)
+        value = min(doubt.values, key=lambda value: (tallies[value].rows, _get_sign(value) > 0, not is_set(value)))
+        line = tallies[value].first_line
+        if doubt.subject is _Subject.CURRENCY:
+            own = " or ".join(self._table.currencies)
+            reason = "its account is not" if self._table.read_currencies else f"the account is in {own}"
+            return f"line {line} is in {value}, but {reason}, according to {name!r}"
+        return f"line {line} has {value[:VALUE_CHARACTERS_MAX]!r} under {name!r}, which is not known as harmless"
+
+    def _explain(self, title: str, doubt: _Doubt) -> Iterator[str]:
+        """Yield a column's values as TOML comments, and then the lines that can decide them."""
+        table, tallies, undecided = self._table, self._tallies[title], set(doubt.values)
+        yield f"# The column {self._get_name(title)!r} could change {doubt.subject.value}:"
+        shown = sorted(tallies, key=lambda value: (value not in undecided, -tallies[value].rows))[:CATEGORIES_MAX]
+        width = max(len(repr(value[:VALUE_CHARACTERS_MAX])) for value in shown)
+        for value, tally in ((value, tallies[value]) for value in shown):
+            total = f", sum {whole_units(tally.total, table.scale):f}" * (table.kind is not RowKind.ACCOUNTS)
+            decision = f"undecided, first in line {tally.first_line}" if value in undecided else "harmless"
+            rows = f"{tally.rows} {'row' if tally.rows == 1 else 'rows'}"
+            yield f"#   {value[:VALUE_CHARACTERS_MAX]!r:{width}}  {rows}{total}: {decision}"
+        if len(shown) < len(tallies):
+            yield "#   and further values"
+        yield from self._list_choices(title, doubt)
+
+    def _list_choices(self, title: str, doubt: _Doubt) -> Iterator[str]:
+        table, counts = self._table, self._profiles[title].counts
+        values = list(islice(doubt.values, CATEGORIES_MAX))
+
+        def format_list(rule: str, cells: Iterable[str]) -> str:
+            lists = table.decisions.skipped if rule == "skip" else table.decisions.kept
+            return format_rule(rule, title, [*sorted(lists.get(title, frozenset()) - {ANY_SET_CELL}), *cells])
+
+        if table.kind is RowKind.ACCOUNTS and doubt.subject is not _Subject.CURRENCY and len(counts) <= _STATUSES_MAX:
+            states = ", ".join(f'{quote_toml(value, is_key=True)} = "?"' for value in counts)
+            yield '# If the column gives the state, write "open", "frozen", "blocked" or "closed" for each "?":'
+            yield f"status = {{ column = {quote_toml(title)}, values = {{ {states} }} }}"
+        unset = [value for value in doubt.values if not is_set(value)]
+        is_flag = unset and all(
+            _is_set_flag(value) or len(counts) > CATEGORIES_MAX for value in values if is_set(value)
+        )
+        if doubt.subject is _Subject.OTHER and is_flag and len(unset) < len(doubt.values):
+            yield f"{format_rule('skip', title)}  # to leave out the rows in which the column is set"
+            yield f"{format_rule('keep', title)}  # or this line, to book all rows"
+            yield f"# To leave out the other rows, write the second line and {format_list('skip', unset)}"
+            return
+        yield f"{format_list('skip', values)}  # list only the values whose rows must be left out"
+        if doubt.subject is _Subject.CURRENCY:
+            yield f"{format_list('keep', values)}  # list only the values whose amounts are in the account's currency"
+            return
+        yield f"{format_list('keep', values)}  # list only the values whose rows count as they are"
+        if doubt.subject is _Subject.OTHER:
+            yield f"# If the column only describes the rows, write {format_rule('keep', title)}"
+        can_turn = table.direction in (Direction.SIGN, Direction.ACCOUNTS) and table.kind is not RowKind.ACCOUNTS
+        if doubt.subject is _Subject.OTHER and can_turn and len(counts) <= _STATUSES_MAX:
+            sides = {-1: "debit", 0: "?", 1: "credit"}
+            pairs = (f'{quote_toml(value, is_key=True)} = "{sides[_get_sign(value)]}"' for value in counts)
+            yield '# If the column gives the direction, write this instead, with "debit" or "credit" for each "?":'
+            yield from table.side_lines
+            yield f"side = {{ column = {quote_toml(title)}, values = {{ {', '.join(pairs)} }} }}"
+
+
+def _is_set_flag(value: str) -> bool:
+    """Return whether a value is true, a time, or an amount other than zero."""
+    is_data = classify_cell(value) in (CellKind.DATE, CellKind.DECIMAL) or is_epoch_time(value)
+    return is_true(value) or (is_data and is_set(value))

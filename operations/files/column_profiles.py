@@ -1,0 +1,171 @@
+"""Summarizes the columns of a table in bounded memory, for the check of columns."""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from operations.files.cell_kinds import CellKind, classify_cell, is_set, list_unset
+from operations.files.currencies import names_currency
+
+VALUES_MAX: Final = 1000
+"""The number of distinct values that are counted per column."""
+CATEGORIES_MAX: Final = 24
+"""A column with more distinct values than this holds data, such as names, unless one value fills most rows."""
+_IDENTIFIER: Final = re.compile(r"\S+@\S+|(?=(?:\D*\d){3}).{6,}|\d{1,2}:\d\d.*|\d{5}")
+_NAME: Final = re.compile(r"\S+(?: \S+){2,}|[^\Wa-z\d][^\W\dA-Z]+,? [^\Wa-z\d][^\W\dA-Z]+")
+_CONTRADICTION_WEIGHT: Final = 20
+"""The number of confirming rows that outweigh a contradicting row, which rows out of order can produce by chance."""
+_SAMPLE_ROWS_MIN: Final = 3
+"""Fewer rows than this cannot show that a column's values never repeat."""
+
+
+class RowBlock(NamedTuple):
+    """Consecutive rows that would be booked."""
+
+    lines: Sequence[int]
+    columns: Mapping[str, Sequence[str]]
+
+
+class ColumnProfile:
+    """The counts of a column's first distinct values, and of the values that mean "not set"."""
+
+    def __init__(self) -> None:
+        self.counts, self.row_count, self._has_unset = Counter[str](), 0, False
+
+    def add(self, cells: Sequence[str]) -> None:
+        """Count the next cells."""
+        self.row_count += len(cells)
+        counts = Counter(cells)
+        if not self.is_complete:
+            new_values = () if self._has_unset else list_unset(counts)
+            self._has_unset |= bool(new_values)
+            counts = Counter({value: counts[value] for value in (counts.keys() & self.counts.keys()).union(new_values)})
+        self.counts.update(counts)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all distinct values are counted."""
+        return len(self.counts) < VALUES_MAX
+
+    @property
+    def has_amounts(self) -> bool:
+        """Whether the column holds numbers, of which some have decimals."""
+        kinds = {classify_cell(value.strip("$€£¥ ")) for value in islice(self.counts, CATEGORIES_MAX)}
+        return CellKind.DECIMAL in kinds and not kinds & {CellKind.TEXT, CellKind.DATE}
+
+    @property
+    def is_data(self) -> bool:
+        """Whether every row has a value of its own, such as an id, a time or a name, and not one of a few codes.
+
+        A column that is set in only some rows is no data, because it singles those rows out, as `deleted_at` does.
+        """
+        values = list(self.counts)
+        if not all(map(is_set, values)):
+            return False
+        if len(values) > CATEGORIES_MAX:
+            return 2 * max(self.counts.values()) <= self.row_count
+        if all(classify_cell(value) in (CellKind.DATE, CellKind.DECIMAL) for value in values):
+            return True
+        if len(values) < self.row_count or not self.row_count:
+            return all(sum(map(str.isdigit, value)) >= 8 for value in values)
+        if all(map(_IDENTIFIER.fullmatch, values)):
+            return True
+        numbers = sorted(int(value) for value in values if value.isdecimal() and len(value) < 10)
+        is_counter = len(numbers) == len(values) and numbers[-1] - numbers[0] == len(numbers) - 1
+        return len(values) >= _SAMPLE_ROWS_MIN and (is_counter or all(map(_NAME.fullmatch, values)))
+
+
+@dataclass(slots=True)
+class ValueTally:
+    """The rows that have one value in a column. Amounts are signed as they would be booked."""
+
+    first_line: int = 0
+    rows: int = 0
+    total: int = 0
+    positives: int = 0
+    negatives: int = 0
+    foreign_rows: int = 0
+    """The number of rows whose account is not in the currency that the value names."""
+
+
+def tally_values(
+    tallies: Mapping[str, ValueTally],
+    lines: Sequence[int],
+    cells: Iterable[str],
+    amounts: Sequence[int],
+    currencies: Sequence[str],
+) -> None:
+    """Add rows to the tallies of their cells. A cell without a tally is not counted."""
+    for line, cell, amount, currency in zip(lines, cells, amounts, currencies, strict=True):
+        if (tally := tallies.get(cell)) is None:
+            continue
+        tally.first_line = tally.first_line or line
+        tally.rows += 1
+        tally.total += amount
+        tally.positives += amount > 0
+        tally.negatives += amount < 0
+        tally.foreign_rows += bool(currency) and not names_currency(cell, currency)
+
+
+class BalanceEvidence:
+    """Finds the values whose rows changed a running balance by their amounts, and so were booked as they are read.
+
+    The file may start with its oldest or its newest row, and may mix the rows of several accounts.
+    """
+
+    def __init__(self, balance_title: str, titles: Sequence[str], parse: Callable[[str], int | None]) -> None:
+        """Prepare to verify the values in the columns `titles`. `parse` reads a cell in the unit of the amounts."""
+        self._balance_title, self._titles, self._parse = balance_title, titles, parse
+        self._last_rows: dict[Hashable, tuple[int, int, tuple[str, ...]]] = {}
+        """The balance, the amount and the cells of each account's last row."""
+        self._first_cells, self._row_count = list[tuple[str, ...]](), 0
+        self._votes = [defaultdict[tuple[int, str], int](int) for _ in range(2)]
+        """For each order of rows, the confirming minus the contradicting rows, by column number and value."""
+        self._confirmed_rows = [0, 0]
+
+    def add(self, block: RowBlock, amounts: Sequence[int], accounts: Iterable[Hashable]) -> None:
+        """Compare the next rows with their predecessors."""
+        balances = map(self._parse, block.columns[self._balance_title])
+        rows = zip(*(block.columns[title] for title in self._titles), strict=True)
+        self._row_count += len(amounts)
+        for account, balance, amount, cells in zip(accounts, balances, amounts, rows, strict=False):
+            if balance is None:
+                self._vote(0, cells, amount, 0)
+                self._vote(1, cells, amount, 0)
+                continue
+            if previous := self._last_rows.get(account):
+                self._vote(0, cells, amount, balance - previous[0])
+                self._vote(1, previous[2], previous[1], previous[0] - balance)
+            elif balance == amount:
+                self._vote(0, cells, amount, balance)
+            else:
+                self._first_cells.append(cells)
+            self._last_rows[account] = balance, amount, cells
+
+    def _vote(self, order: int, cells: tuple[str, ...], amount: int, change: int) -> None:
+        """Count a row. Any other change than these three means only that rows are missing or out of order."""
+        if amount and change in (amount, 0, -amount):
+            votes = self._votes[order]
+            self._confirmed_rows[order] += change == amount
+            for key in enumerate(cells):
+                if key in votes or len(votes) < VALUES_MAX * len(cells):
+                    votes[key] += 1 if change == amount else -_CONTRADICTION_WEIGHT
+
+    def list_confirmed(self, title: str) -> set[str]:
+        """Return the confirmed values of a column, which are none unless the balance fits a third of all rows.
+
+        An account's oldest row has no balance to compare with. Its value counts as confirmed if two other values are
+        and none is contradicted, because the column is then no status.
+        """
+        order, number = int(self._confirmed_rows[1] > self._confirmed_rows[0]), self._titles.index(title)
+        if 3 * self._confirmed_rows[order] < self._row_count:
+            return set()
+        votes = {value: count for (column, value), count in self._votes[order].items() if column == number}
+        confirmed = {value for value, count in votes.items() if count > 0}
+        if len(confirmed) == len(votes) > 1:
+            oldest_rows = [row[2] for row in self._last_rows.values()] if order else self._first_cells
+            confirmed.update(cells[number] for cells in oldest_rows)
+        return confirmed

@@ -1,0 +1,212 @@
+"""Proposes a mapping for a table from its titles and its first rows.
+
+A proposal is the text of a mapping file. A reader that finds it certain parses that text like any other mapping, so the
+saved file gives the same result. The check of columns runs in either case.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from itertools import pairwise, permutations
+from typing import Final
+
+from operations.files.amounts import AmountParser
+from operations.files.cell_kinds import CellKind, classify_cell
+from operations.files.csv_tables import SIGN_BY_SIDE, HeaderRow, quote_toml
+from operations.files.currencies import is_currency
+from operations.files.dates import is_epoch_time
+from operations.files.vocabulary import MINOR_TITLE_WORDS, split_words
+
+PLACEHOLDER: Final = "?"
+_BALANCE_COLUMNS_MAX: Final = 12
+_IGNORED_WORDS: Final = MINOR_TITLE_WORDS | {"in", "utc", "units"}
+
+
+class Role(Enum):
+    """The meaning of a column. Each value lists the usual titles of such a column."""
+
+    ID = (
+        "id, transaction id, txn id, tx id, trans id, transfer id, payment id, transaction no, transaction number, uuid"
+    )
+    ENTRY = (
+        "entry, entry id, entry no, journal, journal id, journal no, journal number, voucher, voucher no, belegnummer"
+    )
+    BOOKING_DATE = (
+        "booked at, booking date, booked, posted at, posted, posted date, posting date, post date, buchungstag, "
+        "buchungsdatum, date comptable, boekingsdatum, data contabile"
+    )
+    DATE = (
+        "date, day, time, timestamp, datetime, date time, transaction date, txn date, trans date, created, created at, "
+        "datum, fecha, data, dato, date operation"
+    )
+    VALUE_DATE = "value date, valuta, wertstellung, valutadatum, date de valeur, date valeur, fecha valor, data valuta"
+    AMOUNT = (
+        "amount, amt, transaction amount, net, net amount, net pay, value, betrag, umsatz, montant, importe, monto, "
+        "importo, valor, bedrag, kwota, belopp, beløb, beløp, částka"
+    )
+    MONEY_IN = "credit, credits, credit amount, paid in, money in, deposit, deposits, inflow, haben, eingang"
+    MONEY_OUT = "debit, debits, debit amount, paid out, money out, withdrawal, withdrawals, outflow, soll, ausgang"
+    GROSS = "gross, gross amount, brutto"
+    FEE = "fee, fees, commission, gebühr, frais"
+    BALANCE = "balance, running balance, closing balance, saldo, solde, kontostand, zůstatek"
+    PAYER = "debit account, debit account id, from, from account, from account id, source account, payer, sender"
+    PAYEE = "credit account, credit account id, to, to account, to account id, destination account, payee, recipient"
+    ACCOUNT = "account, account id, account no, account number, payee account, konto, kontonummer, compte, cuenta"
+    COUNTERPARTY = "counterparty, counterparty account, counterparty id, contra account, gegenkonto"
+    NAME = "name, account name, merchant, beneficiary, counter party, empfänger, auftraggeber, naam, nom, nombre"
+    REFERENCE = "reference, ref, payment reference, end to end id, referenz, kundenreferenz, référence, referencia"
+    DESCRIPTION = (
+        "description, transaction description, details, narrative, narration, memo, text, purpose, particulars, "
+        "verwendungszweck, buchungstext, beschreibung, libellé, concepto, descripción, causale, descrizione, "
+        "descrição, omschrijving, mededelingen, opis, tytuł, popis"
+    )
+    CURRENCY = "currency, currency code, ccy, währung, devise, moneda"
+
+
+def _simplify_title(title: str) -> str:
+    words = [word for word in split_words(title) if not is_currency(word)]
+    if words[-2:] in (["paid", "in"], ["money", "in"]):
+        return " ".join(words)
+    return " ".join(word for word in words if word not in _IGNORED_WORDS)
+
+
+_ROLE_BY_TITLE: Final = {_simplify_title(title): role for role in Role for title in role.value.split(", ")}
+
+
+def choose_header(candidates: Iterable[HeaderRow]) -> HeaderRow | None:
+    """Return the likeliest header of a table with unknown titles, or None if no row has the form of a header."""
+
+    def rank(header: HeaderRow) -> tuple[int, int, int]:
+        titles = list(filter(None, header.cells))
+        is_as_wide = len(header.sample_rows[0]) == len(header.cells)
+        return (
+            sum(_simplify_title(title) in _ROLE_BY_TITLE for title in titles),
+            len(titles) * is_as_wide,
+            -header.number,
+        )
+
+    headers = (
+        header
+        for header in candidates
+        if header.sample_rows and {CellKind.TEXT} == set(map(classify_cell, filter(None, header.cells)))
+    )
+    return max(headers, key=rank, default=None)
+
+
+def is_minor_title(title: str) -> bool:
+    """Return whether a title says that its amounts are in minor units."""
+    return not MINOR_TITLE_WORDS.isdisjoint(split_words(title))
+
+
+class Proposal:
+    """The lines of one table of a mapping."""
+
+    def __init__(self, section: str, samples: Mapping[str, Sequence[str]]) -> None:
+        """Start the table `section`, given the first cells of each column by title."""
+        self._samples = {title: list(filter(None, cells)) for title, cells in samples.items() if title}
+        self.lines, self._used = [f"[{section}]"], set[str]()
+        self.is_certain = True
+        """Whether the file leaves no choice for any field."""
+
+    @classmethod
+    def for_header(cls, section: str, header: HeaderRow) -> "Proposal":
+        """Start a proposal for a CSV file."""
+        return cls(section, {title: header.list_samples(index) for index, title in enumerate(header.cells)})
+
+    @property
+    def text(self) -> str:
+        """The contents of the mapping file."""
+        return "\n".join(self.lines)
+
+    def find(self, *roles: Role) -> list[str]:
+        """Return the unused titles of the first role that has any."""
+        titles = (
+            [title for title in self.list_unused() if _ROLE_BY_TITLE.get(_simplify_title(title)) is role]
+            for role in roles
+        )
+        return next(filter(None, titles), [])
+
+    def list_unused(self) -> list[str]:
+        """Return the titles that no field has taken."""
+        return [title for title in self._samples if title not in self._used]
+
+    def add(self, field: str, titles: Sequence[str], guesses: Sequence[str] = ()) -> str:
+        """Map a required field, and return its title. The field is certain only if there is one of `titles`."""
+        first, *others = titles or guesses or [PLACEHOLDER]
+        comment = "" if titles else "  # a guess" if guesses else "  # the title of its column"
+        comment += f"{',' if comment else '  #'} or {', '.join(map(quote_toml, others[:5]))}" if others else ""
+        self.add_line(f"{field} = {quote_toml(first)}{comment}", [first], is_certain=not comment)
+        return first
+
+    def add_optional(self, field: str, *roles: Role) -> None:
+        """Map a field if exactly one column has its role."""
+        if len(titles := self.find(*roles)) == 1:
+            self.add(field, titles)
+
+    def add_list(self, field: str, titles: Sequence[str]) -> None:
+        """Map a field that takes several columns, unless there are none."""
+        if titles:
+            self.add_line(f"{field} = [{', '.join(map(quote_toml, titles))}]", titles)
+
+    def add_line(self, line: str, titles: Iterable[str] = (), *, is_certain: bool = True) -> None:
+        """Add a line that uses the columns `titles`."""
+        self.lines.append(line)
+        self._used.update(titles)
+        self.is_certain &= is_certain
+
+    def add_date(self, field: str) -> None:
+        """Map the booking date, which a file's only column of dates gives under any title."""
+        dates = [
+            title
+            for title in self.list_unused()
+            if self._samples[title]
+            and all(classify_cell(cell) is CellKind.DATE or is_epoch_time(cell) for cell in self._samples[title])
+        ]
+        titled = (self.find(role) for role in (Role.BOOKING_DATE, Role.DATE, Role.VALUE_DATE))
+        titles = next(filter(None, ([title for title in titles if title in dates] or titles for titles in titled)), [])
+        self.add(field, titles or [title for title in dates if not self._samples[title][0].isdecimal()], dates)
+
+    def add_amount(self, field: str, minor_field: str) -> str:
+        """Map the amount and return its title. A running balance identifies that column under any title."""
+        titles = self.find(Role.AMOUNT) or list(dict.fromkeys(self._find_balanced_amounts()))
+        guesses = [title for title in self.list_numbers() if title not in self.find(Role.BALANCE)]
+        return self.add(minor_field if is_minor_title(next(iter(titles or guesses), "")) else field, titles, guesses)
+
+    def add_side(self, amount_title: str) -> None:
+        """Map the only column that names both sides, if the amounts have no signs."""
+        titles = [
+            title
+            for title in self.list_unused()
+            if {SIGN_BY_SIDE.get(cell.lower()) for cell in self._samples[title]} == {-1, 1}
+        ]
+        if len(titles) == 1 and min(self._parse_numbers(amount_title), default=-1) >= 0:
+            self.add("side", titles)
+
+    def list_numbers(self) -> list[str]:
+        """Return the unused columns of numbers, starting with those that have decimals."""
+        titles = [title for title in self.list_unused() if self._parse_numbers(title)]
+        return sorted(titles, key=lambda title: all(map(str.isdecimal, self._samples[title])))
+
+    def list_prose(self) -> list[str]:
+        """Return the unused columns in which all rows differ, and most rows have several words."""
+        return [
+            title
+            for title, cells in self._samples.items()
+            if title not in self._used
+            and len(set(cells)) == len(cells) > 2
+            and 2 * sum(len(split_words(cell)) > 1 for cell in cells) > len(cells)
+        ]
+
+    def _parse_numbers(self, title: str) -> list[int]:
+        cells = self._samples.get(title, [])
+        with suppress(ValueError):
+            parser = AmountParser(enumerate(cells), "", 8)
+            return [parser.parse(cell) for cell in cells]
+        return []
+
+    def _find_balanced_amounts(self) -> Iterator[str]:
+        columns = {title: self._parse_numbers(title) for title in self.list_numbers()[:_BALANCE_COLUMNS_MAX]}
+        for (title, amounts), (_, balances) in permutations(columns.items(), 2):
+            changes = [after - before for before, after in pairwise(balances)]
+            if len(set(amounts)) > 1 and (changes == amounts[1:] or [-change for change in changes] == amounts[:-1]):
+                yield title

@@ -1,0 +1,130 @@
+"""The titles and values that the check of columns knows as harmless.
+
+A harmless word that is missing here only costs the user one line in a mapping. Add a word only if it
+cannot mean that a row failed, was withdrawn, or moved its money the other way.
+"""
+
+import re
+import unicodedata
+from enum import Enum
+from typing import Final
+
+
+def split_words(text: str) -> list[str]:
+    """Return the lower-case words of a title or a cell, without accents and digits. `bookedAt` has two words."""
+    spaced = re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", text[:200])
+    plain = "".join(part for part in unicodedata.normalize("NFKD", spaced) if not unicodedata.combining(part))
+    return re.findall(r"[^\W\d_]+", plain.casefold())
+
+
+def _parse_words(text: str) -> frozenset[str]:
+    return frozenset(word for part in text.split() for word in split_words(part))
+
+
+class RowKind(Enum):
+    """The meaning of a file's rows, which decides the harmless statuses."""
+
+    PAYMENTS = "payments"
+    """Payments that have been made."""
+    PAYROLL = "payroll"
+    """Payments that are still to be made."""
+    HOLDS = "holds"
+    ACCOUNTS = "accounts"
+
+
+SETTLED_WORDS: Final = _parse_words("""
+posted booked settled cleared complete completed success successful succeeded executed applied processed
+committed reconciled gebucht verbucht ausgeführt abgeschlossen erfolgreich exécuté effectué terminé comptabilisé
+eseguito eseguita contabilizzato completato realizado realizada completado contabilizado concluído voltooid geboekt
+uitgevoerd bokförd
+""")
+"""The statuses that only a payment that has moved its money can have."""
+_VALID_WORDS: Final = "ok okay active valid normal aktiv actif activo attivo"
+HARMLESS_STATUSES: Final = {
+    RowKind.PAYMENTS: SETTLED_WORDS | _parse_words(f"{_VALID_WORDS} book done paid final captured confirmed bezahlt"),
+    RowKind.PAYROLL: _parse_words(f"{_VALID_WORDS} approved ready pay payable due freigegeben genehmigt validé"),
+    RowKind.HOLDS: _parse_words(f"{_VALID_WORDS} open pending held hold reserved authorized authorised offen"),
+    RowKind.ACCOUNTS: _parse_words(f"{_VALID_WORDS} open enabled verified offen ouvert"),
+}
+STATUS_FILLERS: Final = _parse_words(
+    "is was has payment transaction transfer umsatz at on date time flag to successfully"
+)
+"""The words that may accompany a harmless status, as in `Payment completed` or the title `is_active`."""
+STATUS_TITLE_WORDS: Final = _parse_words("status state statut état estado stato stan stav sts result outcome stage")
+
+DESCRIPTIVE_TITLE_WORDS: Final = _parse_words("""
+note notes memo comment comments remark remarks description desc descr details detail narrative narration text message
+purpose subject particulars label labels tag tags title info information reference references ref invoice order
+receipt cheque check mandate symbol slip document doc voucher batch file sequence seq line row index position uuid
+guid key hash trace correlation request session idempotency external channel method medium rail scheme network gateway
+provider processor platform device terminal app browser ip source origin system card brand mcc category subcategory
+branch office store shop site location region district area country city town street address zip postal postcode zone
+timezone department dept division team cost center centre project campaign product plan tier segment sku item quantity
+qty name firstname lastname surname first last middle full nickname payee payer beneficiary recipient sender receiver
+counterparty counter party partner merchant vendor supplier customer client member owner holder user username employee
+emp staff personnel worker manager agent teller cashier clerk operator author contact email mail phone mobile tel
+company employer organization organisation org entity tenant bank iban bic swift sort routing account acct job role
+grade gender birth dob language locale nationality marital created creation updated modified entered imported exported
+inserted opened hire hired start date datetime time timestamp day week month quarter year period frequency value
+booking posting effective due balance bal running amount gross net fee fees tax vat rate fx exchange hours days salary
+pay wage bonus overtime deductions pension insurance url who
+notiz bemerkung kommentar beschreibung verwendungszweck buchungstext referenz kundenreferenz mandatsreferenz gläubiger
+beleg belegnummer kanal filiale kategorie abteilung kostenstelle vorname nachname empfänger auftraggeber begünstigter
+zahlungspflichtiger zahlungsempfänger mitarbeiter personalnummer kunde konto kontonummer auftragskonto blz datum
+buchungstag buchungsdatum wertstellung valuta valutadatum uhrzeit monat saldo kontostand betrag brutto netto steuer
+gebühr libellé commentaire catégorie canal agence nom prénom compte solde montant valeur concepto descripción nota
+notas referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo descrição
+omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek
+""")
+"""The words of titles whose columns only describe a row."""
+TITLE_FILLERS: Final = _parse_words("""
+id ids no nr num number code type at on by of in to from for the and de du utc local payment transaction txn tx trans
+transfer entry our your their other internal original orig foreign end per total
+""")
+"""The words that may accompany a descriptive word in a title. Single letters may too."""
+ID_TITLE_WORDS: Final = _parse_words("id no nr num number payment transaction txn tx trans transfer entry")
+KIND_TITLE_WORDS: Final = _parse_words("type kind class typ art tipo kontoart")
+VERSION_TITLE_WORDS: Final = _parse_words("version ver revision rev")
+ORIGINAL_TITLE_WORDS: Final = _parse_words(
+    "original orig foreign fx instructed presentment fremdwährung originalwährung"
+)
+"""The words that mark a currency as that of a purchase abroad, and not that of the booked amount."""
+BALANCE_TITLE_WORDS: Final = _parse_words("balance bal saldo solde kontostand zůstatek guthaben")
+
+MAJOR_TITLE_WORDS: Final = (
+    TITLE_FILLERS
+    | BALANCE_TITLE_WORDS
+    | _parse_words("""
+amount amt sum value net gross price money paid pay payout salary wage credit credits debit debits cr dr out deposit
+deposits withdrawal withdrawals inflow outflow fee fees commission tax overdraft limit closing final posted signed
+major betrag umsatz summe soll haben netto brutto auszahlungsbetrag montant à payer importe monto importo valor
+montante bedrag kwota belopp beløb beløp částka
+""")
+)
+"""The words of titles under which whole numbers are known to be major units."""
+MINOR_TITLE_WORDS: Final = _parse_words(
+    "cent cents minor pence pennies centimes centavos rappen öre øre paise kobo subunits"
+)
+MULTIPLE_TITLE_WORDS: Final = _parse_words("thousand thousands million millions tsd mio teur keur kusd micros millis")
+"""The words of titles under which even numbers with decimals are not in major units."""
+
+CHANNEL_WORDS: Final = _parse_words("""
+web online internet app mobile ios android api pos atm branch teller counter phone ussd sms kiosk ecommerce card cash
+cheque wire ach sepa swift bacs chaps fps pix upi bank visa mastercard amex paypal contactless
+""")
+"""The values that say only how a payment was made."""
+PAYMENT_WORDS: Final = CHANNEL_WORDS | _parse_words("""
+payment transfer purchase sale fee fees charge interest salary payroll wage rent tax dividend commission deposit
+withdrawal topup top up payout direct debit credit standing order bill internal external incoming outgoing instant
+domestic international cashback bonus loan repayment subscription invoice income expense p lastschrift gutschrift
+überweisung dauerauftrag kartenzahlung entgelt zinsen gehalt virement prélèvement carte transferencia bonifico
+""")
+"""The values that name a kind of payment. They are harmless only if something else gives each row's direction."""
+REFUND_WORDS: Final = _parse_words(
+    "refund reversal return chargeback erstattung rückerstattung remboursement reembolso"
+)
+PAY_WORDS: Final = CHANNEL_WORDS | _parse_words("""
+salary wage wages bonus overtime commission expenses allowance pension regular monthly weekly hourly employee
+contractor full part time permanent payment transfer gehalt lohn salaire
+""")
+"""The values that name a kind of pay."""

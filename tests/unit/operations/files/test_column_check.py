@@ -1,0 +1,235 @@
+"""Tests that the import, `match` and a payroll book a file only if they understand every column that matters."""
+
+import random
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from apps.jobs.payroll import read_payroll
+from apps.jobs.payroll_mapping import read_payroll_mapping
+from apps.matching.reader import ReadOptions
+from apps.matching.settlement import read_mapping
+from engine.core.settings import Ledger
+from engine.exit_codes import EngineStopped
+from operations.common.values import parse_id
+from operations.files.errors import MatchingError, list_details
+from operations.history_import.problems import BadRows
+from postingengine import id_of_name
+from tests.support.apps import statement_files
+from tests.support.apps.old_books import import_books, read_rows, write_parquet
+from tests.support.apps.statement_files import EURO
+from tests.support.seeds import seeds
+
+Reader = Callable[..., list[int]]
+ACCOUNTS = "id\nann\nbank\n"
+
+
+def build_file(title: str, cells: Sequence[str], amounts: Sequence[object] = (), amount_title: str = "amount") -> str:
+    """Return a file that all three readers accept. By default, row `n` has the amount `n`."""
+    amounts = amounts or [f"{number}.00" for number in range(1, len(cells) + 1)]
+    rows = enumerate(zip(amounts, cells, strict=True), 1)
+    lines = (f"{number};2024-03-14;name:ann;bank;{amount};{cell}\n" for number, (amount, cell) in rows)
+    return f"id;date;account;counterparty;{amount_title};{title}\n{''.join(lines)}"
+
+
+def read_history(folder: Path, text: str | bytes, rules: str = "") -> list[int]:
+    data = folder / f"data{len(list(folder.iterdir()))}"
+    import_books(data, accounts=ACCOUNTS, transfers=text, mapping=f"[transfers]\n{rules}")
+    return [post.amount if post.credit == id_of_name("ann").bytes else -post.amount for post in read_rows(data)]
+
+
+def read_statement(folder: Path, text: str, rules: str = "") -> list[int]:
+    net = "" if "net =" in rules else 'net = "amount"'
+    (folder / "bank.toml").write_text(f'[columns]\ndate = "date"\n{net}\n{rules}')
+    (statement,) = statement_files.read(folder, text, told=ReadOptions(mapping=read_mapping(folder / "bank.toml")))
+    return [line.amount for line in statement.lines]
+
+
+def read_payments(folder: Path, text: str, rules: str = "") -> list[int]:
+    (folder / "pay.toml").write_text(f"[columns]\n{rules}")
+    return read_payroll(text, EURO, parse_id, mapping=read_payroll_mapping(folder / "pay.toml")).amounts
+
+
+def refuse(read: Callable[..., object], *arguments: object, **options: object) -> str:
+    with pytest.raises((BadRows, MatchingError)) as raised:
+        read(*arguments, **options)
+    return "\n".join(getattr(raised.value, "problems", None) or [str(raised.value), *list_details(raised.value)])
+
+
+def find_line(output: str, start: str) -> str:
+    (line,) = re.findall(rf"(?m)^ *({start}.*)", output)
+    return line
+
+
+ALL_READERS = pytest.mark.parametrize("read", [read_history, read_statement, read_payments])
+STATEMENT_READERS = pytest.mark.parametrize("read", [read_history, read_statement])
+
+
+@ALL_READERS
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [("txn_status", ("ok", "RJCT", "void")), ("Tila", ("OK", "hylätty", "")), ("currency_code2", ("€", "KES", "USD"))],
+)
+def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, title: str, cells) -> None:
+    output = refuse(read, tmp_path, text := build_file(title, [*cells, cells[1]]))
+    assert re.search(f"'{cells[1]}' +2 rows, sum 6.00: undecided, first in line 3", output)
+    assert re.search(f"'{cells[0]}' +1 row, sum 1.00: harmless", output)
+    skip, keep = find_line(output, "skip"), find_line(output, "keep")
+    assert (read(tmp_path, text, skip), read(tmp_path, text, keep)) == ([100], [100, 200, 300, 400])
+    assert f"'{cells[2]}'" in refuse(read, tmp_path, text, f'skip.{title} = ["{cells[1]}"]')
+    with pytest.raises((EngineStopped, MatchingError), match="in both `skip` and `keep`"):
+        read(tmp_path, text, f"{skip}\n{keep}")
+
+
+@ALL_READERS
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [
+        ("status", ["FAILED"] * 2),
+        ("livemode", ["true", "false"]),
+        ("is_active", ["0", "0"]),
+        ("version", ["1", "2", "3"]),
+        ("type", ["payment", "refund"]),
+        ("channel", ["posted", "expired"]),
+        ("", ["", "x"]),
+        ("replaced_by", ["", "TX-1000234"]),
+        ("error", ["none"] * 1500 + [f"timeout {number}" for number in range(1100)]),
+        ("gone", [f"2024-01-01 10:{number // 60:02}:{number % 60:02}" for number in range(2500)] + [""]),
+    ],
+)
+def test_column_that_singles_out_rows_is_refused(tmp_path: Path, read: Reader, title: str, cells) -> None:
+    assert "is not known as harmless" in refuse(read, tmp_path, build_file(title, cells))
+
+
+@ALL_READERS
+def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None:
+    columns = {
+        "Notes": ("", "call Bo", "ok"),
+        "Channel": ("partner", "partner", "shop"),
+        "via": ("web", "ATM", "web"),
+        "Cost center": ("10", "10", "20"),
+        "is_test": ("false", "false", "false"),
+        "deleted_at": ("", "", ""),
+        "is_active": ("1", "1", "1"),
+        "version": ("1", "1", "1"),
+        "Měna": ("EUR", "€", "eur"),
+        "Original currency": ("USD", "", ""),
+        "Kirjattu": ("2024-03-14 10:00", "2024-03-14 11:00", "2024-03-14 11:00"),
+        "Arkistotunnus": ("A-100234", "A-100871", "A-100902"),
+        "Saaja": ("Ann Berg", "Bo Lund", "Oy Kala ja Liha"),
+    }
+    text = build_file(";".join(columns), list(map(";".join, zip(*columns.values(), strict=True))))
+    assert read(tmp_path, text) == [100, 200, 300]
+
+
+@pytest.mark.parametrize("read", [read_statement, read_payments])
+@pytest.mark.parametrize("seed", seeds(5, 200))
+def test_invented_marks_are_never_booked(tmp_path: Path, read: Reader, seed: int) -> None:
+    generator = random.Random(seed)
+    title, good, *bad = ("".join(generator.choices("qxzvkj", k=generator.randint(4, 7))) + end for end in "abcd")
+    good, bad = generator.choice(((good, bad), ("", bad), (good, [""]), ("0", ["1"]), ("Y", ["N"]), ("7", ["8", "19"])))
+    cells = [good, bad[0], *generator.choices([good, good, *bad], k=generator.choice((0, 1, 5, 60)))]
+    generator.shuffle(cells)
+    text = build_file(title, cells)
+    assert repr(title) in refuse(read, tmp_path, text)
+    amounts = read(tmp_path, text, f"skip.{title} = {bad}\nkeep.{title} = {[good]}")
+    assert amounts == [100 * number for number, cell in enumerate(cells, 1) if cell == good]
+
+
+@pytest.mark.parametrize(
+    ("read", "field"), [(read_history, "amount"), (read_statement, "net"), (read_payments, "amount")]
+)
+def test_title_of_the_amounts_must_fit_their_currency_and_unit(tmp_path: Path, read: Reader, field: str) -> None:
+    for title in ("amount_cents", "Summa senteissä"):
+        text, rule = build_file("note", [""], [1250], title), f'{field} = "{title}"\n'
+        output = refuse(read, tmp_path, text, rule)
+        minor_line = find_line(output, r"\w*minor")
+        assert read(tmp_path, text, rule * (read is not read_payments) + minor_line) == [1250]
+        assert read(tmp_path, text, rule + find_line(output, "keep")) == [125000]
+    for title in ("Amount (USD)", "amount_usd"):
+        assert "is in USD" in refuse(read, tmp_path, build_file("note", [""], (), title), f'{field} = "{title}"')
+    assert read(tmp_path, build_file("note", [""], (), "Summa EUR"), f'{field} = "Summa EUR"') == [100]
+
+
+@STATEMENT_READERS
+def test_unknown_side_is_translated_or_repeats_the_signs(tmp_path: Path, read: Reader) -> None:
+    text = build_file("D/K", "KDK")
+    side = find_line(refuse(read, tmp_path, text), "side").replace("?", "credit")
+    assert read(tmp_path, text, side) == read(tmp_path, text.replace(";2.00", ";-2.00")) == [100, -200, 300]
+
+
+@STATEMENT_READERS
+def test_running_balance_proves_only_the_values_that_moved_it(tmp_path: Path, read: Reader) -> None:
+    rows = ["alfa;11.00", "beta;13.00", "gamma;16.00", "beta;20.00"]
+    assert read(tmp_path, build_file("Laji;Jäljellä", rows)) == [100, 200, 300, 400]
+    rows = ["beta;11.00", "beta;13.00", "gamma;13.00", "beta;17.00"]
+    assert find_line(refuse(read, tmp_path, build_file("Laji;Jäljellä", rows)), "skip").startswith(
+        'skip.laji = ["gamma"]'
+    )
+
+
+def test_refund_between_two_accounts_can_be_turned_around(tmp_path: Path) -> None:
+    text = "id,date,debit,credit,amount,type\n1,2024-03-04,bank,ann,5,payment\n2,2024-03-05,bank,ann,2,refund\n"
+    output = refuse(read_history, tmp_path, text)
+    rules = "\n".join(find_line(output, start) for start in ("account =", "counterparty =", "side ="))
+    assert "'refund'" in refuse(read_history, tmp_path, text, find_line(output, "side =").replace("?", "credit"))
+    assert read_history(tmp_path, text, rules.replace("?", "debit", 1).replace("?", "credit")) == [500, -200]
+
+
+def test_currency_of_each_row_must_be_that_of_its_account(tmp_path: Path) -> None:
+    files = {"accounts": "id,ledger\na,EUR\nb,EUR\nc,USD\nd,USD\n", "is_dry_run": True}
+    files["ledgers"] = [Ledger(1, "EUR", 2), Ledger(2, "USD", 2)]
+    text = "id,date,debit,credit,amount,Whg\n1,2024-03-04,a,b,5,EUR\n2,2024-03-04,c,d,5,USD\n"
+    assert import_books(tmp_path / "data", transfers=text, **files).transfers == 2
+    assert "is in USD" in refuse(import_books, tmp_path / "data", transfers=text.replace("c,d", "a,b"), **files)
+
+
+def test_ignored_parquet_columns_may_have_any_type(tmp_path: Path) -> None:
+    columns = {"id": [1], "date": ["2024-03-04"], "debit": ["bank"], "credit": ["ann"], "amount": [5]}
+    assert read_history(tmp_path, write_parquet(columns | {"tags": [["a"]], "rate": [1e300]})) == [500]
+    assert "under 'test'" in refuse(read_history, tmp_path, write_parquet(columns | {"test": [True]}))
+
+
+def test_total_of_a_payroll_may_include_the_skipped_lines(tmp_path: Path) -> None:
+    text, rule = "account,amount,status\nname:a,5,approved\nname:b,6,draft\nTotal,11,\n", 'skip.status = ["draft"]'
+    assert read_payments(tmp_path, text, rule) == read_payments(tmp_path, text.replace("11", "5"), rule) == [500]
+    assert "has the total 12" in refuse(read_payments, tmp_path, text.replace("11", "12"), rule)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Date,Description,Amount,Balance\n2026-12-16,Rent,250.00,250.00\n2026-12-17,Fee,-4.90,245.10\n",
+        "Posted Date,Memo,Paid out,Paid in\n2026-12-16,Rent,,250.00\n2026-12-17,Fee,4.90,\n",
+        "Konto 1\nBuchungstag;Valuta;Text;Umsatz;S/H\n16.12.26;18.12.26;Rent;250,00;H\n17.12.26;18.12.26;Fee;4,90;S\n",
+        "Päivä;Text;Määrä;Jäljellä\n2026-12-16;Rent;250,00;300,00\n2026-12-17;Fee;-4,90;295,10\n",
+        "created,description,amount_cents\n1797415270,Rent,25000\n1797501670,Fee,-490\n",
+    ],
+)
+def test_plain_bank_file_is_read_with_a_mapping_that_can_be_saved(tmp_path: Path, text: str) -> None:
+    (statement,) = statement_files.read(tmp_path, text)
+    lines = [(line.day.day, line.amount, line.text) for line in statement.lines]
+    assert lines == [(16, 25000, "Rent"), (17, -490, "Fee")]
+    (tmp_path / "saved.toml").write_text("\n".join(statement.proposed_lines))
+    options = ReadOptions(mapping=read_mapping(tmp_path / "saved.toml"))
+    assert statement_files.read(tmp_path, text, told=options)[0].lines == statement.lines
+
+
+def test_ambiguous_file_gets_a_proposal_that_works(tmp_path: Path) -> None:
+    output = refuse(statement_files.read, tmp_path, text := "Date;Määrä\n2026-12-16;2,50\n")
+    assert read_statement(tmp_path, text, find_line(output, "net")) == [250]
+    output = refuse(read_payments, tmp_path, text := "Employee;Salary\nname:a;2,50\n")
+    assert read_payments(tmp_path, text, output.partition("[columns]")[2]) == [250]
+    output = refuse(read_history, tmp_path, text := "Date,Description,Amount,Balance\n2024-12-16,Rent,-2.50,7.50\n")
+    rules = output.rpartition("[transfers]")[2].replace("?", "ann", 1).replace("?", "bank")
+    assert read_history(tmp_path, text, rules) == [-250]
+
+
+def test_import_reads_usual_titles_without_a_mapping(tmp_path: Path) -> None:
+    text = "Export\nTransaction ID,Created at,From,To,amount_cents,Memo\nt1,2024-03-04,bank,ann,1250,Rent\n"
+    assert read_history(tmp_path, text) == [1250]
+    entries = "Journal No,Date,Account,debit_cents,credit_cents\nJ1,2024-03-04,bank,99,\nJ1,2024-03-04,ann,,99\n"
+    import_books(tmp_path / "books", accounts=ACCOUNTS, entries=entries)
+    assert [post.amount for post in read_rows(tmp_path / "books")] == [99]
