@@ -13,27 +13,27 @@ Calls leave earlier in three cases:
 - The client has few calls in progress, so that waiting would only add latency.
 - A frame of reads is full, and the lane has few posts. The leader can then work while the client prepares more reads.
   Posts are never divided in this way, because a second log record costs more than the overlap gains.
-- They have waited as long as the client's calls could need for processing. Any longer wait is for a distant replica or
-  a slow disk, and those can serve several messages at once.
+- They have waited as long as `round_trips` allows. Any longer wait is for a distant replica or a slow disk, and those
+  can serve several messages at once.
 
 Each leader has its own lane, so a slow group delays no other group. The stream ends if its leader is unresponsive, and
 the lane's calls then go through a router. Use this module only on the client's event loop.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from postingengine.faults import ErrorStatus
 from postingengine.sending.read_batcher import FRAME_READS, ReadBatcher
+from postingengine.sending.round_trips import RoundTrips
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import SingleResult
 
 FEW_CALLS_MAX: Final = 4
 """While the client's lanes have at most this many calls, none waits for a message in flight."""
-WAIT_S_PER_CALL: Final = 0.003
-WAIT_S_MAX: Final = 0.03
 READS_PER_POST_MIN: Final = 4
 """A full frame leaves early only if it has this many reads per transfer in the lane."""
 POST_BYTES_MAX: Final = 127 << 10
@@ -88,7 +88,12 @@ class Lane:
         self._waiting_rows = self._waiting_bytes = 0
         self.is_always_shared = False
         """Whether even a single post is marked as shared, so that the leader hands it back instead of waiting."""
-        self._batches_in_flight = self._rows_in_flight = 0
+        self._rows_in_flight = 0
+        self._batches_sent_s = deque[float]()
+        """The times at which the batches in flight left."""
+        self._timed_reads_sent_s: float | None = None
+        """The time at which the oldest pending reads left, until their first result arrives."""
+        self._post_trips, self._read_trips = RoundTrips(), RoundTrips()
         self._awaits_posts = self._awaits_reads = False
         """The kind of response that ends the newest message."""
         self._is_scheduled = False
@@ -118,9 +123,9 @@ class Lane:
 
     def end_posts(self, row_count: int) -> None:
         """Record the end of a batch, after its callers have been woken."""
-        self._batches_in_flight -= 1
+        self._post_trips.record(self._batches_sent_s.popleft(), self._loop.time())
         self._rows_in_flight -= row_count
-        self._awaits_posts = self._awaits_posts and self._batches_in_flight > 0
+        self._awaits_posts = self._awaits_posts and bool(self._batches_sent_s)
         if self._is_scheduled or not self._has_calls_to_send():
             return
         if not self._awaits_posts:
@@ -130,6 +135,9 @@ class Lane:
 
     def record_read_results(self) -> None:
         """Record a frame of results, after its callers have been woken."""
+        if self._timed_reads_sent_s is not None:
+            self._read_trips.record(self._timed_reads_sent_s, self._loop.time())
+            self._timed_reads_sent_s = None
         if self._awaits_reads:
             self._awaits_reads = False
             if not self._is_scheduled and self._has_calls_to_send():
@@ -146,7 +154,7 @@ class Lane:
     def _schedule_read(self, reads: ReadBatcher) -> None:
         is_full = reads.unsent_count >= FRAME_READS and self._stream.is_ready
         if is_full and reads.unsent_count >= READS_PER_POST_MIN * (self._rows_in_flight + self._waiting_rows):
-            self._stream.write_message(reads.take_frames(), None)
+            self._stream.write_message(self._take_frames(), None)
         elif not self._is_scheduled:
             self._schedule()
 
@@ -155,15 +163,14 @@ class Lane:
         if not (self._awaits_posts or (self._awaits_reads and not self._waiting_rows)):
             self._send_soon()
         elif self._timer is None:
-            call_count = sum([lane._count_calls() for lane in self._lanes])
-            due_s = self._sent_s + min(WAIT_S_PER_CALL * call_count, WAIT_S_MAX)
-            if call_count <= FEW_CALLS_MAX or due_s <= self._loop.time():
+            due_s = self._sent_s + (self._post_trips if self._awaits_posts else self._read_trips).wait_s
+            if due_s <= self._loop.time() or sum([lane._count_calls() for lane in self._lanes]) <= FEW_CALLS_MAX:
                 self._send_soon()
             else:
                 self._timer = self._loop.call_at(due_s, self._send)
 
     def _may_send_posts(self) -> bool:
-        return self._waiting_rows > 0 and self._batches_in_flight < self._owner.calls_max
+        return self._waiting_rows > 0 and len(self._batches_sent_s) < self._owner.calls_max
 
     def _has_calls_to_send(self) -> bool:
         return self._may_send_posts() or (self._stream.reads is not None and self._stream.reads.unsent_count > 0)
@@ -196,14 +203,21 @@ class Lane:
         if self._may_send_posts():
             self._waiting_rows = self._waiting_bytes = 0
             request = self._owner.build_request(self)
-        frames = [] if stream.reads is None else stream.reads.take_frames()
+        frames, now_s = self._take_frames(), self._loop.time()
         if request is not None:
-            self._batches_in_flight += 1
+            self._batches_sent_s.append(now_s)
             self._rows_in_flight += request.row_count
         elif not frames:
             return
-        self._sent_s, self._awaits_posts, self._awaits_reads = self._loop.time(), request is not None, request is None
+        self._sent_s, self._awaits_posts, self._awaits_reads = now_s, request is not None, request is None
         stream.write_message(frames, request)
+
+    def _take_frames(self) -> list[bytes]:
+        if (reads := self._stream.reads) is None or not reads.unsent_count:
+            return []
+        if not reads.pending_count:  # Otherwise the next result could belong to an earlier message.
+            self._timed_reads_sent_s = self._loop.time()
+        return reads.take_frames()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

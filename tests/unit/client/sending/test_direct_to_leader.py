@@ -254,8 +254,8 @@ async def test_client_posts_to_a_leader_without_an_asyncio_task_and_batches_conc
 
 async def test_posts_that_wait_in_the_lane_of_a_lost_leader_go_through_the_router(there, monkeypatch):
     monkeypatch.setattr("postingengine.sending.stream.LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
-    monkeypatch.setattr("postingengine.sending.lane.WAIT_S_PER_CALL", WAIT_S_MAX)
-    monkeypatch.setattr("postingengine.sending.lane.WAIT_S_MAX", WAIT_S_MAX)
+    monkeypatch.setattr("postingengine.sending.round_trips.WAIT_S_MIN", WAIT_S_MAX)
+    monkeypatch.setattr("postingengine.sending.round_trips.WAIT_S_MAX", WAIT_S_MAX)
     async with AsyncClient(there.served.address) as client, asyncio.timeout(WAIT_S_MAX):
         await post_until_used(client, "leader")
         leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]

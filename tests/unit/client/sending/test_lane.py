@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from postingengine.read_frames import decode_requests, encode_results
-from postingengine.sending import lane as lanes
 from postingengine.sending.lane import FEW_CALLS_MAX, Lane, PostRequest
 from postingengine.sending.read_batcher import FRAME_READS, ReadBatcher
+from postingengine.sending.round_trips import PERIOD_S, WAIT_S_MAX, WAIT_S_MIN, RoundTrips
 from tests.support.fake_time import let_pass, standing_still
 
 MANY = 2 * FEW_CALLS_MAX
@@ -103,11 +103,36 @@ async def test_calls_for_a_distant_leader_overlap_up_to_the_limit_of_batches():
     leader = Leader()
     for _ in range(6):
         await leader.call(reads=1, posts=MANY // 2)
-        let_pass(1.01 * lanes.WAIT_S_MAX)
+        let_pass(1.01 * WAIT_S_MAX)
         await settle()
     assert leader.messages == [(1, MANY // 2)] * 4 + [(1, 0)] * 2
     await leader.respond_to_posts()
     assert leader.messages[6:] == [(0, MANY)]
+
+
+@pytest.mark.parametrize("kind", ["posts", "reads"])
+@pytest.mark.parametrize(("shortest_s", "message_count"), [(0.02, 10), (0.001, 9)], ids=["distant", "busy"])
+async def test_calls_wait_for_a_busy_leader_but_not_for_a_distant_one(kind, shortest_s, message_count):
+    leader = Leader()
+    for number, duration_s in enumerate([shortest_s] + [0.02] * 7):
+        await leader.call(**{kind: 1})
+        let_pass(duration_s)
+        await (leader.respond_to_posts() if kind == "posts" else leader.respond_to_read(number))
+    for _ in range(2):
+        await leader.call(**{kind: MANY})
+    let_pass(0.01)
+    await settle()
+    assert len(leader.messages) == message_count
+
+
+def test_shortest_round_trip_is_forgotten_after_two_periods():
+    trips, waits_s = RoundTrips(), []
+    trips.record(1.0, 1.001)
+    for period in range(3):
+        for _ in range(30):
+            trips.record(now_s := 1.0 + period * (PERIOD_S + 1), now_s + 0.07)
+        waits_s.append(trips.wait_s)
+    assert waits_s == [WAIT_S_MAX, WAIT_S_MAX, WAIT_S_MIN]
 
 
 async def test_full_frame_of_reads_leaves_at_once_unless_the_lane_has_many_posts():
