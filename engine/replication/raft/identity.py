@@ -5,7 +5,8 @@ help elect a leader that is missing acknowledged records. These rules prevent th
 
 * Each data folder gets a random **incarnation** when it is created. Peers store it durably at the first handshake. They
   refuse a different incarnation under the same name, unless the operator's `replace` command created it
-  (`make_replacement`) and it is newer than the stored one.
+  (`make_replacement`) and it is newer than the stored one. A wrong clock may have dated the stored folder in the
+  future, so a refused replacement that has never stored anything dates itself after that folder and connects again.
 * A replacement is **provisional** while no leader is known and it shows no record. It has not taken part in any
   decision by then, so the previous folder may still return.
 * A new folder is a **learner**. It receives records, but it does not vote, campaign or count towards a quorum.
@@ -36,6 +37,7 @@ from engine.replication.transport.messages import (
     PROTOCOL_VERSION,
     Hello,
     HelloRefusal,
+    ReplacementRefusal,
     build_too_old_refusal,
 )
 from engine.replication.wal.disk import BytesLike, Disk
@@ -214,12 +216,15 @@ class Membership:
         stored_peer = self._identity.peers.get(hello.replica)
         if stored_peer is not None and stored_peer.incarnation != hello.incarnation:
             if not hello.replaces or hello.made_at_ns <= stored_peer.made_at_ns:
-                return HelloRefusal(_format_wrong_folder_reason(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
+                reason = _format_wrong_folder_reason(hello)[:HELLO_TEXT_MAX]
+                if hello.replaces and hello.blank:
+                    return ReplacementRefusal(reason, hello.incarnation, True, stored_peer.made_at_ns)
+                return HelloRefusal(reason, hello.incarnation, wiped=True)
             self.provisional_peers[hello.replica] = hello
         else:
             self.provisional_peers.pop(hello.replica, None)
         if hello.replica not in self.provisional_peers and (
-            stored_peer is None or stored_peer.knows != FEATURE_TAG_COUNT
+            stored_peer is None or stored_peer.knows != FEATURE_TAG_COUNT or stored_peer.made_at_ns < hello.made_at_ns
         ):
             self._store_peer(hello)
         self._note_blank(hello)
@@ -231,8 +236,16 @@ class Membership:
             self._store_peer(hello)
 
     def refused(self, peer: str, refusal: HelloRefusal) -> None:
-        """Stop the process if a peer refused this replica because its folder was wiped or has been replaced."""
-        if refusal.wiped and refusal.incarnation == self._identity.incarnation:
+        """Stop the process if a peer refused this replica because its folder was wiped or has been replaced.
+
+        A new replacement whose predecessor has a later date takes a date after that one instead.
+        """
+        if not refusal.wiped or refusal.incarnation != self._identity.incarnation:
+            return
+        if isinstance(refusal, ReplacementRefusal):
+            made_at_ns = max(self._identity.made_at_ns, refusal.predecessor_made_at_ns + 1)
+            self._save(msgspec.structs.replace(self._identity, made_at_ns=made_at_ns))
+        else:
             self._stop(
                 EngineStopped(
                     ExitCode.DATA_MISSING,

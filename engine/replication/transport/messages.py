@@ -38,7 +38,7 @@ class Hello(Message, tag=1):
     incarnation: Nonce
     """A random id chosen when the data folder was created. A wiped replica returns with a different one."""
     made_at_ns: Count
-    """When the data folder was created, by its machine's clock. A replacement must be newer than its predecessor."""
+    """Orders a replica's data folders. It is their creation time, unless a predecessor has a later value."""
     boot: Nonce
     """`FEATURE_TAGS`. A release before 0.1.3 fills some of these bytes at random."""
     replaces: bool
@@ -54,6 +54,12 @@ class HelloRefusal(Message, tag=2):
     incarnation: Nonce
     wiped: bool
     """Whether the refusing peer knows a different data folder under the same replica name."""
+
+
+class ReplacementRefusal(HelloRefusal, tag=20):
+    """The refusal of a blank replacement that is dated before its predecessor. Release 0.3.0 drops this message."""
+
+    predecessor_made_at_ns: Count
 
 
 def build_too_old_refusal(replica: str) -> HelloRefusal:
@@ -239,6 +245,7 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
 AnyMessage = (
     Hello
     | HelloRefusal
+    | ReplacementRefusal
     | Ping
     | Append
     | Ack

@@ -19,6 +19,7 @@ from engine.replication.transport.messages import (
     Hello,
     HelloRefusal,
     Ping,
+    ReplacementRefusal,
     ReplicaProgress,
     build_too_old_refusal,
 )
@@ -250,7 +251,7 @@ class AsyncioTransport:
         """
         if connection.peer is None or type(message) is Ping:
             return
-        if type(message) is HelloRefusal:
+        if type(message) is HelloRefusal or type(message) is ReplacementRefusal:
             self._handle_refusal(connection, connection.peer, message)
         elif type(message) is ReplicaProgress and is_too_old(message.format_level):
             # The handshake has no room for a level, but this report precedes the peer's votes and records.

@@ -103,6 +103,23 @@ def test_wiped_replica_stops_if_its_peers_remember_its_previous_data_folder(make
     assert "replace" in str(bench.stopped[0])
 
 
+def test_new_replacement_dates_itself_after_a_predecessor_from_the_future_but_a_used_one_stays_refused(make_bench):
+    bench = make_bench()
+    handshake, future_ns = bench.transport.handshake, 1 << 62
+    assert handshake.validate_hello(hello("b", **SUCCESSOR | {"made_at_ns": future_ns})) is None
+    handshake.confirm_replacement("b")
+    newest = {"incarnation": b"o" * 16, "replaces": True}
+    assert type(handshake.validate_hello(hello("b", blank=False, **newest))) is HelloRefusal
+    refusal = handshake.validate_hello(hello("b", **newest))
+
+    handshake.refused("b", msgspec.structs.replace(refusal, incarnation=handshake.hello().incarnation))
+    bench.power_cut()
+    bench.boot()
+    made_at_ns = bench.transport.handshake.hello().made_at_ns
+    assert not bench.stopped
+    assert bench.transport.handshake.validate_hello(hello("b", made_at_ns=made_at_ns, **newest)) is None
+
+
 def test_blank_replica_in_a_running_group_neither_votes_nor_campaigns(make_bench):
     bench = make_bench(voter=False)
     for peer in ("b", "c"):
