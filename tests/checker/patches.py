@@ -61,4 +61,8 @@ def deterministic(cluster: Cluster, seed: int) -> Iterator[None]:
             patches.enter_context(mock.patch.object(module, "time", VirtualClock(cluster.loop)))
         patches.enter_context(mock.patch("secrets.token_bytes", random_bytes))
         patches.enter_context(mock.patch("os.urandom", random_bytes))
+        # `GetTotals` looks up a new id, which determines the first group that it calls.
+        patches.enter_context(
+            mock.patch("engine.rpc.messages.totals.new_id", partial(random.Random(-seed).randbytes, 16))
+        )
         yield

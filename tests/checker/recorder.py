@@ -9,7 +9,9 @@ from typing import Any, Final
 from chaos.generator.operations import Chain, Expire, Grow, Merge, Split, Wait
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Logged
+from engine.service.cross_group.writing.cross_group_pause import _ABOUT_TO_MOVE_MESSAGE
 from postingengine.v1 import admin_service_pb2 as admin
+from router.post_handlers import ACCOUNTS_MOVING
 from router.posting.background_work import STILL_IN_PROGRESS
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, send, send_until_final
 from tests.checker.history import History, Request, Step, items_of
@@ -25,6 +27,7 @@ HEALTHY_S_MAX: Final = 1.5
 """The time within which a healthy cluster must respond. It is too short for the default grace period of recovery."""
 FINISH_S_MAX: Final = ATTEMPT_S + 5.0
 """The time within which a request must finish after the faults stop, which allows for one lost attempt."""
+CUTOVER_MESSAGES: Final = (STILL_IN_PROGRESS.message, ACCOUNTS_MOVING.message, _ABOUT_TO_MOVE_MESSAGE)
 
 
 class Recorder:
@@ -135,10 +138,14 @@ class Recorder:
         raise Violation(f"request {problem}", " ".join(details + [fault.message for fault in request.faults[-1:]]))
 
     def _list_unexpected_faults(self, request: Request) -> list[Fault]:
-        """Return a request's faults, except that a shared batch need not wait for a transfer that a cutover holds."""
+        """Return a request's faults, except that a shared batch need not wait for a transfer that meets a cutover.
+
+        The cutover can hold that transfer, reject it, or reject its chain in one group after another has prepared it.
+        """
         cutovers = (other for other in self._history.requests if isinstance(other.operation.command, Grow))
-        is_held = any(not other.end_s or other.end_s > request.start_s for other in cutovers)
-        return [fault for fault in request.faults if not (is_held and fault.message == STILL_IN_PROGRESS.message)]
+        meets_cutover = any(not other.end_s or other.end_s > request.start_s for other in cutovers)
+        messages = CUTOVER_MESSAGES if meets_cutover and self._history.scenario.is_shared else ()
+        return [fault for fault in request.faults if not fault.message.startswith(messages)]
 
     async def _add_group(self, request: Request) -> None:
         group_count = len(self._cluster.begun)

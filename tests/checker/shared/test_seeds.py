@@ -8,6 +8,7 @@ import pytest
 from engine.core.cross_group.step_arrays import LEG_COUNT, PHASE, Phase
 from engine.service.writing import batcher
 from router.posting import array_transactions
+from tests.checker.modes import MODES
 from tests.checker.runner import check
 from tests.checker.scenario import parse_script
 from tests.checker.shared.schedules import generate_scenario
@@ -44,6 +45,12 @@ def test_shared_posts_and_chains_fit_one_serial_order(monkeypatch: pytest.Monkey
         if counts >= COVERAGE_MIN:
             break
     assert not COVERAGE_MIN - counts
+
+
+@pytest.mark.parametrize("seed", [104, 105])
+def test_shared_chain_that_meets_a_cutover_gets_one_outcome_on_its_retry(seed: int) -> None:
+    mode = MODES["generated-shared"]
+    assert mode.check(mode.generate(seed), seed).violation is None
 
 
 def test_scenario_round_trips_through_its_script() -> None:
