@@ -6,12 +6,14 @@ against the model at the end of a run.
 
 import asyncio
 from collections import Counter
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from chaos.generator.limits import REQUEST_ITEMS_MAX
 from chaos.generator.operations import Batch, Opening, Update, Write, legs_of
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import Fault, Reason, fault_from_status
+from engine.rpc.faults import Reason, fault_from_status
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
@@ -21,6 +23,7 @@ from tests.checker.disasters.cluster import WAIT_S_MAX, DisasterCluster
 from tests.checker.disasters.recovery import Loss
 from tests.checker.model import MOVING_KINDS, Item, list_ids
 from tests.checker.responses import ID_REUSED, build_message
+from tests.checker.scenario import Operation
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of, number, signed
@@ -54,15 +57,17 @@ class Books:
         self._restored_items = set[Item]()
         """The acknowledged items that must have survived a recovery, until they are resent."""
 
-    def _send(self, request: Any) -> Any:
-        return send_until_final(self._cluster, self._cluster.rng.sample((ROUTER, OTHER_ROUTER), 2), request)
+    def _send(self, request: Any, cancel_s: float = 0.0) -> Any:
+        routers = self._cluster.rng.sample((ROUTER, OTHER_ROUTER), 2)
+        return send_until_final(self._cluster, routers, request, cancel_s=cancel_s)
 
-    async def write(self, write: Write) -> Fault | None:
-        """Send a write until it has a final response, and return its final fault, if any. Raises `Violation`."""
-        self.writes[write] = None
-        async for attempt in self._send(build_message(write)):
+    async def write(self, operation: Operation) -> None:
+        """Send a write until it has a final response, or only once if its caller gives up. Raises `Violation`."""
+        self.writes[write := operation.command] = None
+        async for attempt in self._send(build_message(write), operation.cancel_ms / 1000):
             self._check_attempt(write, attempt)
-        return attempt.fault
+            if operation.is_sent_once:
+                return
 
     async def write_promptly(self, write: Write) -> None:
         """Send a write to a repaired cluster. Raises `Violation` unless it has a final response within a minute."""
@@ -85,8 +90,9 @@ class Books:
         for fault in filter(None, faults):
             if fault.reason == Reason.MOMENT_UNKNOWN:
                 raise Violation("write is rejected because times differ", fault)
+        remaining_results = iter(results)
         for item in (write.chains if isinstance(write, Batch) else [write]) if results else ():
-            own_results, results = results[: len(list_ids(item))], results[len(list_ids(item)) :]
+            own_results = list(islice(remaining_results, len(list_ids(item))))
             if not any(result.HasField("fault") or omits_amount(result) for result in own_results):
                 self._note_response(item, own_results)
 
@@ -191,9 +197,10 @@ class Books:
                     debit, credit = (leg.credit, leg.debit) if leg.kind == Kind.REVERSE else (leg.debit, leg.credit)
                     totals[debit, "debits_posted"] += moved
                     totals[credit, "credits_posted"] += moved
-        if reservations:
-            lookups = (await self.call(api.GetTransfersRequest(ids=[id_of(leg.id) for leg in reservations]))).transfers
-            for leg, lookup in zip(reservations, lookups, strict=True):
+        for first in range(0, len(reservations), REQUEST_ITEMS_MAX):
+            legs = reservations[first : first + REQUEST_ITEMS_MAX]
+            lookups = (await self.call(api.GetTransfersRequest(ids=[id_of(leg.id) for leg in legs]))).transfers
+            for leg, lookup in zip(legs, lookups, strict=True):
                 if lookup.stored.reservation_state == RESERVATION_STATE_OPEN:
                     totals[leg.debit, "debits_reserved"] += number(lookup.stored.remaining)
                     totals[leg.credit, "credits_reserved"] += number(lookup.stored.remaining)

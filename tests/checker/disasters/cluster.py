@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,20 +13,30 @@ from unittest import mock
 from msgspec.structs import replace
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.formats.log_record import decode_log_record
+from engine.replication.new_group_log import NewGroupSnapshotStore
+from engine.replication.raft.identity import IDENTITY_FILE, DiskFiles, decode_identity, make_replacement
 from engine.replication.raft.log import RaftLog
+from engine.replication.wal.segmented_log import SegmentedLog
+from engine.service.backups.restore import create_logs
 from engine.service.group_log import LOG_FOLDER
-from engine.service.writing.clock import GroupClock
 from engine.storage.cold.cold_storage import open_cold_storage
-from engine.storage.folder import DataFolder
-from engine.storage.recovery import open_state_machine
+from engine.storage.environment import DATA_FILE
+from engine.storage.folder import STORE_FOLDER, DataFolder, FolderIdentity, reassign_folder
+from engine.storage.ids.index import IdIndexLimits
+from engine.storage.recovery import StoreLimits, open_state_machine
+from engine.storage.store import Store
 from tests.checker.caller import raise_first_error
+from tests.checker.disasters.disks import tear_next_save
 from tests.checker.disasters.events import Damage
 from tests.checker.disasters.machines import Machine, MachineGroup, PausingLoop
+from tests.checker.disasters.nodes import MachineNode, RealSnapshotFiles
 from tests.checker.lifecycle.cold_history import add_cold_storage, fetch_without_threads
-from tests.checker.patches import cheap_processes, deterministic
+from tests.checker.lifecycle.deployment import LARGE_ROWS
+from tests.checker.patches import VIEW_ROWS, cheap_processes, deterministic
 from tests.checker.violations import Violation
-from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, Replica, config_of
+from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, config_of
 from tests.simulation.disk import Crash
 from tests.simulation.groups import raft_group
 from tests.simulation.groups.node import STORE, RouterNode
@@ -38,9 +49,13 @@ from tests.support.storage.crash_images import Image
 REPLICA_NAMES: Final = "abc"
 GROUPS_MAX: Final = 5
 SEGMENT_BYTES: Final = 1 << 18
+LARGE_SEGMENT_BYTES: Final = LOG_RECORD_BYTES_MAX + (16 << 10)
 WAIT_S_MAX: Final = 60.0
 TRAP_DELAY_S: Final = 0.01
 """The time in which a trapped leader syncs its record."""
+INSTALL_FAILURE_CHANCE: Final = 0.15
+"""The chance that a machine loses power directly before, and again directly after, it installs a snapshot."""
+REBOOT_S: Final = 0.2
 
 
 class Shape(NamedTuple):
@@ -52,23 +67,13 @@ class Shape(NamedTuple):
     has_cold_history: bool
     follows_steps: bool
     """Whether the replicas follow a step on which all clocks agree, as they do in a cluster on one host."""
-
-
-class MachineNode(Replica):
-    """A replica that reads the clocks of its machine."""
-
-    serves_journal = True
-    machine: Machine
-    follows_steps: bool
+    runs_all_tasks: bool
+    is_large: bool
+    """Whether the history has requests of the largest size."""
 
     @property
-    def machine_name(self) -> str:
-        return f"{self.group}{self.name}"
-
-    def _build_clock(self) -> GroupClock:
-        replicas = len(self.place.config.groups[self.group].replicas)
-        wall_ns, steady_ns = self.machine.read_wall_ns, self.machine.read_steady_ns
-        return GroupClock(wall_ns, steady_ns=steady_ns, replicas=replicas, follows_steps=self.follows_steps)
+    def segment_bytes(self) -> int:
+        return LARGE_SEGMENT_BYTES if self.is_large else SEGMENT_BYTES
 
 
 class DisasterCluster(Cluster):
@@ -83,6 +88,8 @@ class DisasterCluster(Cluster):
         self.machines = {f"{group}{name}": Machine(loop, self.rng) for group in range(GROUPS_MAX) for name in "abc"}
         self.on_record: list[Callable[..., None]] = []
         """Each callback receives the node, the record and its journal rows, whenever a replica applies a record."""
+        self.standby_nodes = list[MachineNode]()
+        self._restarts = list[asyncio.Task[None]]()
         self._nodes_by_process = dict[object, MachineNode]()
         config = config_of(shape.layout)
         config = add_cold_storage(config, folder) if shape.has_cold_history else config
@@ -102,25 +109,41 @@ class DisasterCluster(Cluster):
         self.damages: dict[MachineNode, set[Damage]] = {}
         self.destroyed = set[MachineNode]()
         self.traps, self._victims = dict[int, Damage](), dict[int, MachineNode]()
+        self._power_cut: tuple[Sequence[MachineNode], int] = (), 0
+        """The machines that are about to lose power, and the number of records that they apply first."""
         for group in config.groups:
             self._build_group(group)
 
     def _build_group(self, group: GroupConfig) -> None:
         log = MachineGroup(group.group, [replica.id for replica in group.replicas], self.loop, self.rng)
-        log.settings = log.settings.with_election_timeout(self.config.limits.election_timeout_ms / 1000)
+        limits = self.config.limits
+        log.settings = log.settings.with_election_timeout(limits.election_timeout_ms / 1000)._replace(
+            retained_bytes_min=limits.log_retained_bytes_min, retained_bytes_max=limits.log_retained_bytes_max
+        )
         log.failed = self.note_error
         self.logs.append(log)
         for name in log.members:
             folder = self.folder / self.config.cluster_id / f"{group.group}{name}"
             node = MachineNode(self.config, group.group, name, folder, self.wire, self._log_of)
             node.machine, node.failed, node.on_end = self.machines[node.machine_name], self._stopped, self._ended
-            node.follows_steps = self.shape.follows_steps
+            node.follows_steps, node.runs_all_tasks = self.shape.follows_steps, self.shape.runs_all_tasks
+            node.store_limits, node.on_install = self.store_limits, self._interrupt_installation
             self.nodes.append(node)
             self.damages[node] = set()
 
     @property
     def places(self) -> dict[int, Any]:
-        return dict(enumerate((*self.nodes, *self.routers)))
+        return dict(enumerate((*self.nodes, *self.routers, *self.standby_nodes)))
+
+    @property
+    def group_count(self) -> int:
+        return len(self.logs)
+
+    @property
+    def store_limits(self) -> StoreLimits:
+        limits = STORE._replace(cold_storage=open_cold_storage(self.config))
+        large_ids = IdIndexLimits(newest_entries=LARGE_ROWS, filter_keys=LARGE_ROWS)
+        return limits._replace(map_bytes_max=1 << 30, ids=large_ids) if self.shape.is_large else limits
 
     @property
     def new(self) -> list[MachineNode]:
@@ -138,14 +161,16 @@ class DisasterCluster(Cluster):
 
     def open_store(self, folder: DataFolder, group: int, _limits: object = None, source: int | None = None) -> Any:
         """Open a replica's store with this cluster's cold storage."""
-        return open_state_machine(folder, group, STORE._replace(cold_storage=open_cold_storage(self.config)), source)
+        return open_state_machine(folder, group, self.store_limits, source)
 
     def _log_of(self, node: MachineNode) -> RaftLog:
         self._nodes_by_process[node.process] = node
         host = {"now": self._read_steady_s, "wall_ns": node.machine.read_wall_ns, "clock": node.clock}
         stop_process = partial(self._stopped, node)
+        is_added = node.snapshots is not None and self.config.groups[node.group].splits is not None
+        snapshots = NewGroupSnapshotStore(node.snapshots, node.group) if is_added else node.snapshots
         log = self.logs[node.group].make(
-            node.name, self.config.cluster_id, stop_process, segment_bytes=SEGMENT_BYTES, **host
+            node.name, self.config.cluster_id, stop_process, snapshots, segment_bytes=self.shape.segment_bytes, **host
         )
         log.propose = partial(self._propose, node, log.propose)
         return log
@@ -159,8 +184,27 @@ class DisasterCluster(Cluster):
         if node.group in self.traps and len(decode_log_record(record).rows):
             self.harm([node], Damage.ISOLATE)
             spring = partial(self._spring_trap, node, self.traps.pop(node.group))
-            self.logs[node.group].network.loop.call_later(TRAP_DELAY_S, spring)
+            self._call_later(TRAP_DELAY_S, spring)
         return propose(record, *arguments, **options)
+
+    def _call_later(self, delay_s: float, callback: Callable[..., object], *arguments: object) -> None:
+        """Run a callback outside of all processes."""
+        self.logs[0].network.loop.call_later(delay_s, callback, *arguments)
+
+    def _interrupt_installation(self, node: MachineNode) -> None:
+        if self.rng.random() < INSTALL_FAILURE_CHANCE:
+            self._call_later(0.0, self._reboot, node, node.process)
+
+    def _reboot(self, node: MachineNode, process: Any) -> None:
+        async def restart() -> None:
+            await asyncio.sleep(REBOOT_S)
+            if self.damages.get(node) == set() and node not in self.destroyed and not node.alive:
+                await node.start()
+
+        if process.alive:
+            self._lose_power(node)
+            self._restarts.append(task := asyncio.create_task(restart()))
+            task.add_done_callback(lambda _: task.cancelled() or self.note_error(task.exception()))
 
     def _spring_trap(self, node: MachineNode, damage: Damage) -> None:
         if Damage.ISOLATE in self.damages.get(node, ()):
@@ -169,6 +213,11 @@ class DisasterCluster(Cluster):
     def watched(self, process: Any, _machine: Any, committed: Any, _results: Any) -> None:
         for callback in self.on_record:
             callback(self._nodes_by_process[process], committed, process.rows)
+        nodes, records = self._power_cut
+        if self._nodes_by_process[process] in nodes and len(process.rows):
+            self._power_cut = ((), 0) if records <= 1 else (nodes, records - 1)
+            if records <= 1:
+                self._call_later(0.0, self.cut_power, nodes, 0)
 
     def _ended(self, node: MachineNode) -> None:
         if node.name in self.logs[node.group].lives:
@@ -245,6 +294,42 @@ class DisasterCluster(Cluster):
         node.machine.thaw()
         self.loop.resume(process)  # Its cancelled tasks must end.
 
+    def cut_power(self, nodes: Sequence[MachineNode], records: int) -> None:
+        """Let machines lose power together, after they have applied this many more records with rows."""
+        self._power_cut = (nodes, records) if records else ((), 0)
+        for node in () if records else nodes:
+            if node.replica is not None:
+                self.damages[node].add(Damage.KILL)
+                self._lose_power(node)
+
+    def _lose_power(self, node: MachineNode) -> None:
+        image = tear_next_save(node.replica.machine, self.rng)
+        self.logs[node.group].ended(node.name, loses_power=True)
+        self._kill(node)
+        (node.folder / STORE_FOLDER / DATA_FILE).write_bytes(image)
+
+    def is_voter(self, node: MachineNode) -> bool:
+        """Return whether a replica's disk may vote, which a new disk may not until it has caught up."""
+        disk, path = self.logs[node.group].disks[node.name], raft_group.LOG_FOLDER / IDENTITY_FILE
+        return path in disk.paths and decode_identity(bytes(disk.content(path))).voter
+
+    async def replace_disk(self, node: MachineNode) -> None:
+        """Start a replica on an empty disk, if the leader is sure of the voters and their majority keeps its disks."""
+        leader, log = self.get_leader(node.group), self.logs[node.group]
+        if leader is None or self.damages[leader] or node.group in self.lost_groups:
+            return
+        electorate = log.lives[leader.name][0]._electorate
+        voters = electorate.voters.members
+        others = [other for other in self.list_replicas(node.group) if other is not node and other.name in voters]
+        is_settled = electorate.is_settled or not electorate.voters.number
+        if is_settled and 2 * sum(map(self.is_voter, others)) > len(voters):
+            self.harm([node], Damage.KILL)
+            shutil.rmtree(node.folder, ignore_errors=True)
+            log.disks[node.name].wipe()
+            files = DiskFiles(log.disks[node.name], raft_group.LOG_FOLDER, asyncio.to_thread)
+            make_replacement(files, self.config.cluster_id, node.group, node.name, node.machine.read_wall_ns())
+            await self.repair([node])
+
     def _update_links(self) -> None:
         silencing = {Damage.ISOLATE, Damage.PAUSE, Damage.FREEZE}
         for log in self.logs:
@@ -272,6 +357,7 @@ class DisasterCluster(Cluster):
     async def repair_all(self) -> None:
         """End all faults except for wrong clocks and destroyed replicas."""
         self.traps.clear()
+        self.cut_power((), 0)
         self.set_storm(0.0)
         await self.repair(self.resolve("all"))
         await self.start_routers()
@@ -297,6 +383,7 @@ class DisasterCluster(Cluster):
                 self.damages[node].clear()
                 self.destroyed.add(node)
         self.traps.pop(group, None)
+        self.cut_power((), 0)
         await self.repair(survivors)
 
     # Changes to the cluster.
@@ -312,6 +399,17 @@ class DisasterCluster(Cluster):
         await self.wait_for(lambda: all(machine.ledger_state.settings for machine in machines), "settings")
         for machine in machines:
             machine.save()
+
+    async def wait_for_followers(self) -> None:
+        """Wait until every replica has applied the records that any replica of its group has applied by now."""
+        indexes = [(node.group, node.replica.machine.applied_index) for node in self.nodes if node.replica]
+        targets = dict(sorted(indexes))
+        await self.wait_for(
+            lambda: all(
+                node.replica and node.replica.machine.applied_index >= targets[node.group] for node in self.nodes
+            ),
+            "followers that catch up",
+        )
 
     def _is_serving(self, group: int) -> bool:
         leader = self.get_leader(group)
@@ -357,10 +455,26 @@ class DisasterCluster(Cluster):
         self._build_servers(replace(self.config, cluster_id=recovered.cluster_id, groups=groups))
         folders = (Path(replica.folder) for group in recovered.groups for replica in group.replicas)
         for node, folder in zip(self.nodes, folders, strict=True):
-            node.folder, log_folder = folder, folder / LOG_FOLDER
-            paths = sorted(path for path in log_folder.rglob("*") if path.is_file())
-            files = {raft_group.LOG_FOLDER / path.relative_to(log_folder): path.read_bytes() for path in paths}
-            self.logs[node.group].disks[node.name].put_back(Image(files))
+            node.folder = folder
+            self._load_log(node)
+
+    def copy_data(self, folders: Sequence[Path]) -> None:
+        """Give each replica a copy of its group's imported data folder, before it starts."""
+        cluster_id = self.config.cluster_id
+        for node in self.nodes:
+            shutil.copytree(folders[node.group], node.folder)
+            reassign_folder(node.folder, FolderIdentity(cluster_id, node.group, node.name))
+            with Store(node.folder / STORE_FOLDER, readonly=True) as store:
+                head, members = store.head(), self.logs[node.group].members
+            create_logs(cluster_id, node.group, {node.name: node.folder}, members, head, self.now_ns())
+            self._load_log(node)
+
+    def _load_log(self, node: MachineNode) -> None:
+        """Put the log that a command has created in a data folder on the replica's simulated disk."""
+        log_folder = node.folder / LOG_FOLDER
+        paths = sorted(path for path in log_folder.rglob("*") if path.is_file())
+        files = {raft_group.LOG_FOLDER / path.relative_to(log_folder): path.read_bytes() for path in paths}
+        self.logs[node.group].disks[node.name].put_back(Image(files))
 
 
 @contextlib.contextmanager
@@ -371,8 +485,11 @@ def deploy(seed: int, shape: Shape) -> Iterator[DisasterCluster]:
     asyncio.set_event_loop(loop)
     with contextlib.ExitStack() as stack:
         cluster = DisasterCluster(seed, loop, stack.enter_context(_folder(loop)), shape)
+        small_logs = mock.Mock(open=partial(SegmentedLog.open, segment_bytes=shape.segment_bytes))
         for context in (
-            cheap_processes(),
+            cheap_processes(LARGE_ROWS if shape.is_large else VIEW_ROWS),
+            mock.patch("engine.replication.inspection.SegmentedLog", small_logs),
+            mock.patch("engine.replication.raft.boot.DiskFiles", RealSnapshotFiles),
             _product(cluster),
             deterministic(cluster, seed),
             fetch_without_threads(cluster),

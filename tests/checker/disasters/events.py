@@ -1,15 +1,20 @@
 """The faults and operator actions of a disaster history, as data and as script lines.
 
     replicas 3,1,3       # the size of each group, including the groups that will be added
+    tasks                # replicas also send snapshots, report refusals, search for reused ids and move cold history
     skew 1b 3600         # sets the error of wall clocks in seconds; the first lines apply before the start
     suspend 7200         # the host of all machines sleeps, so that only their wall clocks advance
     harm 1-leader pause  # applies a `Damage` until the machine is repaired
     trap 1 kill          # isolates the group's leader while it logs its next request, and then applies the damage
+    powercut all 2       # the machines lose power during a save, after they have applied two more records
+    replace 1b           # gives a replica an empty disk, unless its group would lose the majority of its voters
+    voters 1 ac          # changes a group's voters while the next operations run
     repair 1-others      # ends all damage, and starts the processes that are down
     storm 5              # loses, resets or duplicates 5% of all messages until `repair all`
     lose 1 victim        # destroys every other replica of the group; with `none`, it destroys all of them
     archive wait         # runs `backup`; with `background`, the next operations run concurrently
-    standby              # creates a standby from the archive
+    standby              # creates a standby from the archive, which runs if the replicas have `tasks`
+    mishap kill          # the next recovery first meets a `CommandFault`, and is then repeated
     recover restore 3    # replaces the cluster by a `Recovery`, with three replicas per group
     probe                # repairs all machines, and requires that payments between all groups post
 
@@ -48,6 +53,20 @@ class Recovery(StrEnum):
     PROMOTE = auto()
     PLAN = auto()
     """Runs `promote --new-plan`."""
+
+
+class CommandFault(StrEnum):
+    """A fault during `restore` or `promote`."""
+
+    KILL = auto()
+    """Kills the command at a random change of its files."""
+    DAMAGE = auto()
+    """Damages a random file of the archive until the command has ended."""
+
+
+@dataclass(frozen=True)
+class Tasks:
+    """Gives the replicas the snapshots and background tasks of a real node."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +108,31 @@ class Trap:
 
 
 @dataclass(frozen=True)
+class PowerCut:
+    """Cuts the power of the target's machines, which tears their logs and the current saves of their stores."""
+
+    target: str
+    records: int
+    """The number of records with rows that these machines apply first."""
+
+
+@dataclass(frozen=True)
+class Replace:
+    """Replaces the disk of the target's first machine, as the command `replace` does."""
+
+    target: str
+
+
+@dataclass(frozen=True)
+class Voters:
+    """Changes the voters of a group."""
+
+    group: int
+    names: str
+    """One letter per replica."""
+
+
+@dataclass(frozen=True)
 class Repair:
     """Ends the damage of the target's machines."""
 
@@ -120,7 +164,14 @@ class Archive:
 
 @dataclass(frozen=True)
 class Standby:
-    """Creates a standby from the archive, unless one exists."""
+    """Creates a standby from the archive, or extends it by new groups. With `Tasks`, it also starts or restarts it."""
+
+
+@dataclass(frozen=True)
+class Mishap:
+    """Makes an attempt of the next recovery meet a fault."""
+
+    fault: CommandFault
 
 
 @dataclass(frozen=True)
@@ -136,7 +187,9 @@ class Probe:
     """Repairs all machines, and sends new payments between all groups."""
 
 
-Event: TypeAlias = Replicas | Skew | Suspend | Harm | Trap | Repair | Storm | Lose | Archive | Standby | Recover | Probe
+Setup: TypeAlias = Replicas | Tasks | Skew
+MachineFault: TypeAlias = Suspend | Harm | Trap | PowerCut | Replace | Repair | Storm | Lose
+Event: TypeAlias = Setup | MachineFault | Voters | Archive | Standby | Mishap | Recover | Probe
 EVENT_WORDS: Final = {event_type.__name__.lower(): event_type for event_type in Event.__args__}
 
 

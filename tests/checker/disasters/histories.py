@@ -5,33 +5,43 @@ same group. An episode ends with a probe, with a recovery from a backup, or with
 """
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
 from chaos.generator.features import Feature, FeatureSet, draw_features
 from chaos.generator.flows import FlowGenerator
-from chaos.generator.operations import Batch, Expire, Grow, Opening, Reading, Wait, legs_of
+from chaos.generator.limits import LIVE_BATCH_TRANSFERS_MAX
+from chaos.generator.operations import Batch, Expire, Grow, Leg, Opening, Reading, Split, Wait, build_request, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
+from postingengine import Kind
 from tests.checker.disasters.events import (
     Archive,
+    CommandFault,
     Damage,
     Harm,
     Lose,
+    Mishap,
+    PowerCut,
     Probe,
     Recover,
     Recovery,
     Repair,
+    Replace,
     Replicas,
     Skew,
     Standby,
     Storm,
     Suspend,
+    Tasks,
     Trap,
+    Voters,
 )
+from tests.checker.lifecycle.imports import ImportingGenerator
 from tests.checker.limits import draw_limits
 from tests.checker.model import LedgerModel
-from tests.checker.scenario import Command, Operation, RouteChains, Scenario
+from tests.checker.scenario import Command, Import, Operation, RouteChains, Scenario, Start
 
 FEATURES: Final = frozenset(
     {
@@ -43,6 +53,11 @@ FEATURES: Final = frozenset(
 FLOWS: Final = 7
 FIRST_EXTREME_SEED: Final = 2_000
 """From this seed on, histories also have huge amounts, mistaken requests and unusual limits."""
+FIRST_COMPLETE_SEED: Final = 3_000
+"""From this seed on, histories also have the `STORAGE_HAZARDS`, all background tasks and every kind of caller."""
+LARGE_EVERY: Final = 25
+"""Of those seeds, the multiples of this number have requests of the largest size."""
+LARGE_FLOWS: Final = 2
 YEAR_S: Final = 365 * 86_400
 CLOCK_ERRORS_S: Final = (0.001, 0.2, 4, 30, 90, 3600, 3600, 86_400, YEAR_S, YEAR_S)
 """The sizes of clock errors. Each is drawn in both directions, and shortened by up to a fifth."""
@@ -58,6 +73,14 @@ class Hazard(Enum):
     DIVERGENCE = auto()
     OUTAGES = auto()
     GROWTH = auto()
+    MEMBERSHIP = auto()
+    """Snapshots, replaced disks and changes of voters."""
+    POWER = auto()
+    MISHAPS = auto()
+    STANDBY = auto()
+
+
+STORAGE_HAZARDS: Final = (Hazard.MEMBERSHIP, Hazard.POWER, Hazard.MISHAPS, Hazard.STANDBY)
 
 
 def generate_scenario(seed: int) -> Scenario:
@@ -79,28 +102,76 @@ def generate_scenario(seed: int) -> Scenario:
         if additions_rng.random() < 0.5 and Feature.SPLITS not in enabled:  # Each bucket overflows by itself.
             enabled |= {Feature.HUGE_AMOUNTS}
         limits = draw_limits(seed)
+    is_complete, generator_type = seed >= FIRST_COMPLETE_SEED, FlowGenerator
+    if is_complete:
+        enabled |= {Feature.COLD_HISTORY, Feature.REVERSALS} if additions_rng.random() < 0.2 else set()
+        enabled |= {Feature.LARGE_REQUESTS} if seed % LARGE_EVERY == 0 else set()
+        generator_type = ImportingGenerator if additions_rng.random() < 0.25 else FlowGenerator
     features, groups = FeatureSet(enabled, focus), rng.choice((2, 2, 2, 3))
-    generator = FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
+    generator = generator_type(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
     requests = list[Command]()
-    for operation in generator.generate_history(FLOWS):
+    for operation in generator.generate_history(LARGE_FLOWS if Feature.LARGE_REQUESTS in enabled else FLOWS):
         model.predict(operation)
         if not isinstance(operation, Reading):
             requests.append(operation)
     if additions_rng.random() < 0.15:
         requests.insert(additions_rng.randrange(len(requests) // 2, len(requests)), RouteChains())
-    commands = _FaultGenerator(rng, groups).interleave(requests)
+    faults = _FaultGenerator(rng, groups, is_complete=is_complete)
+    commands = faults.interleave(requests)
     limits += (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
-    return Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)
+    if Hazard.MEMBERSHIP in faults.hazards:
+        limits += (("log_retained_bytes_min", 1), ("log_retained_bytes_max", rng.choice((1, 600, 2000))))
+    scenario = Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)
+    return _vary_callers(scenario, additions_rng) if is_complete else scenario
+
+
+def _vary_callers(scenario: Scenario, rng: random.Random) -> Scenario:
+    """Let some callers cancel or give up, and send concurrent payments in shared batches with some requests."""
+    is_shared, cancel_chance = rng.random() < 0.35, rng.choice((0.0, 0.3))
+    operations, accounts = list[Operation](), list[str]()
+    for operation in scenario.operations:
+        command, callers = operation.command, [operation]
+        if isinstance(command, Opening) and command.ledger == 1:
+            accounts.append(command.name)
+        if isinstance(command, Batch) and not _is_imported(scenario.operations, operation):
+            follows_fault = isinstance(operations[-1].command, Trap | Harm | PowerCut)
+            if is_shared and rng.random() < (0.8 if follows_fault else 0.15):
+                payments = _draw_payments(rng, accounts, f"s{len(operations)}")
+                callers += (Operation(payment, start=Start.NEW_CALLER) for payment in payments)
+            callers = [
+                replace(caller, cancel_ms=rng.choice((1, 2, 4, 7, 12, 30)), is_sent_once=rng.random() < 0.5)
+                if rng.random() < cancel_chance
+                else caller
+                for caller in callers
+            ]
+        operations += callers
+    return replace(scenario, operations=tuple(operations), is_shared=is_shared)
+
+
+def _is_imported(operations: Sequence[Operation], operation: Operation) -> bool:
+    return Operation(Import()) in operations[operations.index(operation) :]
+
+
+def _draw_payments(rng: random.Random, accounts: Sequence[str], prefix: str) -> Iterator[Batch]:
+    """Yield small payments, some of them with a fee."""
+    for number in range(rng.randint(4, 10)):
+        legs = [
+            Leg(Kind.POST, *rng.sample(accounts, 2), rng.randint(1, 3), f"{prefix}-{number}-{index}")
+            for index in range(rng.choice((1, 1, 1, 2)))
+        ]
+        yield build_request(*legs)
 
 
 class _FaultGenerator:
     """Draws the faults and recoveries of one history."""
 
-    def __init__(self, rng: random.Random, groups: int) -> None:
+    def __init__(self, rng: random.Random, groups: int, *, is_complete: bool) -> None:
         self._rng, self._initial_groups, self._groups = rng, groups, groups
-        self._hazards = {rng.choice((Hazard.CLOCKS, Hazard.DIVERGENCE))}
-        self._hazards |= {hazard for hazard in Hazard if rng.random() < 0.4}
-        sizes = (1, 3, 3, 3, 3) if Hazard.DIVERGENCE in self._hazards else (1, 1, 3)
+        self.hazards = {rng.choice((Hazard.CLOCKS, Hazard.DIVERGENCE))}
+        self._is_complete = is_complete
+        hazards = [hazard for hazard in Hazard if is_complete or hazard not in STORAGE_HAZARDS]
+        self.hazards |= {hazard for hazard in hazards if rng.random() < 0.4}
+        sizes = (1, 3, 3, 3, 3) if self.hazards & {Hazard.DIVERGENCE, Hazard.MEMBERSHIP} else (1, 1, 3)
         self._sizes = [rng.choice(sizes) for _ in range(groups + ADDED_GROUPS_MAX)]
         self._homes = dict[str, int]()
         self._group = rng.randrange(groups)
@@ -110,39 +181,47 @@ class _FaultGenerator:
         """Yield the requests with faults between them."""
         rng = self._rng
         yield Replicas(",".join(map(str, self._sizes)))
-        if Hazard.CLOCKS in self._hazards and rng.random() < 0.3:
+        yield from [Tasks()] * self._is_complete
+        if Hazard.CLOCKS in self.hazards and rng.random() < 0.3:
             yield self._draw_skew()
-        self._homes = {request.name: request.home for request in requests if isinstance(request, Opening)}
+        self._homes = {request.name: request.home or 0 for request in requests if isinstance(request, Opening)}
         first = next(index for index, request in enumerate(requests) if not isinstance(request, Opening))
+        first = requests.index(Import()) + 1 if Import() in requests else first
         yield from requests[:first]
         remaining = requests[first:]
         while remaining:
             size = rng.randint(5, 14)
+            size += sum(isinstance(request, Opening | Split) for request in remaining) * self._is_complete
             episode, remaining = remaining[:size], remaining[size:]
             yield from self._run_episode(episode)
 
     def _run_episode(self, requests: list[Command]) -> Iterator[Command]:
         rng = self._rng
         self._group = rng.randrange(self._groups)
-        if rng.random() < 0.6:
+        if Hazard.STANDBY in self.hazards:
+            yield from (Archive(), Standby())
+        elif rng.random() < 0.6:
             yield Archive()
             yield from [Standby()] * (rng.random() < 0.3)
-        loses_majority = rng.random() < (0.7 if Hazard.DIVERGENCE in self._hazards else 0.15)
+        loses_majority = rng.random() < (0.7 if Hazard.DIVERGENCE in self.hazards else 0.15)
         end = self._choose_critical_request(requests) if loses_majority else len(requests) - 1
+        chance = 0.45 if self._is_complete else 0.3
         for request in requests[:end]:
-            yield from self._draw_fault(request) if isinstance(request, Batch) and rng.random() < 0.3 else [request]
+            yield from self._draw_fault(request) if isinstance(request, Batch) and rng.random() < chance else [request]
         if loses_majority:
             yield from self._lose_majority(requests[end:])
         elif rng.random() < 0.5:
             yield from [Repair("all"), Wait(2.0)] * (rng.random() < 0.8)
-            yield from (requests[end], Archive(rng.choice(("wait", "wait", "background"))), self._draw_recovery())
+            yield from (requests[end], Archive(rng.choice(("wait", "wait", "background"))), *self._recover())
         else:
             yield from (requests[end], *[Skew("all", 0.0)] * (rng.random() < 0.5), Probe())
 
     def _choose_critical_request(self, requests: list[Command]) -> int:
         """Return the index of a request, preferably of one that crosses groups or ends a reservation."""
         weights = [
-            0.1 + (len(self._list_groups(request)) > 1) * (1 + 8 * any(leg.of for leg in legs_of(request)))
+            0.1
+            + (len(self._list_groups(request)) > 1) * (1 + 8 * any(leg.of for leg in legs_of(request)))
+            + len(legs_of(request)) // LIVE_BATCH_TRANSFERS_MAX * 100
             for request in requests
         ]
         return self._rng.choices(range(len(requests)), weights)[0]
@@ -154,7 +233,7 @@ class _FaultGenerator:
     def _lose_majority(self, requests: list[Command]) -> Iterator[Command]:
         """Usually depose a leader during the first request, and destroy its group before the last request."""
         rng = self._rng
-        if Hazard.DIVERGENCE in self._hazards and rng.random() < 0.9:
+        if Hazard.DIVERGENCE in self.hazards and rng.random() < 0.9:
             yield from (Repair("all"), Wait(1.0), *self._depose_leader(requests[0]))
             requests = requests[1:]
         yield from requests[:-1]
@@ -162,11 +241,16 @@ class _FaultGenerator:
         yield Lose(self._group, rng.choice(("victim",) * 12 + ("leader", "a", "b", "c", "none")))
         if rng.random() < 0.1:
             yield Lose(rng.randrange(self._groups), rng.choice("abc"))
-        yield from (*requests[-1:], Repair("all"), Archive(), self._draw_recovery())
+        yield from (*requests[-1:], Repair("all"), Archive(), *self._recover())
 
-    def _draw_recovery(self) -> Recover:
-        recovery = self._rng.choices(list(Recovery), (5, 1, 2, 1))[0]
-        return Recover(recovery, 3 if self._rng.random() < (0.7 if Hazard.DIVERGENCE in self._hazards else 0.3) else 1)
+    def _recover(self) -> Iterator[Command]:
+        rng, has_standby = self._rng, Hazard.STANDBY in self.hazards
+        yield from [Wait(rng.choice((0.0, 1.1)))] if has_standby else ()  # The standby polls once per second.
+        if has_mishaps := Hazard.MISHAPS in self.hazards:
+            yield from map(Mishap, rng.choices(list(CommandFault), k=rng.randint(1, 3)))
+        recovery = rng.choices(list(Recovery), (2, 1, 3, 3) if has_standby or has_mishaps else (5, 1, 2, 1))[0]
+        needs_followers = self.hazards & {Hazard.DIVERGENCE, Hazard.MEMBERSHIP}
+        yield Recover(recovery, 3 if rng.random() < (0.7 if needs_followers else 0.3) else 1)
 
     def _draw_fault(self, request: Command) -> Iterator[Command]:
         """Yield a request with a fault before it, and possibly with further events after it."""
@@ -178,8 +262,11 @@ class _FaultGenerator:
             Hazard.DIVERGENCE: self._depose_leader,
             Hazard.OUTAGES: self._cause_outage,
             Hazard.GROWTH: self._add_group,
+            Hazard.MEMBERSHIP: self._change_members,
+            Hazard.POWER: self._cut_power,
+            Hazard.STANDBY: self._feed_standby,
         }
-        yield from faults[rng.choice([hazard for hazard in Hazard if hazard in self._hazards])](request)
+        yield from faults[rng.choice([hazard for hazard in faults if hazard in self.hazards])](request)
 
     def _draw_target(self) -> str:
         rng = self._rng
@@ -226,8 +313,36 @@ class _FaultGenerator:
     def _add_group(self, request: Command) -> Iterator[Command]:
         rng = self._rng
         if self._groups < min(4, self._initial_groups + ADDED_GROUPS_MAX):
-            if Hazard.CLOCKS in self._hazards and rng.random() < 0.6:
+            if Hazard.CLOCKS in self.hazards and rng.random() < 0.6:
                 yield self._draw_skew(f"{self._groups}{rng.choice(('', 'a'))}")
             yield from (Grow(str(rng.randrange(self._groups))), Wait(rng.choice((0.0, 0.5, 2.0))))
             self._groups += 1
         yield request
+
+    def _change_members(self, request: Command) -> Iterator[Command]:
+        """Replace a disk, change the voters, or let a replica fall behind, and then often make its group rely on it."""
+        rng = self._rng
+        group = self._group = rng.choice(self._list_groups(request) or [self._group])
+        name = rng.choice("abc")
+        if rng.random() < 0.15:  # The former voters must not elect a leader while the only voter commits alone.
+            yield from (Repair("all"), Voters(group, name), Wait(1.0), Harm(f"{group}{name}", Damage.ISOLATE), request)
+            yield from (Harm(f"{group}-others", Damage.KILL), Repair(f"{group}-others"), Wait(2.0), Repair("all"))
+            yield Voters(group, "abc")
+            return
+        change = rng.choice((*(Replace(f"{group}{name}"),) * 2, Replace(f"{group}-leader"), None, None))
+        if rng.random() < 0.4:
+            yield from (Voters(group, rng.choice((name, "ab", "bc", "abc", "abc"))), Wait(rng.choice((0.0, 0.02, 0.5))))
+        yield from (change, request) if change else (Harm(f"{group}{name}", Damage.KILL), request, Wait(0.5))
+        yield from [Repair("all"), Wait(rng.choice((0.0, 0.1, 1.0)))] * (rng.random() < 0.8)
+        if rng.random() < 0.4:
+            yield from (Harm(f"{group}-leader", Damage.KILL), Wait(1.0), Repair("all"))
+
+    def _cut_power(self, request: Command) -> Iterator[Command]:
+        rng = self._rng
+        yield from (PowerCut(rng.choice(("all", self._draw_target())), rng.randint(1, 7)), request)
+        yield from (Repair("all"), Wait(rng.choice((0.0, 1.0))))
+
+    def _feed_standby(self, request: Command) -> Iterator[Command]:
+        """Back up during a request, as `backup --follow` does, and sometimes restart the standby."""
+        yield from (Archive("background"), request, Wait(self._rng.choice((0.0, 1.1))))
+        yield from [Standby()] * (self._rng.random() < 0.3)

@@ -1,10 +1,10 @@
 """Backs a cluster up with the real copier, replaces it through the real commands, and states what it may lose."""
 
+import asyncio
 import csv
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -15,27 +15,31 @@ from click.testing import CliRunner
 
 from cli.backups.restore import restore
 from cli.backups.standby import promote, standby
-from engine.config import load_config
+from engine.config import ClusterConfig, GroupConfig, load_config
 from engine.exit_codes import EngineStopped
 from engine.formatting import NS_PER_US, format_timestamp
-from engine.replication.wal.segmented_log import SegmentedLog
 from engine.rpc.groups import group_client
+from engine.service.backups.standby import ArchiveLog
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.tail import read_tails
+from engine.storage.archive.tail import TAIL_FILE, read_tails
 from engine.storage.archive.writer import open_archive
 from operations.backups.backup import RETRIED_EXIT_CODES, explain_shortfall
 from operations.backups.journal_copy import JournalCopier
 from operations.backups.selection import LEFT_OUT_FILE
+from operations.common.cluster_file import FILE_NAME
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReplicaRole
-from tests.checker.disasters.cluster import SEGMENT_BYTES, DisasterCluster, MachineNode
-from tests.checker.disasters.events import Recovery
-from tests.checker.lifecycle.cold_history import drop_history_of_standby
+from tests.checker.disasters.cluster import DisasterCluster
+from tests.checker.disasters.commands import damage_file, kill_at_random
+from tests.checker.disasters.events import CommandFault, Recovery
+from tests.checker.disasters.nodes import MachineNode, StandbyNode
+from tests.checker.lifecycle.cold_history import drop_history_of_standby, share_cold_storage
 from tests.checker.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
 
 BACKUP_DEADLINE_S: Final = 1.5
 OPERATOR_MACHINE: Final = "0a"
 """The machine on which the commands run, and whose wall clock they read."""
+ADDED_GROUP_NOTICE: Final = "was added to the cluster after this standby was created"
 RESTORE_ADVICE: Final = "run `posting-engine restore"
 """Part of the error with which `promote` refers the operator to `restore`."""
 
@@ -76,8 +80,12 @@ class Operator:
     """Keeps the archive and the standby of one cluster, until a recovery replaces that cluster."""
 
     def __init__(self, cluster: DisasterCluster) -> None:
-        self._cluster, self._folder = cluster, cluster.folder / cluster.config.cluster_id
-        self._archive, self._standby = self._folder / "archive", self._folder / "standby"
+        self._cluster, self._archive = cluster, cluster.folder / cluster.config.cluster_id / "archive"
+        self._site = self._archive.with_name("site")
+        """The folder that holds everything which `standby`, `restore` and `promote` write."""
+        self._site.mkdir(parents=True)
+        self._standby, self._has_lost_tail = self._site / "standby", False
+        self.mishaps: list[CommandFault] = []
         self._records = defaultdict[int, dict[int, _Record]](dict)
         """The committed records, by group and log index."""
         self.backups: list[Backup] = []
@@ -137,32 +145,94 @@ class Operator:
         if not self._standby.exists():
             self._run(standby, *arguments)
         # Even a new standby omits a group that was added after the time that all groups have reached.
-        known_groups = {group.group for group in load_config(self._standby / "cluster.yml").groups}
+        known_groups = {group.group for group in load_config(self._standby / FILE_NAME).groups}
         if read_manifest(self._archive).first_unknown_group(known_groups) is not None:
             self._run(standby, *arguments)
+
+    async def start_standby(self) -> None:
+        """Update the standby. If replicas run all their tasks, also restart its replicas. Raises `Violation`."""
+        cluster = self._cluster
+        self.stop_standby()
+        self.update_standby(1)
+        if cluster.shape.runs_all_tasks:
+            if cluster.shape.has_cold_history:
+                share_cold_storage(cluster, self._standby)
+            config = load_config(self._standby / FILE_NAME)
+            cluster.standby_nodes = [self._build_standby_node(config, group) for group in config.groups]
+            await asyncio.gather(*(node.start() for node in cluster.standby_nodes))
+
+    def stop_standby(self) -> None:
+        """Kill the standby's replicas. Raises `Violation` if one has stalled, unless it waits for an added group."""
+        for node in self._cluster.standby_nodes:
+            stall_reason = node.replica.log.stall_reason
+            node.crash()
+            if stall_reason and ADDED_GROUP_NOTICE not in stall_reason:
+                raise Violation("standby stalls", stall_reason)
+        self._cluster.standby_nodes = []
+
+    def _build_standby_node(self, config: ClusterConfig, group: GroupConfig) -> StandbyNode:
+        cluster, replica = self._cluster, group.replicas[0]
+        node = StandbyNode(
+            config, group.group, replica.id, Path(replica.folder), cluster.wire, lambda node: ArchiveLog(node.name)
+        )
+        node.machine, node.failed = cluster.machines[OPERATOR_MACHINE], lambda _, error: cluster.note_error(error)
+        return node
 
     def recover(self, recovery: Recovery, replicas: int, booked_ns: int) -> Loss:
         """Give the stopped cluster new servers from its archive. `booked_ns` is the time for a rewind, or 0."""
         folder, is_rewind = self._standby, recovery is Recovery.REWIND and self._has_time(booked_ns)
         if recovery in (Recovery.RESTORE, Recovery.REWIND) or not self._promote(recovery, replicas):
-            folder, options = self._folder / "restored", ["--at", format_timestamp(booked_ns)] if is_rewind else []
-            self._run(restore, self._archive, "--to", folder, "--replicas", replicas, *options)
-        self._cluster.adopt(load_config(folder / "cluster.yml"))
-        return Loss(0.0, 0.0, frozenset()) if is_rewind else self._compute_loss(folder / LEFT_OUT_FILE)
+            folder, options = self._site / "restored", ["--at", format_timestamp(booked_ns)] if is_rewind else []
+            arguments = self._archive, "--to", folder, "--replicas", replicas, *options
+            self._run_with_mishaps(folder, lambda: self._run(restore, *arguments))
+        self._cluster.adopt(load_config(folder / FILE_NAME))
+        if is_rewind or self._has_lost_tail:
+            return Loss(0.0, 0.0, frozenset())
+        return self._compute_loss(folder / LEFT_OUT_FILE)
 
     def _promote(self, recovery: Recovery, replicas: int) -> bool:
         """Promote the standby, and return False if the command refers the operator to `restore`."""
         self.update_standby(replicas)
         if self._cluster.shape.has_cold_history:
             drop_history_of_standby(self._cluster, self._standby)
-        options = ["--new-plan", self._folder / "plan"] * (recovery is Recovery.PLAN)
-        try:
+
+        def run() -> None:
+            plan = self._site / "plan"
+            options = ["--plan" if plan.exists() else "--new-plan", plan] * (recovery is Recovery.PLAN)
             self._run(promote, "--folder", self._standby, "--yes", *options)
+
+        try:
+            self._run_with_mishaps(self._standby, run)
         except Violation as violation:
             if RESTORE_ADVICE not in str(violation):
                 raise
             return False
         return True
+
+    def _run_with_mishaps(self, folder: Path, run: Callable[[], None]) -> None:
+        """Run a command under each mishap in turn, and then without one, until `folder` has a primary's cluster.yml."""
+        for mishap in (*self.mishaps, None):
+            if mishap is CommandFault.KILL:
+                with kill_at_random(self._site, self._cluster.rng):
+                    run()
+            elif mishap is CommandFault.DAMAGE:
+                self._run_on_damaged_archive(run)
+            else:
+                run()
+            if (folder / FILE_NAME).exists() and load_config(folder / FILE_NAME).standby is None:
+                return
+
+    def _run_on_damaged_archive(self, run: Callable[[], None]) -> None:
+        """Run a command, which may fail only with an error that it explains."""
+        with damage_file(self._archive, self._cluster.rng) as (path, damage):
+            try:
+                run()
+                # The manual lets an operator delete a tail to continue without its records.
+                self._has_lost_tail = path.name == TAIL_FILE and not path.exists()
+            except Violation as violation:
+                if not isinstance(violation.__cause__, EngineStopped):
+                    violation.add_note(f"after {path.relative_to(self._archive)} was {damage}")
+                    raise
 
     def _compute_loss(self, left_out_path: Path) -> Loss:
         last_backup, rows = self.backups[-1], left_out_path.read_text().splitlines() if left_out_path.exists() else []
@@ -189,9 +259,6 @@ class Operator:
         replacements = {
             "engine.service.backups.restore.time": clock,
             "operations.backups.planned_promotion.time": clock,
-            "engine.replication.inspection.SegmentedLog": mock.Mock(
-                open=partial(SegmentedLog.open, segment_bytes=SEGMENT_BYTES)
-            ),
             f"{command.callback.__module__}.compile_with_progress": mock.Mock(),
         }
         with ExitStack() as patches:

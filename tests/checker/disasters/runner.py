@@ -2,8 +2,8 @@
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from contextlib import suppress
-from itertools import count, permutations, takewhile
+from contextlib import ExitStack, suppress
+from itertools import count, permutations, takewhile, zip_longest
 from typing import Any, Final
 
 from chaos.generator import operations
@@ -25,7 +25,9 @@ from tests.checker.disasters.recovery import Operator
 from tests.checker.disasters.times import TimeChecker
 from tests.checker.history import History
 from tests.checker.lifecycle.cold_history import move_history
-from tests.checker.scenario import Command, RouteChains, Scenario
+from tests.checker.lifecycle.imports import import_history, select_imported
+from tests.checker.scenario import Command, Import, Operation, RouteChains, Scenario, Start
+from tests.checker.shared.client import share_batches
 from tests.checker.violations import Violation
 from tests.equality.cluster import HASH_SEED, OTHER_ROUTER, ROUTER, Layout
 from tests.equality.names import id_of
@@ -36,6 +38,10 @@ SPARE_SLOTS: Final = 8
 RESPONSE_WAIT_S: Final = 0.25
 """How long the history waits for a response before its next operation starts."""
 BACKUP_ATTEMPTS_MAX: Final = 5
+VOTER_ATTEMPTS_MAX: Final = 30
+MOVER_WAIT_S: Final = 1.5
+"""The time in which the background tasks move, release and drop the due history."""
+SMALL_REQUEST_LEGS_MAX: Final = 100
 ONE_HOST_EVERY: Final = 3
 """In seeds that are a multiple of this number, the cluster follows a step of all clocks by itself."""
 LAG_NS_MAX: Final = 15 * NS_PER_S
@@ -51,12 +57,25 @@ def run_disasters(scenario: Scenario, seed: int) -> list[History]:
     homes += [(f"spare{group}-{index}", group) for group in range(1, scenario.groups) for index in range(SPARE_SLOTS)]
     layout = Layout(scenario.groups, tuple(homes), (), scenario.unique_ids, scenario.limits)
     has_cold_history = any(isinstance(command, operations.MoveHistory) for command in commands)
-    shape = Shape(layout, tuple(map(int, sizes.split(","))), has_cold_history, seed % ONE_HOST_EVERY == 0)
-    with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster:
+    shape = Shape(
+        layout,
+        tuple(map(int, sizes.split(","))),
+        has_cold_history,
+        follows_steps=seed % ONE_HOST_EVERY == 0,
+        runs_all_tasks=events.Tasks() in commands,
+        is_large=any(len(legs_of(command)) > SMALL_REQUEST_LEGS_MAX for command in commands),
+    )
+    with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster, ExitStack() as sharing:
+        cluster.wire.cancels_handlers = any(operation.cancel_ms for operation in scenario.operations)
         if scenario.is_direct:
             DirectClient(cluster, claims_ids=scenario.unique_ids)
         try:
-            cluster.loop.run_until_complete(_Run(cluster).play(commands))
+            if imported := select_imported(commands):
+                import_history(cluster, imported, scenario.initial_routing)
+            if scenario.is_shared:
+                sharing.enter_context(share_batches(cluster))
+            cluster.loop.run_until_complete(_Run(cluster).play(scenario.operations))
+            sharing.close()
             raise_first_error(cluster)
             cluster.judge_again()
         except Violation as violation:
@@ -76,15 +95,20 @@ class _Run:
         self._backup: asyncio.Task[Any] | None = None
         cluster.on_record = [self._times.check_record, self._operator.note_record]
 
-    async def play(self, commands: Sequence[Command]) -> None:
-        """Play all commands, correct the clocks, and check the books. Raises `Violation`."""
-        setup = list(takewhile(lambda command: isinstance(command, events.Replicas | events.Skew), commands))
-        for command in setup:
-            await self._perform(command)
+    async def play(self, history: Sequence[Operation]) -> None:
+        """Play all operations, correct the clocks, and check the books. Raises `Violation`."""
+        setup = list(takewhile(lambda operation: isinstance(operation.command, events.Setup), history))
+        for operation in setup:
+            await self._perform(operation.command)
         await self._cluster.start()
         await self._cluster.save_settings()
-        for command in commands[len(setup) :]:
-            await self._perform(command)
+        for operation, successor in zip_longest(history[len(setup) :], history[len(setup) + 1 :]):
+            if isinstance(operation.command, Write):
+                self._times.note_sent(legs_of(operation.command))
+                is_concurrent = successor is not None and successor.start is Start.NEW_CALLER
+                await self._start_caller(self._books.write(operation), 0.0 if is_concurrent else RESPONSE_WAIT_S)
+            else:
+                await self._perform(operation.command)
             raise_first_error(self._cluster)
         if self._cluster.destroyed:
             await self._perform(events.Archive())
@@ -95,6 +119,7 @@ class _Run:
         await self._stop_callers()
         await self._books.resend_all()
         await self._books.check_accounts()
+        await self._cluster.wait_for_followers()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start concurrent work, whose exception ends the run."""
@@ -102,9 +127,9 @@ class _Run:
         task.add_done_callback(lambda _: task.cancelled() or self._cluster.note_error(task.exception()))
         return task
 
-    async def _start_caller(self, work: Coroutine[Any, Any, Any]) -> None:
+    async def _start_caller(self, work: Coroutine[Any, Any, Any], wait_s: float = RESPONSE_WAIT_S) -> None:
         self._callers.append(self._spawn(work))
-        await asyncio.wait(self._callers[-1:], timeout=RESPONSE_WAIT_S)
+        await asyncio.wait(self._callers[-1:], timeout=wait_s)
 
     async def _stop_callers(self) -> None:
         for caller in self._callers:
@@ -119,15 +144,18 @@ class _Run:
     async def _perform(self, command: Command) -> None:
         cluster = self._cluster
         match command:
-            case _ if isinstance(command, Write):
-                self._times.note_sent(legs_of(command))
-                await self._start_caller(self._books.write(command))
+            case events.Mishap(fault):
+                self._operator.mishaps.append(fault)
             case operations.Wait(seconds):
                 await asyncio.sleep(seconds)
             case operations.Expire(periods):
                 await skip_periods(cluster, periods)
             case operations.Split() | operations.Merge() | operations.Close() | RouteChains():
                 await self._start_caller(self._administer(command))
+            case events.Voters(group, names):
+                await self._start_caller(self._change_voters(group % len(cluster.logs), names), 0.0)
+            case operations.MoveHistory() if cluster.shape.runs_all_tasks:
+                await asyncio.sleep(MOVER_WAIT_S)
             case operations.MoveHistory(chunk_bytes):
                 await self._move_history(chunk_bytes)
             case operations.Grow(source):
@@ -152,6 +180,17 @@ class _Run:
         for request in requests:
             await send(cluster, router, request, ATTEMPT_S)
 
+    async def _change_voters(self, group: int, names: str) -> None:
+        """Request each step of a change of voters for a while, so that a fault can leave the change unfinished."""
+        cluster = self._cluster
+        request = admin.ChangeReplicasRequest(group=group, replicas=set(names) & set(cluster.logs[group].members))
+        request.replicas.sort()
+        for _ in range(VOTER_ATTEMPTS_MAX if request.replicas else 0):
+            attempt = await send(cluster, ROUTER, request, ATTEMPT_S)
+            if attempt.response is not None and not attempt.response.waits_for:
+                return
+            await asyncio.sleep(0.05)
+
     async def _move_history(self, chunk_bytes: int) -> None:
         """Repair all machines, and move their history to cold storage unless a leader changes meanwhile."""
         cluster = self._cluster
@@ -170,12 +209,15 @@ class _Run:
             case events.Standby():
                 await self._finish_backup()
                 if any(backup.is_complete for backup in self._operator.backups):
-                    self._operator.update_standby(1)
+                    await self._operator.start_standby()
             case events.Lose(group, survivor):
                 await self._lose(group % len(self._cluster.logs), survivor)
+            case events.Replace(target):
+                for node in self._cluster.resolve(target)[:1]:
+                    await self._cluster.replace_disk(node)
             case events.Recover():
                 await self._recover(command)
-            case events.Replicas():
+            case events.Replicas() | events.Tasks() | Import():
                 pass
             case events.Probe():
                 if not self._cluster.destroyed:
@@ -197,6 +239,8 @@ class _Run:
                 cluster.harm(cluster.resolve(target), damage)
             case events.Trap(group, damage):
                 cluster.traps[group % len(cluster.logs)] = damage
+            case events.PowerCut(target, records):
+                cluster.cut_power(cluster.resolve(target), records)
             case events.Repair("all"):
                 await cluster.repair_all()
             case events.Repair("router"):
@@ -213,8 +257,9 @@ class _Run:
         cluster = self._cluster
         await self._finish_backup()
         has_survivor = survivor != "none" and len(cluster.logs[group].members) > 1
-        if has_survivor or any(backup.is_complete for backup in self._operator.backups):
-            await cluster.destroy(group, cluster.resolve(f"{group}-{survivor}") if has_survivor else [])
+        survivors = cluster.resolve(f"{group}-{survivor}") if has_survivor else []
+        if any(map(cluster.is_voter, survivors)) or any(backup.is_complete for backup in self._operator.backups):
+            await cluster.destroy(group, survivors)
 
     async def _recover(self, event: events.Recover) -> None:
         cluster, books = self._cluster, self._books
@@ -225,6 +270,7 @@ class _Run:
                 await self._operator.back_up()
         if not self._operator.backups:
             raise Violation("backup fails", "every group has a survivor, but no attempt has created an archive")
+        self._operator.stop_standby()
         await cluster.stop()
         times_ns = [time_ns for response in books.responses.values() for time_ns in response.booked_ns[:1]]
         books.note_loss(self._operator.recover(event.recovery, event.replicas, cluster.rng.choice(times_ns or [0])))

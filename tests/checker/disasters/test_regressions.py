@@ -25,6 +25,20 @@ def test_recovery_on_a_machine_whose_clock_is_a_year_ahead_expires_no_reservatio
     assert find_violation(script) is None
 
 
+def test_replica_whose_folder_was_created_with_a_clock_a_year_ahead_can_be_replaced() -> None:
+    script = """
+        replicas 3,1
+        tasks
+        account ann home=0
+        archive wait
+        skew 0a 31000000
+        recover restore 3
+        skew all 0
+        replace 0b
+    """
+    assert find_violation(script) is None
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("lost_group", [0, 1])
 def test_standby_starts_although_one_journal_ends_before_another_begins(lost_group: int) -> None:

@@ -6,7 +6,8 @@ from typing import Any, Final, NamedTuple
 from chaos.generator.operations import Leg
 from engine.core.formats.records import Kind, as_records
 from engine.formatting import NS_PER_S
-from tests.checker.disasters.cluster import DisasterCluster, MachineNode
+from tests.checker.disasters.cluster import DisasterCluster
+from tests.checker.disasters.nodes import MachineNode
 from tests.checker.violations import Violation
 from tests.equality.names import name_of
 

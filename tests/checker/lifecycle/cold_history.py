@@ -21,7 +21,7 @@ from tests.support.storage.cold_history import drop_released, write_object
 def add_cold_storage(config: ClusterConfig, folder: Path) -> ClusterConfig:
     """Return the configuration with a new cold storage inside `folder`."""
     (folder / "cold").mkdir()
-    cold_history = ColdHistoryConfig(str(folder / "cold"), hot_days=0, read_timeout_ms=60_000)
+    cold_history = ColdHistoryConfig(str(folder / "cold"), hot_days=0, move_rows_min=4, read_timeout_ms=60_000)
     return msgspec.structs.replace(config, cold_history=cold_history)
 
 
@@ -39,9 +39,15 @@ def fetch_without_threads(cluster: Cluster) -> Iterator[None]:
     class ColdApplier(FetchingApplier, ThreadlessApplier):
         """The engine's fetching of cold chunks, on top of the simulated apply thread."""
 
+        async def run_and_save(self, job):
+            result = await self.run(job)
+            await self.run(self._machine.save)
+            return result
+
     with (
         mock.patch("engine.service.replica_core.FetchingApplier", ColdApplier),
         mock.patch("engine.service.cold.fetching.run_detached", _run_inline),
+        mock.patch("engine.service.cold.mover.run_detached", _run_inline),
     ):
         yield
 
@@ -57,11 +63,16 @@ async def move_history(cluster: Cluster, leaders: Sequence[Node], chunk_bytes: i
         drop_released(node.replica.machine)
 
 
-def drop_history_of_standby(cluster: Cluster, folder: Path) -> None:
-    """Give a standby the cluster's cold storage, and drop the released history, as a running standby does."""
+def share_cold_storage(cluster: Cluster, folder: Path) -> None:
+    """Give the standby in `folder` the cluster's cold storage."""
     if load_config(folder / "cluster.yml").cold_history is msgspec.UNSET:
         with (folder / "cluster.yml").open("ab") as file:
             file.write(msgspec.yaml.encode({"cold_history": {"location": cluster.config.cold_history.location}}))
+
+
+def drop_history_of_standby(cluster: Cluster, folder: Path) -> None:
+    """Give a standby the cluster's cold storage, and drop the released history, as a running standby does."""
+    share_cold_storage(cluster, folder)
     for group in load_config(folder / "cluster.yml").groups:
         with open_existing(Path(group.replicas[0].folder)) as data_folder:
             machine, _ = cluster.open_store(data_folder, group.group)

@@ -18,6 +18,7 @@ from operations.history_import.importer import open_import
 from operations.history_import.mapping import FileKind, read_layouts
 from operations.history_import.reading import ImportFiles
 from postingengine import AMOUNT_ALL, Flag, Kind
+from tests.checker.disasters.cluster import DisasterCluster
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import NS, Item, LedgerModel
 from tests.checker.scenario import Command, Import
@@ -128,7 +129,9 @@ def _describe_row(source: Opening | Leg, time_ns: int) -> tuple[FileKind, dict[s
     return FileKind.HOLDS if source.kind == Kind.RESERVE else FileKind.TRANSFERS, row
 
 
-def import_history(cluster: Deployment, times_ns: Mapping[Item, int], routing: ChainRouting) -> dict[Item, int]:
+def import_history(
+    cluster: Deployment | DisasterCluster, times_ns: Mapping[Item, int], routing: ChainRouting
+) -> dict[Item, int]:
     """Give the replicas of a cluster that has not started the data folders of an import.
 
     Return the booking time of each state, which directly follows the last row.

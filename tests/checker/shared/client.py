@@ -23,6 +23,7 @@ from tests.equality.cluster import ROUTER, Cluster
 GATHER_S: Final = 0.004
 CALL_WAIT_S_MAX: Final = 0.05
 """The longest time for which a batch waits for the first response to the previous batch."""
+CHAIN_LEGS_MAX: Final = 32
 THRESHOLDS: Final = {
     "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
     "router.posting.dispatch.FEW_ROWS_MAX": 2,
@@ -93,7 +94,9 @@ class _SharingClient:
     async def call(self, rpc: str, request: Any, response_type: Any, timeout_s: float, router: str = ROUTER) -> Any:
         transfers = getattr(request, "transfers", ())
         chain = [(TRANSFER_KIND_POST, [TRANSFER_FLAG_LINKED])] * (len(transfers) - 1) + [(TRANSFER_KIND_POST, [])]
-        if [(transfer.kind, transfer.flags) for transfer in transfers] != chain:
+        has_texts = any(transfer.description or transfer.metadata or transfer.reference_text for transfer in transfers)
+        is_short_chain = len(chain) <= CHAIN_LEGS_MAX and [(leg.kind, leg.flags) for leg in transfers] == chain
+        if has_texts or not is_short_chain:
             return await self._call_router(rpc, request, response_type, timeout_s, router)
         if (key := (router, request.attempt)) not in self._queued:
             self._queued[key] = _SharedBatch()

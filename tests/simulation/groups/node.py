@@ -41,9 +41,12 @@ from engine.service.replica_identity import ReplicaIdentity
 from engine.service.resharding.cutover_driver import CutoverDriver
 from engine.service.resharding.journal_copy import SourceJournalPage
 from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.service.resharding.source_snapshot import SnapshotExporter
+from engine.service.snapshots import StoreSnapshots
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.writing.clock import GroupClock
-from engine.storage.folder import FolderIdentity, open_folder
+from engine.storage.apply.state_machine import StateMachine
+from engine.storage.folder import DataFolder, FolderIdentity, open_folder
 from engine.storage.ids.index import IdIndexLimits
 from engine.storage.journal.pages import JournalCopyCursor as Saved
 from engine.storage.journal.pages import open_page
@@ -160,6 +163,7 @@ class Node:
         machine, _ = open_state_machine(folder, self.group, STORE, source)
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
         clock = self.clock = self._build_clock()
+        snapshots = self.snapshots = self._open_snapshots(folder, machine)
         log = cast(ReplicatedLog, self._make_log(self))
         log = log if source is None else NewGroupLog(log, self.group)
         replica = SimulatedReplica(
@@ -172,7 +176,13 @@ class Node:
         machine.on_rows.append(watch)
         neighbours = self.group_clients = PeerGroupClients(replica)
         worker = _make_recovery_worker(replica, neighbours)
-        handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views), self.serves_journal)
+        statements, feed = self.statements(replica, folder.views), JournalFeed(replica) if self.serves_journal else None
+        exporter = None
+        if snapshots is not None:
+            snapshots.attach(replica.applier, statements, feed)
+            exporter = SnapshotExporter(replica, snapshots)
+            exporter.start()
+        handlers = _handlers(replica, worker, neighbours, statements, feed, exporter)
         if self.serves_short_calls:
             calls = CallLimiter(self.place.config.limits.calls_max)
             singles = SinglePostHandler(replica, None)
@@ -182,11 +192,20 @@ class Node:
         self.replica = replica
         await replica.start()
         worker.start()
-        for task in build_resharding_tasks(replica, neighbours, None if self.serves_journal else self._read_journal):
+        for task in self._build_tasks(worker, statements):
             if isinstance(task, CutoverDriver) and not self.takes:
                 self.take = task.start
             else:
                 task.start()
+
+    def _open_snapshots(self, folder: DataFolder, machine: StateMachine) -> StoreSnapshots | None:
+        """Return the snapshots of the store, or None if no log is trimmed and new groups copy the whole journal."""
+        return None
+
+    def _build_tasks(self, worker: RecoveryWorker, statements: Any) -> Sequence[Any]:
+        """Return the background tasks of the running replica."""
+        read_journal = None if self.serves_journal else self._read_journal
+        return build_resharding_tasks(self.replica, self.group_clients, read_journal, self.snapshots)
 
     async def _read_journal(self, place: Saved) -> SourceJournalPage | None:
         """Read the next page of the source group's journal."""
@@ -265,20 +284,26 @@ class RouterNode:
 
 
 def _handlers(
-    replica: Replica, worker: RecoveryWorker, neighbours: PeerGroupClients, statements: Any, serves_journal: bool
+    replica: Replica,
+    worker: RecoveryWorker,
+    neighbours: PeerGroupClients,
+    statements: Any,
+    feed: JournalFeed | None,
+    exporter: SnapshotExporter | None,
 ) -> dict[str, Handler]:
     """Return the node's real RPC handlers, keyed by full method name."""
     calls = CallLimiter(replica.identity.config.limits.calls_max)
     streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
     posting = PostingServicer(replica, statements, streams)
     admin_service = _named(admin_service_pb2, "AdminService")
+    peers = PeerServicer(replica, posting.account_sums, exporter)
     services = [
         Service(_named(posting_service_pb2, "PostingService"), posting, RAW_METHODS),
         Service(admin_service, AdminServicer(replica, statements, worker.blocking_groups, neighbours.client)),
-        Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica, posting.account_sums), RAW_PEER_METHODS),
+        Service(_named(peer_service_pb2, "PeerService"), peers, RAW_PEER_METHODS),
     ]
-    if serves_journal:
-        services.append(Service(admin_service, JournalServicer(replica, JournalFeed(replica)), RAW_JOURNAL_METHODS))
+    if feed is not None:
+        services.append(Service(admin_service, JournalServicer(replica, feed), RAW_JOURNAL_METHODS))
     found: dict[str, Handler] = {}
     for service in services:
         for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():

@@ -9,7 +9,7 @@ from engine.exit_codes import EngineStopped
 from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.snapshot import Snapshot
+from engine.replication.raft.snapshot import Snapshot, SnapshotStore
 from tests.simulation.disk import SimulatedDisk
 from tests.simulation.history import Violation
 from tests.simulation.network import Network, SimulatedTransport, Weather
@@ -53,7 +53,14 @@ class RaftGroup:
         self.failed: Callable[[BaseException], None] = lambda error: None
         self.network.failed = lambda name, error: self.failed(error)
 
-    def make(self, name: str, cluster_id: str, stop_process: Callable[[EngineStopped], None], **host: Any) -> RaftLog:
+    def make(
+        self,
+        name: str,
+        cluster_id: str,
+        stop_process: Callable[[EngineStopped], None],
+        snapshots: SnapshotStore | None = None,
+        **host: Any,
+    ) -> RaftLog:
         """Build a replica's log for the current simulated process. `host` replaces fields of its `HostEnvironment`."""
         disk = self.disks[name]
         worker = SimulatedWorker(self.loop, disk, self.rng)
@@ -70,7 +77,7 @@ class RaftGroup:
             ReplicaPlacement(cluster_id, self.group, name, self.members),
             LOG_FOLDER,
             self.transport_type(self.network, name),
-            NoSnapshots(),
+            snapshots or NoSnapshots(),
             stop_process=stop_process,
             settings=self.settings,
             machine=machine._replace(**host),
@@ -78,13 +85,13 @@ class RaftGroup:
         self.lives[name] = (log, worker)
         return log
 
-    def ended(self, name: str) -> None:
-        """Handle a replica's crash, which is a power failure half of the time."""
+    def ended(self, name: str, *, loses_power: bool = False) -> None:
+        """Handle a replica's crash. Without `loses_power`, it is a power failure half of the time."""
         log, worker = self.lives.pop(name)
         abandon(log)
         worker.crash()
         self.network.leave(name)
-        self.disks[name].fall(power=self.rng.random() < 0.5)
+        self.disks[name].fall(power=self.rng.random() < 0.5 or loses_power)
 
     def isolate(self, name: str) -> None:
         """Partition a replica from all others in both directions."""
