@@ -51,6 +51,7 @@ FINDINGS = {
 }
 """The first seed to try for each planted fault, and the violation. A change of timing can move it to a later seed."""
 TRIED_SEEDS_MAX = 100
+SEARCHED_SEEDS = (*seeds(0, 400, first=FIRST_EXTREME_SEED), *seeds(0, 400, first=FIRST_COMPLETE_SEED))
 
 
 @pytest.mark.quick_cases(1)
