@@ -17,16 +17,21 @@ START: Final = np.datetime64("2015-01-01", "us")
 SPAN: Final = np.datetime64("2025-01-01", "us") - START
 CENTS_MAX: Final = 99_999
 CHUNK_ROWS: Final = 8192
+IGNORED_TITLES: Final = ",status,currency_code,channel,deleted_at"
+IGNORED_CELLS: Final = (",posted,EUR,web,", ",posted,EUR,branch,", ",settled,EUR,app,")
 
 
-def write_files(folder: Path, rows: int, *, has_times: bool) -> None:
+def write_files(folder: Path, rows: int, *, has_times: bool, has_ignored_columns: bool) -> None:
     """Write ten years of transfers with distinct descriptions, their accounts and their final balances."""
     generator, balances = np.random.default_rng(1), np.zeros(ACCOUNTS, np.int64)
     names = np.array([f"customer:{number}" for number in range(ACCOUNTS)], object)
     amounts = np.array([f"{cents // 100}.{cents % 100:02}" for cents in range(CENTS_MAX + 1)], object)
-    endings = np.array([f" of customer {number}\n" for number in range(ACCOUNTS)], object)
+    ignored_cells = IGNORED_CELLS if has_ignored_columns else ("",)
+    endings = np.array(
+        [f" of customer {number}{ignored_cells[number % len(ignored_cells)]}\n" for number in range(ACCOUNTS)], object
+    )
     with (folder / "transfers.csv").open("w") as file:
-        file.write("id,booked_at,debit,credit,amount,description\n")
+        file.write(f"id,booked_at,debit,credit,amount,description{IGNORED_TITLES * has_ignored_columns}\n")
         for first in range(1, rows + 1, CHUNK_ROWS):
             numbers = np.arange(first, min(first + CHUNK_ROWS, rows + 1))
             debits, cents = (generator.integers(*ends, len(numbers)) for ends in ((0, ACCOUNTS), (1, CENTS_MAX + 1)))
@@ -62,12 +67,13 @@ def measure(command: list[str]) -> tuple[float, resource.struct_rusage, int]:
 @click.option("--groups", type=click.IntRange(1), default=1)
 @click.option("--replicas", type=click.IntRange(1), default=1)
 @click.option("--times/--dates", "has_times", default=True, help="Give each row its own time, or only a date.")
-def main(sizes: tuple[int, ...], groups: int, replicas: int, has_times: bool) -> None:
+@click.option("--ignored-columns", "has_ignored_columns", is_flag=True, help="Add four columns that are only checked.")
+def main(sizes: tuple[int, ...], groups: int, replicas: int, has_times: bool, has_ignored_columns: bool) -> None:
     """Import generated files of each size, and print one line per size."""
     for rows in sizes:
         with tempfile.TemporaryDirectory(prefix="posting-engine-import-") as name:
             folder = Path(name)
-            write_files(folder, rows, has_times=has_times)
+            write_files(folder, rows, has_times=has_times, has_ignored_columns=has_ignored_columns)
             command = [sys.executable, "-m", "cli", "import", "history", f"--to={folder}/data", "--ledger=EUR:2"]
             command += [f"--{kind}={folder}/{kind}.csv" for kind in ("accounts", "transfers", "balances")]
             command += [f"--groups={groups}", f"--replicas={replicas}"]

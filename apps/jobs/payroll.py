@@ -317,7 +317,7 @@ def _check_columns(table: _Table, parser: AmountParser, account_currency: Accoun
     field_by_title = dict(zip(own_titles, table.titles, strict=True))
     names = {title: cell or title for title, cell in zip(own_titles, table.header.cells, strict=True)}
     amount_title = own_titles[table.titles.index("amount")]
-    understood_fields = (*REQUIRED_TITLES, CURRENCY, TRANSFER, *UNSERVED_FILE_TITLES * (TRANSFER in table.titles))
+    understood_fields = (*REQUIRED_TITLES, TRANSFER, *UNSERVED_FILE_TITLES * (TRANSFER in table.titles))
 
     def read_blocks() -> Iterator[RowBlock]:
         rules = TABLE_RULES._replace(text_titles=())
@@ -344,6 +344,7 @@ def _check_columns(table: _Table, parser: AmountParser, account_currency: Accoun
         account_currency.scale,
         [account_currency.currency],
         states_currency=CURRENCY in table.titles,
+        currency_title=next((title for title, field in field_by_title.items() if field == CURRENCY), None),
         names=names,
     )
     try:
@@ -374,13 +375,10 @@ def _canonicalize_titles(header: HeaderRow, mapping: PayrollMapping) -> list[str
         else {*TITLE_SYNONYMS.values()}
     )
     translatable.difference_update(titles)
-    are_kept = [cell.lower() in mapping.decisions.kept for cell in header.cells]
     for index, title in enumerate(titles):
         canonical = _parse_title(title)[0]
         cells = [row[index] for row in header.sample_rows if index < len(row) and row[index]]
-        if canonical in translatable and not (
-            canonical == CURRENCY and (are_kept[index] or any(map(DATE.fullmatch, cells)))
-        ):
+        if canonical in translatable and not (canonical == CURRENCY and any(map(DATE.fullmatch, cells))):
             titles[index] = canonical
     return titles
 
@@ -402,15 +400,6 @@ def _strip_title_currency(title: str) -> str:
     title_match = TITLE_PATTERN.fullmatch(title[:TITLE_CHARACTERS_MAX])
     return (
         title if title in NET_PAY_TITLES or title_match is None or not _parse_title(title)[1] else title_match["word"]
-    )
-
-
-def _is_currency(currency_text: str, account_currency: AccountCurrency) -> bool:
-    """Return whether a currency code, a symbol or the word "euro" denotes the accounts' currency."""
-    code = account_currency.currency.upper()
-    return code in CURRENCIES_BY_SYMBOL.get(currency_text, ()) or code in (
-        currency_text.upper(),
-        currency_text.upper().replace("EURO", "EUR"),
     )
 
 
@@ -553,11 +542,6 @@ def _build_amount_parser(
     for line in chain(lines, total):
         if "amount" not in line.cells:
             raise MatchingError(f"line {line.number} has no amount: add the amount, or remove the line")
-        if CURRENCY in line.cells and not _is_currency(line.cells[CURRENCY], account_currency):
-            raise MatchingError(
-                f"line {line.number} is in {line.cells[CURRENCY]}, but the accounts are in "
-                f"{account_currency.currency}: check the file and --from"
-            )
     try:
         amounts = ((line.number, line.cells["amount"]) for line in chain(lines, total))
         return AmountParser(amounts, account_currency.currency.upper(), account_currency.scale, decimal)

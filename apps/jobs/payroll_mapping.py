@@ -40,8 +40,10 @@ def _parse_mapping(document: dict[str, Any]) -> PayrollMapping:
         raise ValueError(
             f"{min(unknown_keys)!r} is unknown here, and [columns] may have {', '.join(FIELDS)}, skip and keep"
         )
-    if not all(isinstance(title, str) for title in columns.values()) or {"amount", "amount_minor"} <= columns.keys():
-        raise ValueError("each field needs one title, and `amount_minor` replaces `amount`")
+    if not all(isinstance(title, str) for title in columns.values()):
+        raise ValueError("each field needs one title")
+    if "amount_minor" in columns:
+        columns.pop("amount", None)
     fields = {title.lower(): field.removesuffix("_minor") for field, title in columns.items()}
     if len(fields) < len(columns):
         raise ValueError("two fields have the same column")

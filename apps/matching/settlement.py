@@ -116,6 +116,8 @@ class ColumnMapping(NamedTuple):
     sign_by_side: Mapping[str, int] = SIGN_BY_SIDE
     """The sign of a row's amount, by the lower-case cell of the `side` column."""
     has_minor_units: bool = False
+    has_detected_currency: bool = False
+    """Whether the column `currency` was recognized by its title, and not named in the mapping."""
     skip_titles: tuple[str, ...] = ()
     """The titles in `decisions.skipped` as the mapping writes them."""
     proposed_lines: tuple[str, ...] = ()
@@ -699,7 +701,7 @@ def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequen
             if titles[index] not in mapping.decisions.kept and re.fullmatch(
                 f"currency(?: code)?|ccy|curr?\\.?|waehrung|{paypal.TITLE_TRANSLATIONS['currency']}", titles[index]
             ):
-                return mapping._replace(column=mapping.column | {"currency": titles[index]})
+                return mapping._replace(column=mapping.column | {"currency": titles[index]}, has_detected_currency=True)
     return mapping
 
 
@@ -765,7 +767,8 @@ def _check_columns(
         *mapping.columns.get("references", ()),
     }
     text_titles = set(map(str.lower, text_titles))
-    understood_titles = {title.lower() for field, title in mapping.column.items() if field != "type"}
+    checked_fields = ("type", "currency") if mapping.has_detected_currency else ("type",)
+    understood_titles = {title.lower() for field, title in mapping.column.items() if field not in checked_fields}
     understood_titles.update(map(str.lower, amount_titles))
     for title in all_titles.keys() - mapping.mapped_titles - mapping.decisions.skipped.keys():
         if ACCOUNT_TITLE.fullmatch(title) and "account" not in mapping.column:
@@ -807,6 +810,7 @@ def _check_columns(
         account_currency.scale,
         [currency],
         states_currency=bool(mapping.currency) or "currency" in mapping.column,
+        currency_title=currency_title if mapping.has_detected_currency else None,
         names=mapping.names,
     )
     require_understood_columns(table)

@@ -34,7 +34,7 @@ eindsaldo
 BALANCE_LABELS: Final = frozenset(map(str.strip, _BALANCE_LABELS_TEXT.split(",")))
 """The lower-case labels of a row that states a balance rather than a payment."""
 _FALSE_WORDS: Final = frozenset({"f", "false", "n", "no", "0", "0.0", "0.00", "0,00", "nein", "falsch", "non", "faux"})
-_TRUE_WORDS: Final = frozenset({"t", "true", "y", "yes", "1", "1.0", "x", "j", "ja", "wahr", "oui", "vrai"})
+_TRUE_WORDS: Final = frozenset({"t", "true", "y", "yes", "1", "1.0", "j", "ja", "wahr", "oui", "vrai"})
 _UNSET_WORDS: Final = _FALSE_WORDS | {"", "-", *map(str.lower, NULL_WORDS)}
 _PLACEHOLDER_DATES: Final = ("0000-00-00", "0001-01-01", "1900-01-01", "1970-01-01", "9999-12-31")
 ANY_SET_CELL: Final = "\0"

@@ -93,6 +93,8 @@ class CheckedTable(NamedTuple):
     """The table of the mapping in which the user decides."""
     states_currency: bool = False
     """Whether the mapping gives the currency, as a column or as a code."""
+    currency_title: str | None = None
+    """The one of `titles` that is known to give each row's currency, whatever its cells are."""
     read_currencies: Callable[[RowBlock], Sequence[str]] | None = None
     """Returns the currency of each row's account. It is needed only if there are several `currencies`."""
     account_titles: Sequence[str] = ()
@@ -128,7 +130,7 @@ class _Finding(NamedTuple):
 def require_understood_columns(table: CheckedTable) -> None:
     """Raise `MatchingError` unless the table passes the check. Its details show the values, and the deciding lines."""
     if findings := [*_check_amount_titles(table), *_ColumnCheck(table).run()]:
-        others = f", and so on for {len(findings) - 1} more" * bool(findings[1:])
+        others = f" ({len(findings)} columns need a decision)" * bool(findings[1:])
         raise MatchingError(
             f"{findings[0].reason}{others}: decide with the lines below, under [{table.section}] in --mapping",
             (line for finding in findings for line in finding.details),
@@ -201,12 +203,45 @@ class _ColumnCheck:
         titles = [title for title in self._table.titles if not self._table.decisions.is_kept(title)]
         if titles:
             self._count_values()
+            yield from self._check_unsigned_amounts(titles)
         doubts = {title: doubt for title in titles if (doubt := self._find_doubt(title)).values}
         balances = self._read_amounts(doubts) if doubts else []
         for title, doubt in doubts.items():
             if values := self._drop_proven(title, doubt, balances):
                 remaining = doubt._replace(values=values)
                 yield _Finding(self._describe_first(title, remaining), list(self._explain(title, remaining)))
+
+    def _check_unsigned_amounts(self, titles: Collection[str]) -> Iterator[_Finding]:
+        """Yield a running balance that shows withdrawals in a statement whose amounts are all positive."""
+        table = self._table
+        candidates = self._list_balance_titles() if table.direction is Direction.SIGN else []
+        balances = {title: BalanceEvidence(title, (), table.parse_amount) for title in candidates if title in titles}
+        for block in table.read_blocks() if balances else ():
+            if min(amounts := table.read_amounts(block), default=0) < 0:
+                return
+            for evidence in balances.values():
+                evidence.add(block, amounts, self._list_accounts(block))
+        for title, evidence in balances.items():
+            if count := evidence.count_reversed_rows():
+                yield _Finding(
+                    f"no amount is negative, but {self._get_name(title)!r} falls by the amount in {count} of the rows",
+                    [
+                        "# Export the amounts with their signs, or write one of these lines:",
+                        'side = "?"  # the title of a column that says debit or credit',
+                        f"{format_rule('keep', title)}  # if all amounts arrive in the account",
+                    ],
+                )
+
+    def _list_balance_titles(self) -> list[str]:
+        """Return the columns that may be a running balance, the likeliest first."""
+        if self._table.kind is not RowKind.PAYMENTS or self._table.direction not in (Direction.SIGN, Direction.SIDE):
+            return []
+        titled = [title for title in self._profiles if not known.BALANCE_TITLE_WORDS.isdisjoint(split_words(title))]
+        others = [title for title, profile in self._profiles.items() if profile.has_amounts and title not in titled]
+        return (titled + others)[:BALANCE_CANDIDATES_MAX]
+
+    def _list_accounts(self, block: RowBlock) -> Iterable[tuple[str, ...]]:
+        return zip(repeat(""), *(block.columns[title] for title in self._table.account_titles), strict=False)
 
     def _count_values(self) -> None:
         profiles = dict(self._profiles)
@@ -261,6 +296,8 @@ class _ColumnCheck:
         return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
 
     def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
+        if title == self._table.currency_title:
+            return True
         is_descriptive = self._is_descriptive(title)
         codes = [
             value
@@ -278,14 +315,20 @@ class _ColumnCheck:
             if not known.ORIGINAL_TITLE_WORDS.isdisjoint(split_words(self._get_name(other)))
         }
         is_stated = table.states_currency or any(find_title_currency(amount.name) for amount in table.amount_titles)
-        return title in originals or (is_stated and bool(originals) and all(originals.values()))
+        return title in originals or (
+            is_stated and title != table.currency_title and bool(originals) and all(originals.values())
+        )
 
     def _has_statuses(self, title: str) -> bool:
         values = self._profiles[title].counts
         if self._has_status_title(title):
             return True
         if self._is_descriptive(title):
-            settled_rows = sum(count for value, count in values.items() if value.lower() in known.SETTLED_WORDS)
+            settled_rows = sum(
+                count
+                for value, count in values.items()
+                if _consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS)
+            )
             is_categorical = len(values) <= _STATUSES_MAX and "" not in values
             return is_categorical and _STATUSES_MAX * settled_rows >= values.total()
         statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
@@ -296,9 +339,17 @@ class _ColumnCheck:
         profile, table = self._profiles[title], self._table
         sides = [value for value in profile.counts if _get_sign(value) and (value != "-" or "+" in profile.counts)]
         if self._is_descriptive(title):
-            has_sides = sides and title not in table.text_titles and "" not in profile.counts
-            if not (has_sides and (len(profile.counts) <= 2 or len(sides) == len(profile.counts))):
-                return []
+            is_text = title in table.text_titles
+            has_sides = sides and not is_text and "" not in profile.counts
+            has_sides = has_sides and (len(profile.counts) <= 2 or len(sides) == len(profile.counts))
+            if not (has_sides or (profile.is_flag and not (is_text and table.kind is RowKind.ACCOUNTS))):
+                has_kinds = not known.KIND_TITLE_WORDS.isdisjoint(split_words(self._get_name(title)))
+                may_refund = has_kinds and table.direction is not Direction.SIDE
+                return [
+                    value
+                    for value in filled
+                    if may_refund and _consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
+                ]
         elif self._cannot_single_out_rows(title):
             return []
         if table.kind is RowKind.PAYROLL:
@@ -333,17 +384,7 @@ class _ColumnCheck:
     def _read_amounts(self, doubts: Mapping[str, _Doubt]) -> list[BalanceEvidence]:
         """Tally the rows of the doubtful columns, and return the evidence of each possible running balance."""
         table = self._table
-        candidates = [
-            title
-            for title, profile in self._profiles.items()
-            if profile.has_amounts or not known.BALANCE_TITLE_WORDS.isdisjoint(split_words(title))
-        ]
-        candidates.sort(key=lambda title: known.BALANCE_TITLE_WORDS.isdisjoint(split_words(title)))
-        has_balances = table.kind is RowKind.PAYMENTS and table.direction in (Direction.SIGN, Direction.SIDE)
-        balances = [
-            BalanceEvidence(title, list(doubts), table.parse_amount)
-            for title in candidates[: BALANCE_CANDIDATES_MAX * has_balances]
-        ]
+        balances = [BalanceEvidence(title, list(doubts), table.parse_amount) for title in self._list_balance_titles()]
         self._tallies = {title: {value: ValueTally() for value in self._profiles[title].counts} for title in doubts}
         for block in table.read_blocks():
             amounts = table.read_amounts(block)
@@ -354,8 +395,7 @@ class _ColumnCheck:
                 currencies = read_currencies(block) if read_currencies else [""] * len(amounts)
                 tally_values(self._tallies[title], block.lines, block.columns[title], amounts, currencies)
             for evidence in balances:
-                accounts = zip(repeat(""), *(block.columns[title] for title in table.account_titles), strict=False)
-                evidence.add(block, amounts, accounts)
+                evidence.add(block, amounts, self._list_accounts(block))
         return balances
 
     def _drop_proven(self, title: str, doubt: _Doubt, balances: Iterable[BalanceEvidence]) -> list[str]:
@@ -442,7 +482,13 @@ class _ColumnCheck:
         if doubt.subject is _Subject.OTHER:
             yield f"# If the column only describes the rows, write {format_rule('keep', title)}"
         can_turn = table.direction in (Direction.SIGN, Direction.ACCOUNTS) and table.kind is not RowKind.ACCOUNTS
-        if doubt.subject is _Subject.OTHER and can_turn and len(counts) <= _STATUSES_MAX:
+        if any(_consists_of(value, known.MINOR_TITLE_WORDS) for value in values):
+            yield from (
+                f"{amount.minor_line}  # needed too, for minor units"
+                for amount in table.amount_titles
+                if amount.minor_line
+            )
+        elif doubt.subject is _Subject.OTHER and can_turn and len(counts) <= _STATUSES_MAX and "" not in counts:
             sides = {-1: "debit", 0: "?", 1: "credit"}
             pairs = (f'{quote_toml(value, is_key=True)} = "{sides[_get_sign(value)]}"' for value in counts)
             yield '# If the column gives the direction, write this instead, with "debit" or "credit" for each "?":'

@@ -4,10 +4,10 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final, NamedTuple
 
-from operations.files.cell_kinds import CellKind, classify_cell, is_set, list_unset
+from operations.files.cell_kinds import CellKind, classify_cell, is_set, is_true, list_unset
 from operations.files.currencies import names_currency
 
 VALUES_MAX: Final = 1000
@@ -55,6 +55,12 @@ class ColumnProfile:
         """Whether the column holds numbers, of which some have decimals."""
         kinds = {classify_cell(value.strip("$€£¥ ")) for value in islice(self.counts, CATEGORIES_MAX)}
         return CellKind.DECIMAL in kinds and not kinds & {CellKind.TEXT, CellKind.DATE}
+
+    @property
+    def is_flag(self) -> bool:
+        """Whether the column says yes in some rows, and no or nothing in the others."""
+        set_values = list(filter(is_set, self.counts))
+        return 0 < len(set_values) < len(self.counts) and all(map(is_true, set_values))
 
     @property
     def is_data(self) -> bool:
@@ -124,12 +130,12 @@ class BalanceEvidence:
         self._first_cells, self._row_count = list[tuple[str, ...]](), 0
         self._votes = [defaultdict[tuple[int, str], int](int) for _ in range(2)]
         """For each order of rows, the confirming minus the contradicting rows, by column number and value."""
-        self._confirmed_rows = [0, 0]
+        self._confirmed_rows, self._reversed_rows = [0, 0], [0, 0]
 
     def add(self, block: RowBlock, amounts: Sequence[int], accounts: Iterable[Hashable]) -> None:
         """Compare the next rows with their predecessors."""
         balances = map(self._parse, block.columns[self._balance_title])
-        rows = zip(*(block.columns[title] for title in self._titles), strict=True)
+        rows = zip(*(block.columns[title] for title in self._titles), strict=True) if self._titles else repeat(())
         self._row_count += len(amounts)
         for account, balance, amount, cells in zip(accounts, balances, amounts, rows, strict=False):
             if balance is None:
@@ -150,9 +156,17 @@ class BalanceEvidence:
         if amount and change in (amount, 0, -amount):
             votes = self._votes[order]
             self._confirmed_rows[order] += change == amount
+            self._reversed_rows[order] += change == -amount
             for key in enumerate(cells):
                 if key in votes or len(votes) < VALUES_MAX * len(cells):
                     votes[key] += 1 if change == amount else -_CONTRADICTION_WEIGHT
+
+    def count_reversed_rows(self) -> int:
+        """Return the number of rows that changed the balance the other way, or 0 if it is no running balance."""
+        fits = zip(self._confirmed_rows, self._reversed_rows, strict=True)
+        confirmed, reversed_rows = max(fits, key=lambda counts: (sum(counts), counts[0]))
+        is_balance = 3 * (confirmed + reversed_rows) >= self._row_count
+        return reversed_rows if is_balance and _CONTRADICTION_WEIGHT * reversed_rows >= confirmed else 0
 
     def list_confirmed(self, title: str) -> set[str]:
         """Return the confirmed values of a column, which are none unless the balance fits a third of all rows.

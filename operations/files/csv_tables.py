@@ -36,7 +36,9 @@ SIGN_BY_SIDE.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "
 
 def quote_toml(text: str, *, is_key: bool = False) -> str:
     """Return a text as a mapping must write it, for advice that the user can paste."""
-    return text if is_key and re.fullmatch("[A-Za-z0-9_-]+", text) else json.dumps(text, ensure_ascii=False)
+    if is_key and re.fullmatch("[A-Za-z0-9_-]+", text):
+        return text
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def normalize_whitespace(text: str) -> str:

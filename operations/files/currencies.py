@@ -1,6 +1,7 @@
 """Recognizes currencies in the cells and the titles of a table."""
 
 import re
+import unicodedata
 from collections.abc import Collection
 from typing import Final
 
@@ -33,14 +34,19 @@ _ENGLISH_WORDS: Final = frozenset({"ALL", "BOB", "CUP", "GEL", "MAD", "MOP", "PE
 """The currency codes that count in a title only if they are written in capitals."""
 
 
+def _normalize(cell: str) -> str:
+    """Return a cell in capitals, and without the full-width characters of East Asian keyboards."""
+    return unicodedata.normalize("NFKC", cell).upper()
+
+
 def is_currency(cell: str) -> bool:
     """Return whether a cell is the code or a symbol of any currency."""
-    return cell.upper() in _CURRENCIES_BY_CELL
+    return _normalize(cell) in _CURRENCIES_BY_CELL
 
 
 def names_currency(cell: str, currency: str) -> bool:
     """Return whether a cell is the code or a symbol of this currency."""
-    return currency.upper() in _CURRENCIES_BY_CELL.get(cell.upper(), (cell.upper(),))
+    return currency.upper() in _CURRENCIES_BY_CELL.get(_normalize(cell), (_normalize(cell),))
 
 
 def find_title_currency(title: str) -> str:

@@ -53,8 +53,14 @@ class Role(Enum):
     PAYEE = "credit account, credit account id, to, to account, to account id, destination account, payee, recipient"
     ACCOUNT = "account, account id, account no, account number, payee account, konto, kontonummer, compte, cuenta"
     COUNTERPARTY = "counterparty, counterparty account, counterparty id, contra account, gegenkonto"
-    NAME = "name, account name, merchant, beneficiary, counter party, empfänger, auftraggeber, naam, nom, nombre"
-    REFERENCE = "reference, ref, payment reference, end to end id, referenz, kundenreferenz, référence, referencia"
+    NAME = (
+        "name, account name, merchant, beneficiary, counter party, empfänger, auftraggeber, naam, nom, nombre, naam "
+        "omschrijving, beguenstigter zahlungspflichtiger"
+    )
+    REFERENCE = (
+        "reference, ref, payment reference, end to end id, referenz, kundenreferenz, kundenreferenz end to end, "
+        "référence, referencia"
+    )
     DESCRIPTION = (
         "description, transaction description, details, narrative, narration, memo, text, purpose, particulars, "
         "verwendungszweck, buchungstext, beschreibung, libellé, concepto, descripción, causale, descrizione, "

@@ -60,30 +60,31 @@ guid key hash trace correlation request session idempotency external channel met
 provider processor platform device terminal app browser ip source origin system card brand mcc category subcategory
 branch office store shop site location region district area country city town street address zip postal postcode zone
 timezone department dept division team cost center centre project campaign product plan tier segment sku item quantity
-qty name firstname lastname surname first last middle full nickname payee payer beneficiary recipient sender receiver
-counterparty counter party partner merchant vendor supplier customer client member owner holder user username employee
-emp staff personnel worker manager agent teller cashier clerk operator author contact email mail phone mobile tel
-company employer organization organisation org entity tenant bank iban bic swift sort routing account acct job role
-grade gender birth dob language locale nationality marital created creation updated modified entered imported exported
-inserted opened hire hired start date datetime time timestamp day week month quarter year period frequency value
-booking posting effective due balance bal running amount gross net fee fees tax vat rate fx exchange hours days salary
-pay wage bonus overtime deductions pension insurance url who
-notiz bemerkung kommentar beschreibung verwendungszweck buchungstext referenz kundenreferenz mandatsreferenz gläubiger
-beleg belegnummer kanal filiale kategorie abteilung kostenstelle vorname nachname empfänger auftraggeber begünstigter
+qty name firstname lastname surname nickname payee payer beneficiary recipient sender receiver counterparty party
+partner merchant vendor supplier customer client member owner holder user username employee emp staff personnel worker
+manager agent teller cashier clerk operator author contact email mail phone mobile tel company employer organization
+organisation org entity tenant bank iban bic swift sort routing account acct job role grade gender birth dob language
+locale nationality marital created creation updated modified entered imported exported inserted opened hire hired date
+datetime time timestamp day week month quarter year period frequency value balance bal amount gross net fee fees tax
+vat rate fx exchange hours days salary wage bonus overtime deductions pension insurance url who notiz bemerkung
+kommentar beschreibung verwendungszweck buchungstext referenz kundenreferenz mandatsreferenz gläubiger beleg
+belegnummer kanal filiale kategorie abteilung kostenstelle vorname nachname empfänger auftraggeber begünstigter
 zahlungspflichtiger zahlungsempfänger mitarbeiter personalnummer kunde konto kontonummer auftragskonto blz datum
 buchungstag buchungsdatum wertstellung valuta valutadatum uhrzeit monat saldo kontostand betrag brutto netto steuer
 gebühr libellé commentaire catégorie canal agence nom prénom compte solde montant valeur concepto descripción nota
 notas referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo descrição
-omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek
+omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek glaeubiger
+beguenstigter empfaenger zahlungsempfaenger sammlerreferenz
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""
 id ids no nr num number code type at on by of in to from for the and de du utc local payment transaction txn tx trans
-transfer entry our your their other internal original orig foreign end per total
+transfer entry our your their other internal original orig foreign end per total posting booking effective due start
+first last middle full pay running counter
 """)
 """The words that may accompany a descriptive word in a title. Single letters may too."""
 ID_TITLE_WORDS: Final = _parse_words("id no nr num number payment transaction txn tx trans transfer entry")
-KIND_TITLE_WORDS: Final = _parse_words("type kind class typ art tipo kontoart")
+KIND_TITLE_WORDS: Final = _parse_words("type kind class category typ art tipo kontoart")
 VERSION_TITLE_WORDS: Final = _parse_words("version ver revision rev")
 ORIGINAL_TITLE_WORDS: Final = _parse_words(
     "original orig foreign fx instructed presentment fremdwährung originalwährung"
@@ -118,6 +119,7 @@ payment transfer purchase sale fee fees charge interest salary payroll wage rent
 withdrawal topup top up payout direct debit credit standing order bill internal external incoming outgoing instant
 domestic international cashback bonus loan repayment subscription invoice income expense p lastschrift gutschrift
 überweisung dauerauftrag kartenzahlung entgelt zinsen gehalt virement prélèvement carte transferencia bonifico
+ueberweisung folgelastschrift overschrijving incasso betaalautomaat
 """)
 """The values that name a kind of payment. They are harmless only if something else gives each row's direction."""
 REFUND_WORDS: Final = _parse_words(

@@ -13,7 +13,7 @@ from operations.history_import.mapping import METADATA_PREFIX, FileKind
 from operations.history_import.rows import CACHED_ACCOUNTS_MAX, AccountDirectory
 from operations.history_import.tables import Chunk, FileFormats, Table
 
-_TEXT_FIELDS = ("description", "reference", "name", "code")
+_TEXT_FIELDS = ("description", "reference", "name")
 _ROW_KINDS = {FileKind.ACCOUNTS: RowKind.ACCOUNTS, FileKind.HOLDS: RowKind.HOLDS}
 _AMOUNT_FIELDS = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}
 
@@ -51,6 +51,8 @@ class _TableView:
         for field, source in sources.items():
             if field == "side" and has_own_sides:  # The import does not apply this field to such rows.
                 continue
+            if field == "ledger" and source.titles == ["currency"] and source.values is None:
+                continue  # The check shows the sums per currency, whereas the import would report row after row.
             is_text = (field in _TEXT_FIELDS or field.startswith(METADATA_PREFIX)) and source.values is None
             (text_titles if is_text else understood_titles).update(source.titles)
         currencies = [ledger.code for ledger in self._directory.ledgers_by_number.values()]
@@ -70,6 +72,7 @@ class _TableView:
             currencies,
             section=layout.kind,
             states_currency="ledger" in sources,
+            currency_title="currency" if "ledger" in sources and sources["ledger"].titles == ["currency"] else None,
             read_currencies=self._read_currencies if currencies[1:] else None,
             account_titles=sources["account"].titles if "account" in sources else (),
             side_lines=list(self._list_side_lines()) if direction is Direction.ACCOUNTS else (),

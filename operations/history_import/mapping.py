@@ -119,7 +119,11 @@ class Layout(NamedTuple):
         mapped_titles = self._replace(decisions=Decisions()).titles
         for field in FIELDS[self.kind]:
             for title in (*_OTHER_TITLES.get(field, ()), field):
-                if title in titles and title not in mapped_titles:
+                if (
+                    title in titles
+                    and title not in mapped_titles
+                    and not (title == "currency" and title in self.decisions.kept)
+                ):
                     defaults[field] = Source(title)
         return self._replace(sources=defaults | dict(self.sources))
 

@@ -15,6 +15,7 @@ from engine.core.formats.texts import encode_description, encode_reference_text
 from engine.core.settings import Ledger, Settings
 from operations.common.values import id_text
 from operations.files.csv_tables import SIGN_BY_SIDE
+from operations.files.currencies import names_currency
 from operations.history_import.cells import (
     AmountColumn,
     choose_values,
@@ -133,6 +134,8 @@ class AccountDirectory:
         if not code and len(ledgers) == 1:
             return ledgers[0]
         if (ledger := self._ledgers_by_code.get(code) or self._ledgers_by_code.get(code.upper())) is None:
+            if len(named_by_symbol := [known for known in ledgers if names_currency(code, known.code)]) == 1:
+                return named_by_symbol[0]
             raise ValueError(
                 f"the ledger {code!r} is not one of {', '.join(known.code for known in ledgers)}: correct the column "
                 "`ledger`, or name all ledgers with --ledger in the first import"

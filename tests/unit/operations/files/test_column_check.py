@@ -70,7 +70,7 @@ STATEMENT_READERS = pytest.mark.parametrize("read", [read_history, read_statemen
 @ALL_READERS
 @pytest.mark.parametrize(
     ("title", "cells"),
-    [("txn_status", ("ok", "RJCT", "void")), ("Tila", ("OK", "hylätty", "")), ("currency_code2", ("€", "KES", "USD"))],
+    [("txn_status", ("ok", "RJCT", "void")), ("Tila", ("OK", "hylätty", "")), ("currency", ("€", "KES", "USD"))],
 )
 def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, title: str, cells) -> None:
     output = refuse(read, tmp_path, text := build_file(title, [*cells, cells[1]]))
@@ -94,6 +94,8 @@ def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, t
         ("type", ["payment", "refund"]),
         ("channel", ["posted", "expired"]),
         ("", ["", "x"]),
+        ("category", ["sale", "Refund"]),
+        ("Salary", ["yes", "no"]),
         ("replaced_by", ["", "TX-1000234"]),
         ("error", ["none"] * 1500 + [f"timeout {number}" for number in range(1100)]),
         ("gone", [f"2024-01-01 10:{number // 60:02}:{number % 60:02}" for number in range(2500)] + [""]),
@@ -146,7 +148,7 @@ def test_title_of_the_amounts_must_fit_their_currency_and_unit(tmp_path: Path, r
         text, rule = build_file("note", [""], [1250], title), f'{field} = "{title}"\n'
         output = refuse(read, tmp_path, text, rule)
         minor_line = find_line(output, r"\w*minor")
-        assert read(tmp_path, text, rule * (read is not read_payments) + minor_line) == [1250]
+        assert read(tmp_path, text, rule + minor_line) == [1250]
         assert read(tmp_path, text, rule + find_line(output, "keep")) == [125000]
     for title in ("Amount (USD)", "amount_usd"):
         assert "is in USD" in refuse(read, tmp_path, build_file("note", [""], (), title), f'{field} = "{title}"')
@@ -168,6 +170,12 @@ def test_running_balance_proves_only_the_values_that_moved_it(tmp_path: Path, re
     assert find_line(refuse(read, tmp_path, build_file("Laji;Jäljellä", rows)), "skip").startswith(
         'skip.laji = ["gamma"]'
     )
+
+
+@STATEMENT_READERS
+def test_falling_balance_reveals_withdrawals_without_a_sign(tmp_path: Path, read: Reader) -> None:
+    assert "falls by the amount in 1 of" in refuse(read, tmp_path, build_file("Balance", ["11.00", "9.00", "12.00"]))
+    assert read(tmp_path, build_file("Balance", ["15.00", "10.00", "5.00"], [5] * 3)) == [500] * 3
 
 
 def test_refund_between_two_accounts_can_be_turned_around(tmp_path: Path) -> None:
