@@ -19,7 +19,6 @@ A search verifies each bucket and each entry that it relies on. The checksums st
 bucket of every run, so a page of zeros or an intact page in the wrong place also fails the check.
 """
 
-import mmap
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -43,8 +42,6 @@ BUCKET_WORDS: Final = 8
 _FILTER_WORDS: Final = 6
 _EXTENT_WORD: Final = 6
 _CHECKSUMS_WORD: Final = 7
-_PART_WORDS_MIN: Final = mmap.PAGESIZE // 16
-"""Half a page. LMDB may move a smaller value, which could then not be searched by its address."""
 
 _PLACEMENT_BITS: Final = np.uint64(37)
 """Number of leading bits of a key that select its part and bucket. A run can have 2^27 parts."""
@@ -154,10 +151,23 @@ def _fill_buckets(
 def encode_part(entries: Words, salt: int, parts: int, buckets: int) -> EncodedPart:
     """Encode the sorted entries, shape (n, width), of one part of a run that has `parts` parts."""
     entries_start = HEADER_WORDS + BUCKET_WORDS * buckets
-    value = np.zeros(max(entries_start + entries.size + 1, _PART_WORDS_MIN), np.uint64)
+    value = np.zeros(entries_start + entries.size + 1, np.uint64)
     value[0], value[1] = salt, len(entries)
     value[entries_start : entries_start + entries.size] = entries.reshape(-1)
     _fill_buckets(value, np.uint64(value.ctypes.data), entries, np.uint64(parts), np.zeros(buckets, np.uint32))
+    return _add_trailer(value)
+
+
+def pad_part(value: EncodedPart, bytes_min: int) -> EncodedPart:
+    """Return a part with at least `bytes_min` bytes, which must be a multiple of 8."""
+    if value.nbytes >= bytes_min:
+        return value
+    padded_value = np.zeros(bytes_min // 8, np.uint64)
+    padded_value[: len(value) - 1] = value[:-1]
+    return _add_trailer(padded_value)
+
+
+def _add_trailer(value: EncodedPart) -> EncodedPart:
     value[-1:] = np.frombuffer(xxhash.xxh3_64_digest(value[:-1].data), np.uint64)
     return value
 

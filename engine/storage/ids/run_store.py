@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Final
 import lmdb
 import msgspec
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.formats.records import Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.storage.environment import seal, translate_storage_errors, unseal, write_transaction
 from engine.storage.ids.entries import ENTRY_WORDS
-from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS, EncodedPart, decode_part
+from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS, EncodedPart, decode_part, pad_part
 from engine.storage.ids.runs import CACHED_ADDRESSES_MAX, IdRun, PartDamagedError, count_keys_below
 from engine.storage.read_ahead import ValuePrefetcher, read_ahead
 
@@ -62,6 +63,10 @@ class IdRunStore:
         self._environment, self._state, self._folder = environment, state, folder
         self._database = environment.open_db(DATABASE, create=not self.is_readonly)
         self._prefetcher = ValuePrefetcher(environment)
+        self._fixed_bytes_min: int = environment.stat()["psize"] // 2
+        """LMDB may move a smaller value. The page size is that of the machine that created the store."""
+        self._copies: dict[tuple[int, int], npt.NDArray[np.uint8]] = {}
+        """Copies of the smaller parts, by run number and index. Earlier releases padded by the host's page size."""
         self.searched_bytes = 0
         """The size of the live parts that searches have used. Only the apply thread writes it."""
 
@@ -92,6 +97,8 @@ class IdRunStore:
         bucket_bytes = 8 * (HEADER_WORDS + BUCKET_WORDS * run.buckets)
         with self._seek(run, part) as cursor:
             value = np.frombuffer(self._prefetcher.lazy_value(cursor), np.uint8)
+            if len(value) < self._fixed_bytes_min:
+                value = self._copies[run.number, part] = value.copy()
         if len(value) <= bucket_bytes:
             raise PartDamagedError(run, part)
         if run.parts <= CACHED_ADDRESSES_MAX:
@@ -147,10 +154,12 @@ class IdRunStore:
 
     def put_part(self, transaction: lmdb.Transaction, run: IdRun, part: int, value: EncodedPart) -> None:
         """Write one part of a run."""
+        value = pad_part(value, self._fixed_bytes_min)
         transaction.put(KEY.pack(run.family, run.number, part), value.data.cast("B"), db=self._database)
 
     def delete_part(self, transaction: lmdb.Transaction, run: IdRun, part: int) -> None:
         """Delete one part of a run. No search may use the part's address any more."""
+        self._copies.pop((run.number, part), None)
         transaction.delete(KEY.pack(run.family, run.number, part), db=self._database)
 
     def delete_all(self) -> None:

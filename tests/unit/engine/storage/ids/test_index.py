@@ -16,7 +16,7 @@ from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.filter import RecentIdFilter
 from engine.storage.ids.index import LaterSteps
 from engine.storage.ids.memtable import Memtable
-from engine.storage.ids.parts import encode_part
+from engine.storage.ids.parts import encode_part, pad_part
 from engine.storage.ids.run_store import DATABASE, KEY, REBUILD_FILE
 from tests.support.storage.id_index import TINY, Ids, entries_address, flip_bit, ordered_rows, rows_of
 
@@ -152,6 +152,7 @@ def test_lmdb_large_value_address_is_stable_across_other_writes(tmp_path: Path) 
     """Searches by address rely on this, even for the smallest part."""
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
         value = encode_part(np.empty((0, 2), np.uint64), salt=1, parts=1, buckets=1)
+        value = pad_part(value, environment.stat()["psize"] // 2)
         with environment.begin(write=True) as transaction:
             transaction.put(b"m", value.tobytes())
         with environment.begin(buffers=True) as transaction:
@@ -162,6 +163,20 @@ def test_lmdb_large_value_address_is_stable_across_other_writes(tmp_path: Path) 
                 transaction.delete(b"%d" % ((step - 9) * 7919 % 1000))
         with environment.begin(buffers=True) as transaction:
             assert np.frombuffer(transaction.get(b"m", b""), np.uint8).ctypes.data == address
+
+
+@pytest.mark.parametrize("is_padded", [True, False], ids=["padded", "padded-for-smaller-pages"])
+def test_small_parts_are_found_after_lmdb_has_moved_its_leaves(ids: Ids, is_padded: bool, monkeypatch) -> None:
+    if not is_padded:
+        monkeypatch.setattr("engine.storage.ids.run_store.pad_part", lambda value, _: value)
+    for _ in range(30):
+        ids.add(rows_of(np.arange(ids.end + 1, ids.end + 71, dtype=np.uint64)))
+        ids.settle()
+        names = np.arange(ids.end, dtype=np.uint64)
+        assert ids.positions(rows_of(names + np.uint64(1))[:, :2].copy()) == [{int(name)} for name in names]
+    with ids.environment.begin(db=ids.environment.open_db(DATABASE)) as transaction:
+        smallest_bytes = min(map(len, transaction.cursor().iternext(keys=False)))
+    assert (smallest_bytes >= ids.environment.stat()["psize"] // 2) == is_padded
 
 
 def test_recent_id_bloom_filter_keeps_two_generations_and_has_few_false_positives() -> None:
