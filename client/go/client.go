@@ -91,6 +91,7 @@ func NewClient(config Config) (*Client, error) {
 }
 
 // dial uses grpc.Dial and grpc.WithInsecure, because older releases of gRPC do not have their replacements.
+// Unlike grpc.NewClient, it also resolves the host for every connection, so it finds a restarted router's new address.
 func dial(address string, config Config) (*grpc.ClientConn, error) {
 	host, port, err := net.SplitHostPort(address)
 	if number, _ := strconv.Atoi(port); err != nil || host == "" || number < 1 || number > 65535 {

@@ -12,11 +12,15 @@
 # Pods are evicted and never deleted, so the API server checks the group's PodDisruptionBudget for each pod. It refuses
 # the eviction while another replica of the group is down or behind. The script stops at the first pod that cannot be
 # evicted, or does not catch up, within TIMEOUT_S seconds. It is safe to interrupt and to run again.
+#
+# A restarted pod has a new address, which the routers find only after the cluster's DNS cache has dropped the old one.
+# The script therefore pauses for DNS_CACHE_S seconds after each pod, or the routers could lose a majority of a group.
 set -eu
 
 NAMESPACE=${NAMESPACE:-posting-engine}
 TIMEOUT_S=${TIMEOUT_S:-1800}
 POLL_INTERVAL_S=${POLL_INTERVAL_S:-2}
+DNS_CACHE_S=${DNS_CACHE_S:-30}
 READY='{.status.conditions[?(@.type=="Ready")].status}'
 
 # The routers must have the new image first, because the old one may not know the options. The newest pod is
@@ -92,6 +96,7 @@ for statefulset in $statefulsets; do
     echo "Restarting $pod"
     retry "$pod could not be evicted, probably because another replica of its group is unavailable" evict "$pod"
     retry "$pod has not caught up after its restart" is_replaced "$pod" "$uid"
+    sleep "$DNS_CACHE_S"
   done
 done
 echo "All replicas are up to date."

@@ -146,6 +146,7 @@ It is at least as large as any server's limit, so that the server's limit applie
 """
 
 RECONNECT_DELAY_MS_MAX: Final = 500
+RESOLUTION_INTERVAL_MS_MIN: Final = 1000
 CHANNEL_OPTIONS: Final = (
     # gRPC's default backoff starts at one second, which is longer than an election.
     ("grpc.initial_reconnect_backoff_ms", 50),
@@ -157,6 +158,8 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.http2.ping_timeout_ms", int(1000 * DEAD_PEER_TIMEOUT_S)),
     ("grpc.http2.max_pings_without_data", 0),
+    # A restarted pod has a new address, and by default gRPC would resolve its name again only after 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", RESOLUTION_INTERVAL_MS_MIN),
     # Ignore `http_proxy` in the environment, because a web proxy cannot reach the replicas.
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),

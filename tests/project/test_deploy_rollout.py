@@ -24,6 +24,7 @@ def roll_out(folder: Path, pods: list[str], *options: str, timeout_s: int = 60) 
     kubectl.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "{FAKE_KUBECTL}" "{state_path}" "$@"\n')
     kubectl.chmod(0o755)
     settings = {"PATH": f"{folder}:{os.environ['PATH']}", "TIMEOUT_S": str(timeout_s), "POLL_INTERVAL_S": "0"}
+    settings["DNS_CACHE_S"] = "0"
     result = subprocess.run([SCRIPT, *options], env=os.environ | settings, timeout=120, check=False)
     return result.returncode, json.loads(state_path.read_text())["evicted"]
 

@@ -154,6 +154,8 @@ OPTIONS: Final = (
     # Despite its name, this option is the minimum timeout for connecting.
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS_MAX),
     ("grpc.max_reconnect_backoff_ms", RECONNECT_MS_MAX),
+    # A restarted server may have a new address, and by default gRPC would resolve its name again only after 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", RECONNECT_MS_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     # Pings detect a connection that a NAT, load balancer or dead host dropped silently, even while it is idle. grpcio

@@ -18,6 +18,7 @@ const CHANNEL_OPTIONS = {
   "grpc.use_local_subchannel_pool": 1,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 500,
+  "grpc.dns_min_time_between_resolutions_ms": 1000, // A restarted router may have a new address.
   "grpc.max_receive_message_length": 16 << 20,
 };
 
