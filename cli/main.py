@@ -14,6 +14,7 @@ import click
 from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.host.unix import IS_UNIX, build_unix_error
 from operations.files.errors import list_details
 
 COMMANDS_BY_TASK: Final = {
@@ -113,6 +114,14 @@ SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVER_COMMANDS: Final = frozenset({"up", "node", "router", "demo"})
 """Long-running server commands. They convert gRPC's own output into log lines (`engine.rpc.process.logs`)."""
+WINDOWS_COMMANDS: Final = frozenset(
+    {
+        *COMMANDS_BY_TASK["Accounts and transfers"],
+        *("day", "events", "subscriptions", "audit", "reconcile", "describe", "hot", "settings", "targets", "probe"),
+        *("split", "merge", "route-chains", "lead", "accept-time", "roles", "errors"),
+    }
+)
+"""The commands that only call a cluster. The others serve requests or lock files, which needs Unix."""
 GRPC_ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
 """Environment setting that hides gRPC's message for each failed TLS handshake.
 
@@ -137,6 +146,8 @@ class LazyGroup(click.Group):
         name = ALIASES.get(cmd_name, cmd_name)
         if name not in COMMANDS:
             return None
+        if not (IS_UNIX or name in WINDOWS_COMMANDS):
+            return _build_unix_only_command(name)
         module, attribute = COMMANDS[name]
         with _exit_on_ctrl_c(), import_without_collections():
             command: click.Command = getattr(importlib.import_module(module), attribute)
@@ -161,6 +172,15 @@ class LazyGroup(click.Group):
                 rows.append((", ".join([name, *aliases]), command.get_short_help_str(limit=sys.maxsize)))
             with formatter.section(task):
                 formatter.write_dl(rows)
+
+
+def _build_unix_only_command(name: str) -> click.Command:
+    @click.command(name, short_help="Needs Linux or macOS.", context_settings={"ignore_unknown_options": True})
+    @click.argument("arguments", nargs=-1)
+    def refuse(**_: object) -> None:
+        raise build_unix_error(f"the command `{name}`")
+
+    return refuse
 
 
 @contextmanager

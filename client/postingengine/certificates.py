@@ -188,8 +188,11 @@ def _is_accessible_to_others(path: str | os.PathLike[str]) -> bool:
     """Return whether users other than the owner can access a key file.
 
     Two cases are allowed for Kubernetes. A file owned by root may be group-readable. A mounted secret may be
-    world-readable, which is the default, because a container has no other users.
+    world-readable, which is the default, because a container has no other users. Windows controls access with lists
+    that the permission bits do not show, so its files are not checked.
     """
+    if not hasattr(os, "geteuid"):
+        return False
     try:
         status, real_path = Path(path).stat(), Path(path).resolve()
     except OSError as error:

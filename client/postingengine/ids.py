@@ -95,7 +95,8 @@ def random_bits(octets: int) -> int:
 
 
 _id_source: Final = IdSource()
-os.register_at_fork(after_in_child=_id_source.reset_after_fork)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_id_source.reset_after_fork)
 
 new_id_bytes = _id_source.new
 """Return a new time-ordered id as 16 bytes."""

@@ -77,6 +77,8 @@ spec:
             failureThreshold: 1 # The disruption budget must learn quickly that a replica is unavailable.
           resources:
             requests: {cpu: "2", memory: 4Gi}
+            # A replica derives the limits of its tables from this value. Without it, it would plan with the whole node.
+            limits: {memory: 4Gi}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /var/lib/posting-engine}

@@ -3,10 +3,11 @@
 Each function looks up the system call when it runs, so that tests can intercept or hide that call.
 """
 
-import fcntl
 import os
 from pathlib import Path
 from typing import Final
+
+from engine.host.unix import IS_UNIX, fcntl
 
 _PROC_DESCRIPTORS: Final = Path("/proc/self/fd")
 _DEV_DESCRIPTORS: Final = Path("/dev/fd")
@@ -18,7 +19,7 @@ def sync_file(descriptor: int) -> None:
     On macOS, `fsync` leaves the data in the disk's cache, and only `F_FULLFSYNC` flushes that cache. If a file system
     refuses `F_FULLFSYNC`, the error is raised, because a weaker sync could lose acknowledged writes.
     """
-    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+    if IS_UNIX and (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         fcntl.fcntl(descriptor, full_sync)
     else:
         os.fsync(descriptor)

@@ -2,10 +2,12 @@
 
 import mmap
 import os
-import resource
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from engine.host.unix import resource
 
 PROCESS_FOLDER: Final = Path("/proc/self")
 CGROUP_FOLDER: Final = Path("/sys/fs/cgroup")
@@ -13,12 +15,13 @@ ADDRESS_SPACE_FACTOR: Final = 2
 """The address space that a byte in use needs, because a table may be half empty."""
 
 
-def find_memory_bytes_max(mapped_file_bytes: int = 0) -> int:
+def find_memory_bytes_max(mapped_file_bytes: int = 0, sharing_count: int = 1) -> int:
     """Return the lowest limit that the machine, the control groups and the resource limits put on this process.
 
-    `mapped_file_bytes` is the address space that the process needs for files.
+    `mapped_file_bytes` is the address space that the process needs for files. `sharing_count` processes, including this
+    one, get equal parts of the limits of the machine and of the control groups.
     """
-    limits = [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, *_read_cgroup_limits()]
+    limits = [min([os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, *_read_cgroup_limits()]) // sharing_count]
     for kind, unusable_bytes in ((resource.RLIMIT_DATA, 0), (resource.RLIMIT_AS, mapped_file_bytes)):
         if (soft_limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
             limits.append(max(0, soft_limit - unusable_bytes) // ADDRESS_SPACE_FACTOR)
@@ -44,6 +47,9 @@ def _read_cgroup_limits() -> Iterator[int]:
             for file_name in ("memory.limit_in_bytes",) if controllers else ("memory.max", "memory.high"):
                 if (text := _read_text(root / folder / file_name).strip()).isdecimal():
                     yield int(text)
+            # Version 1 reports the limits of the ancestors that a container cannot see.
+            statistics = _read_text(root / folder / "memory.stat") if controllers else ""
+            yield from map(int, re.findall(r"^hierarchical_memory_limit (\d+)$", statistics, re.MULTILINE))
 
 
 def _read_text(path: Path) -> str:

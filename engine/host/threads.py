@@ -6,7 +6,6 @@ and run under `SCHED_BATCH` (see sched(7)), so they do not preempt threads that 
 
 import contextlib
 import os
-import resource
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 from weakref import WeakSet
+
+from engine.host.unix import resource
 
 TIME_SLICE_S: Final = 0.0002
 PAUSE_S: Final = 0.0003

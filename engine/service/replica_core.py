@@ -92,7 +92,9 @@ class ReplicaCore:
         self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self.started_s = self._loop.time()
         self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.ledger_state.cursors)
-        self.memory_bytes_max = find_memory_bytes_max(MAPS_PER_REPLICA * machine.store.map_bytes_max)
+        self.memory_bytes_max = find_memory_bytes_max(
+            MAPS_PER_REPLICA * machine.store.map_bytes_max, place.local_replica_count
+        )
         self.batcher, self.applier = self._build_write_path(failed)
         self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, clock)
         self.batcher.placement_epoch = partial(getattr, self, "placement_epoch")

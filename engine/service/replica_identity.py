@@ -170,6 +170,14 @@ class ReplicaIdentity(NamedTuple):
         return [group_section.group for group_section in self.config.groups if group_section.group != self.group]
 
     @property
+    def local_replica_count(self) -> int:
+        """The number of replicas that share this replica's memory, because they all listen on loopback, or else 1."""
+        if not is_loopback(split_address(self.replica.peer)[0]):
+            return 1
+        peers = [replica.peer for group in self.config.groups for replica in group.replicas]
+        return max(1, sum(is_loopback(split_address(peer)[0]) for peer in peers))
+
+    @property
     def witness_groups(self) -> list[int]:
         """The other groups that have a replica on another host or, if no group has one, all other groups."""
         own_host = split_address(self.replica.peer)[0]

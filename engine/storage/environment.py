@@ -6,7 +6,6 @@ synced, so a transaction survives a power failure once its `with` block ends wit
 
 import errno
 import os
-import resource
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from blake3 import blake3
 from lmdb.verify import VerifyError, verify
 
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.host.unix import resource
 from engine.storage.files import sync_folder
 
 if TYPE_CHECKING:

@@ -5,7 +5,6 @@ journal and the data derived from it), `views/` (read models that can be rebuilt
 """
 
 import faulthandler
-import fcntl
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,6 +15,7 @@ import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists, is_dir
+from engine.host.unix import fcntl
 from engine.storage.environment import check_pages, translate_storage_errors
 from engine.storage.files import sync_parent, write_durably
 

@@ -115,7 +115,10 @@ def _is_polling() -> bool:
 
 
 _forks: Final = _ForkHooks()
-os.register_at_fork(before=_forks.before, after_in_parent=_forks.after_in_parent, after_in_child=_forks.after_in_child)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(
+        before=_forks.before, after_in_parent=_forks.after_in_parent, after_in_child=_forks.after_in_child
+    )
 
 
 async def wait_for_calls_to_end() -> None:

@@ -5,7 +5,6 @@ therefore repeat the work that another worker has started. A claim is a lock on 
 with its process.
 """
 
-import fcntl
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -34,6 +33,8 @@ def claim_entry_point(name: str) -> bool:
     offset = int.from_bytes(hashlib.sha256(name.encode()).digest()[:7])
     try:
         for file in _claim_files:
+            import fcntl  # noqa: PLC0415 - Windows has no such module, and no workers that share a compilation
+
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
     except (BlockingIOError, PermissionError):
         return False

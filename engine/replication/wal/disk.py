@@ -6,7 +6,6 @@ because the kernel may have dropped the dirty pages and would report success the
 """
 
 import errno
-import fcntl
 import os
 import secrets
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import preallocate, sync_data, sync_file
 from engine.host.paths import is_dir
+from engine.host.unix import fcntl
 
 BytesLike = bytes | bytearray | memoryview
 

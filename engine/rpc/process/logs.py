@@ -1,7 +1,6 @@
 """JSON logging to stderr, one object per line with a UTC time, plus log rotation and rate limiting."""
 
 import contextlib
-import fcntl
 import logging
 import os
 import signal
@@ -18,6 +17,7 @@ import msgspec
 from engine.formatting import escape_json_for_terminal
 from engine.host.files import list_open_descriptors
 from engine.host.process_title import add_role_to_title
+from engine.host.unix import fcntl
 from postingengine.certificates import why_by_grpc
 
 # Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.

@@ -15,10 +15,11 @@ import msgspec
 
 from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped
+from engine.host.unix import IS_UNIX
 
 LOG: Final = logging.getLogger(__name__)
 
-RELOAD_SIGNAL: Final = signal.SIGUSR1
+RELOAD_SIGNAL: Final = signal.SIGUSR1 if IS_UNIX else signal.SIGTERM  # Windows has no SIGUSR1, and no servers.
 """The signal that reloads cluster.yml.
 
 It is not SIGHUP, because a closing terminal sends SIGHUP. A starting process must ignore the signal (`signal.SIG_IGN`),

@@ -6,7 +6,6 @@ import gc
 import hashlib
 import logging
 import os
-import resource
 import signal
 import sys
 from collections.abc import Coroutine
@@ -14,12 +13,11 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final, NoReturn
 
-import uvloop
-
 from engine import failpoints, short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.allocator import configure_allocator
 from engine.host.huge_pages import mark_heap_growth, move_heap_to_huge_pages
+from engine.host.unix import resource
 from engine.rpc.process import logs as log_file
 
 
@@ -118,6 +116,8 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
 
     After a failure the process exits immediately, without cleanup, because the disk or the state may be damaged.
     """
+    import uvloop  # noqa: PLC0415 - Windows has no uvloop, and the commands that run there import this module
+
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files_limit()
     configure_allocator()

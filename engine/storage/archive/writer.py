@@ -6,7 +6,6 @@ manifest describes it.
 
 import contextlib
 import errno
-import fcntl
 import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,6 +23,7 @@ from engine.core.settings_change import MoveSlots, SettingsChange, decode_change
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.files import set_direct_io
 from engine.host.paths import is_file
+from engine.host.unix import fcntl
 from engine.storage.archive.block_files import pack_small_blocks
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix

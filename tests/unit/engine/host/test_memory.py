@@ -26,6 +26,7 @@ def resource_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[int
         {"cgroup": "0::/a", "a/memory.max": 96 * MIB, "a/memory.high": 64 * MIB},
         {"cgroup": "0::/", "memory.max": 64 * MIB},
         {"cgroup": "5:cpu:/a\n4:memory:/docker/1", "a/memory.max": MIB, "memory/memory.limit_in_bytes": 64 * MIB},
+        {"cgroup": "4:memory:/task/node", "memory/memory.stat": f"rss 1\nhierarchical_memory_limit {64 * MIB}"},
     ],
 )
 def test_lowest_limit_of_the_control_group_and_its_ancestors_applies(tmp_path: Path, files: dict[str, object]) -> None:
@@ -33,6 +34,7 @@ def test_lowest_limit_of_the_control_group_and_its_ancestors_applies(tmp_path: P
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert memory.find_memory_bytes_max() == 64 * MIB
+    assert memory.find_memory_bytes_max(sharing_count=4) == 16 * MIB
 
 
 def test_resource_limits_apply_without_the_address_space_of_files(resource_limits: dict[int, int]) -> None:

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
@@ -9,7 +10,7 @@ from engine.core.settings import Ledger
 from engine.replication.transport.messages import AddressAnnouncement
 from engine.replication.transport.transport import PeerAddress
 from engine.rpc.groups.group_client import GroupClient, create_group_client
-from engine.service.replica_identity import GroupAddresses
+from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -108,3 +109,9 @@ async def test_group_client_adopts_the_addresses_reported_by_replicas() -> None:
     assert client.direct_post_addresses == [f"192.0.2.{number}:7501" for number in (9, 2, 3)]
     assert client.next_address("192.0.2.1:7201") == client.addresses[0]
     await client.close()
+
+
+def test_only_replicas_on_loopback_share_their_memory() -> None:
+    replicas = replica("a", "127.0.0.1"), replica("b", "localhost"), replica("c", "192.0.2.3")
+    mixed = msgspec.structs.replace(config(), groups=(GroupConfig(group=0, replicas=replicas),))
+    assert [ReplicaIdentity(mixed, 0, own).local_replica_count for own in replicas] == [2, 2, 1]
