@@ -117,6 +117,7 @@ nav:
       - internals/reads.md
       - internals/routing.md
       - internals/short-path.md
+      - internals/threads.md
       - internals/cross-group.md
       - internals/split-accounts.md
       - internals/resharding.md

@@ -47,6 +47,7 @@ amounts (`engine.core.cross_group.kernel.in_doubt`) from these.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -343,6 +344,13 @@ class LedgerState:
         self.tables = allocate_tables(accounts, reservations, transactions, counters)
         self.counter_words = counters.data
         """A view of `tables.counters`, which is several times faster than NumPy for single values."""
+        self.kernel_lock: AbstractContextManager[object] = nullcontext()
+        """Held while a kernel applies a record, so that another thread can read the tables between two kernel calls.
+
+        An owner that shares this state between threads must replace it with a lock (`docs/internals/threads.md`).
+        """
+        self.reservation_layout = 0
+        """A number that changes whenever open reservations move to other rows of their table."""
 
     def group_has_slots(self, group: int) -> bool:
         """Return whether the settings assign any account placement slots to a group."""
@@ -807,10 +815,12 @@ class LedgerState:
     def replace_reservations(self, rows: Words) -> None:
         """Replace all open reservations with `rows`, shape (n, 16), which must not outnumber the current ones."""
         tables, count = self.tables, len(rows)
-        tables.reservations[:count] = rows
-        tables.reservations[count : int(tables.counters[RESERVATION_HIGH_WATER]), OPEN] = 0
+        with self.kernel_lock:
+            self.reservation_layout += 1
+            tables.reservations[:count] = rows
+            tables.reservations[count : int(tables.counters[RESERVATION_HIGH_WATER]), OPEN] = 0
+            tables.counters[RESERVATION_COUNT] = tables.counters[RESERVATION_HIGH_WATER] = count
         tables.reservation_slots[:] = 0
-        tables.counters[RESERVATION_COUNT] = tables.counters[RESERVATION_HIGH_WATER] = count
         tables.counters[FREE_RESERVATION_COUNT] = 0
         index_reservations(tables.reservation_slots, tables.reservations, count, self.tables.counters[HASH_SEED])
         rebuild_deadline_heaps(tables, count)

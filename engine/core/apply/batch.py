@@ -160,7 +160,8 @@ def execute_staged_batch(
     if velocity_rows_max:
         ledger_state.ensure_velocity_capacity(velocity_rows_max)
     counts = start_batch(ledger_state, work, time_ns, expired_count := len(expiry_rows), rules)
-    stored_count = _apply_batch(ledger_state.tables, work)
+    with ledger_state.kernel_lock:
+        stored_count = _apply_batch(ledger_state.tables, work)
     rows, requested = join_rows(expiry_rows, work.batch, stored_count, counts), NO_REQUESTED_AMOUNTS
     require_invariant(stored_count <= len(work.batch), "a request has at most one stored outcome (I2)")
     if counts[HAS_AMOUNT_DIFFERENCES]:
@@ -281,7 +282,8 @@ def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
     while ledger_state.counter_words[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns:
         row_count_max = min(_EXPIRY_CHUNK_ROWS, ledger_state.expiries_per_record_max - expired_count)
         expiry_chunk = np.empty((row_count_max, RECORD_WORDS), np.uint64)
-        written_count = expire_due(tables, expiry_chunk, np.uint64(time_ns), np.uint64(time_ns + expired_count))
+        with ledger_state.kernel_lock:
+            written_count = expire_due(tables, expiry_chunk, np.uint64(time_ns), np.uint64(time_ns + expired_count))
         expiry_chunks.append(expiry_chunk[:written_count])
         expired_count += written_count
         if written_count < _EXPIRY_CHUNK_ROWS:

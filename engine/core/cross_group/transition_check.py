@@ -63,7 +63,8 @@ def execute_steps(ledger_state: LedgerState, work: WorkArrays, arrays: StepArray
     """Run the kernel on staged steps, and return the number of journal rows. Raises `EngineStopped(APPLY_FAILED)`."""
     counters = ledger_state.counter_words
     open_count = counters[TRANSACTION_COUNT]
-    stored_count: int = _apply_step_batch(ledger_state.tables, work, arrays)
+    with ledger_state.kernel_lock:
+        stored_count: int = _apply_step_batch(ledger_state.tables, work, arrays)
     if work.counts.item(INCONSISTENT):
         raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
     are_legal, row_count, opened_count = _sum_transitions(arrays)

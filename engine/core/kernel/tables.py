@@ -2,6 +2,9 @@
 
 An entry is one u64. Its upper half is a fingerprint from the id's hash, its lower half is the row plus one, and 0 means
 empty. The fingerprint lets a probe skip other ids without reading their rows, except once in 2^32 cases.
+
+Other threads look up accounts while the kernel inserts. An entry is therefore stored with release order after its row
+is written, and a lookup loads each entry once, with acquire order.
 """
 
 from typing import Any, Final
@@ -9,6 +12,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.barriers import load_acquire, store_release
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.compiler.prefetch import prefetch
 from engine.core.formats.records import FLAGS_WORD, ID, OPEN, AccountFlag, Words
@@ -64,9 +68,12 @@ def prefetch_matching_id(slots: U64Array, rows: Words, id_hash: U64) -> I64:
     """
     mask = np.uint64(len(slots) - 1)
     slot = id_hash & mask
-    while slots[slot] != ZERO:
-        if (slots[slot] ^ id_hash) & _FINGERPRINT_MASK == ZERO:
-            row = np.int64((slots[slot] & _ROW_MASK) - ONE)
+    while True:
+        slot_entry = slots[slot]  # A prefetch reads nothing from the row, so it needs no barrier.
+        if slot_entry == ZERO:
+            break
+        if (slot_entry ^ id_hash) & _FINGERPRINT_MASK == ZERO:
+            row = np.int64((slot_entry & _ROW_MASK) - ONE)
             prefetch(rows, row, 0)
             return row
         slot = (slot + ONE) & mask
@@ -110,9 +117,12 @@ def find_hashed(slots: U64Array, rows: Words, id_hash: U64, low: U64, high: U64)
     """
     mask = np.uint64(len(slots) - 1)
     slot = id_hash & mask
-    while slots[slot] != ZERO:
-        if (slots[slot] ^ id_hash) & _FINGERPRINT_MASK == ZERO:
-            row = np.int64((slots[slot] & _ROW_MASK) - ONE)
+    while True:
+        slot_entry = load_acquire(slots, slot)
+        if slot_entry == ZERO:
+            break
+        if (slot_entry ^ id_hash) & _FINGERPRINT_MASK == ZERO:
+            row = np.int64((slot_entry & _ROW_MASK) - ONE)
             if rows[row, ID] == low and rows[row, ID + 1] == high:
                 return row
         slot = (slot + ONE) & mask
@@ -121,12 +131,12 @@ def find_hashed(slots: U64Array, rows: Words, id_hash: U64, low: U64, high: U64)
 
 @helper
 def insert_entry(slots: U64Array, id_hash: U64, row: I64) -> None:
-    """Add a row to a hash table that does not contain its id yet."""
+    """Add a row to a hash table that does not contain its id yet. Write the row first."""
     mask = np.uint64(len(slots) - 1)
     slot = id_hash & mask
     while slots[slot] != ZERO:
         slot = (slot + ONE) & mask
-    slots[slot] = (id_hash & _FINGERPRINT_MASK) | (np.uint64(row) + ONE)
+    store_release(slots, slot, (id_hash & _FINGERPRINT_MASK) | (np.uint64(row) + ONE))
 
 
 @outlined
@@ -178,7 +188,7 @@ def find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
 @outlined
 def _find_bucket(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> I64:
     row = find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
-    return row if row >= 0 and tables.accounts[row, FLAGS_WORD] & _BUCKET != ZERO else ACCOUNT_REMOTE
+    return row if row >= 0 and load_acquire(tables.accounts[row], FLAGS_WORD) & _BUCKET != ZERO else ACCOUNT_REMOTE
 
 
 @helper

@@ -65,6 +65,7 @@ from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import limit_fetching
+from engine.storage.sums.account_copy import get_account_rows
 from engine.storage.views.queries.query_types import TIME_MAX
 from engine.storage.views.queries.transfer_search import (
     field_matches_any,
@@ -391,12 +392,11 @@ def _scan_account_table(
     Accounts created at or after `end_position`, the journal's end, are skipped, because their rows may not be in the
     journal yet.
     """
-    # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
-    ledger_state = replica.machine.ledger_state
-    count, tables = ledger_state.account_count, ledger_state.tables
+    accounts = get_account_rows(replica.machine.ledger_state)
+    count = len(accounts)
     matches, end = np.empty(0, np.int64), min(count, after + 1 + _choose_scan_rows_max(request))
     for start in range(after + 1, end, SCAN_CHUNK_ROWS):
-        rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
+        rows = accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
         is_match = (rows[:, ID] != ALL_ONES) & (
             rows[:, CREATION_POSITION] < np.uint64(end_position)
         )  # Skip system accounts.
@@ -405,8 +405,8 @@ def _scan_account_table(
             items = items[_match_owners(replica, rows[items], request)]
         matches = np.concatenate((matches, start + items))
         if len(matches) > limit:
-            return _AccountMatches(tables.accounts[matches[:limit], CREATION_POSITION], int(matches[limit - 1]))
-    return _AccountMatches(tables.accounts[matches, CREATION_POSITION], end - 1 if end < count else None)
+            return _AccountMatches(accounts[matches[:limit], CREATION_POSITION], int(matches[limit - 1]))
+    return _AccountMatches(accounts[matches, CREATION_POSITION], end - 1 if end < count else None)
 
 
 def _choose_scan_rows_max(request: ListAccountsRequest) -> int:

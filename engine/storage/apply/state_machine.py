@@ -12,6 +12,7 @@ This module orders those calls. `RecordStager` stages a record, `RecordApplier` 
 the blocks, and `Saver` writes them to disk.
 """
 
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Final, cast
@@ -73,6 +74,7 @@ class StateMachine:
         References to this object and registered callbacks stay valid.
         """
         self._store, self.ledger_state, self._ids, self._checkpoints, _ = state
+        self.ledger_state.kernel_lock = threading.Lock()
         self._writer = JournalWriter(state, self._notify_rows)
         self._saver = Saver(state, self._writer)
         self._failed = False

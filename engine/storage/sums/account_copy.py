@@ -77,6 +77,8 @@ def release_totals(totals: Words, pause: Callable[[], None]) -> None:
 
 def get_account_rows(ledger_state: LedgerState) -> Words:
     """Return the account table on any thread. Only the fields that never change, such as the ledger, are reliable."""
-    # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
-    count = ledger_state.account_count
+    # A running kernel counts an account before it writes the row, and may remove the account again.
+    with ledger_state.kernel_lock:
+        count = ledger_state.account_count
+    # The table may grow concurrently, and the later table contains at least that many rows.
     return ledger_state.tables.accounts[:count]

@@ -119,16 +119,19 @@ def apply_staged_runs(ledger_state: LedgerState, staged: StagedRuns, time_ns: in
     open_count = counters[TRANSACTION_COUNT]
     if row_count:
         ledger_state.ensure_capacity(0, 0, row_count)
-        accepted_count, run_count = _apply_runs(
-            ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
-        )
+        with ledger_state.kernel_lock:
+            accepted_count, run_count = _apply_runs(
+                ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
+            )
         opened_count, open_count = counters[TRANSACTION_COUNT] - open_count, counters[TRANSACTION_COUNT]
         require_invariant(0 <= opened_count <= accepted_count <= row_count, "a run stores a transfer once (I2)")
     stored_count = accepted_count
     if len(request.settlements):
-        stored_count, run_count = _apply_settlements(
-            ledger_state.tables, work, request.settlements, row_count, stored_count, run_count, is_skipped, stored_runs
-        )
+        tables, settlements = ledger_state.tables, request.settlements
+        with ledger_state.kernel_lock:
+            stored_count, run_count = _apply_settlements(
+                tables, work, settlements, row_count, stored_count, run_count, is_skipped, stored_runs
+            )
         require_invariant(
             stored_count - accepted_count == open_count - counters[TRANSACTION_COUNT],
             "each settled transfer closes one transaction (I9)",

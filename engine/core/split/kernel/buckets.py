@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.accounts.controls import COPIED_BLOCK_SHIFT
+from engine.core.compiler.barriers import store_release
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import AMOUNT, DEBIT, FLAGS_WORD, LAST_WORD, LEDGER, LEDGER_WORD, TIMESTAMP, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
@@ -179,7 +180,9 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | LOW_16_MASK)
     tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & LOW_32_MASK) | (ONE << SHIFT_32)
     tables.accounts[share, FLAGS_WORD] = limits | SHARE | ((np.uint64(head) + ONE) << SHIFT_32)
-    tables.accounts[head, FLAGS_WORD] |= BUCKET | blocks | ((np.uint64(share) + ONE) << SHIFT_32)
+    # This flag lets other threads find the bucket, so they must see its ledger and its share first.
+    head_flags = tables.accounts[head, FLAGS_WORD] | BUCKET | blocks | ((np.uint64(share) + ONE) << SHIFT_32)
+    store_release(tables.accounts[head], FLAGS_WORD, head_flags)
     mark_account_dirty(tables, head)
 
 

@@ -558,17 +558,31 @@ class _PageCollector:
         return key >= scan_limit if self._newest_first else key <= scan_limit
 
 
+RESERVATIONS_PER_LOCK: Final = 1 << 14
+"""The number of rows of the reservation table that a scan examines while no kernel may run."""
+
+
 def list_open_reservations(ledger_state: LedgerState, account_rows: U64Array, end_position: int) -> Words:
     """Return the table rows of the accounts' open reservations that were made before `end_position`.
 
     Any thread may call this. Reservations that open or end during the call may or may not be included.
     """
-    tables = ledger_state.tables  # The apply thread replaces this object when a table grows.
-    table = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])]
     is_wanted = np.zeros(int(account_rows.max()) + 2, np.bool_)
     is_wanted[account_rows] = True
-    is_side_wanted = is_wanted.take(table[:, ROWS].copy().view(np.uint32), mode="clip")
-    table = table[is_side_wanted[::2] | is_side_wanted[1::2]]
+    parts, layout = list[Words](), ledger_state.reservation_layout
+    while True:
+        # A kernel frees the row of a reservation that a chain ends, and opens it again if the chain then fails. A scan
+        # in between would omit an open reservation (test_shared_tables.py).
+        with ledger_state.kernel_lock:
+            if layout != ledger_state.reservation_layout:
+                parts, layout = [], ledger_state.reservation_layout
+            first, row_count = len(parts) * RESERVATIONS_PER_LOCK, ledger_state.counter_words[RESERVATION_HIGH_WATER]
+            rows = ledger_state.tables.reservations[first : min(first + RESERVATIONS_PER_LOCK, row_count)]
+            is_side_wanted = is_wanted.take(rows[:, ROWS].copy().view(np.uint32), mode="clip")
+            parts.append(rows[is_side_wanted[::2] | is_side_wanted[1::2]])
+        if first + RESERVATIONS_PER_LOCK >= row_count:
+            break
+    table = np.concatenate(parts)
     reservations: Words = table[(table[:, OPEN] != 0) & (table[:, POSITION] < end_position)]
     return reservations
 
