@@ -8,7 +8,7 @@ BUILD := .build
 # The checks and the quick tests use the optional dependencies in TESTED.
 TESTED := beancount relay console pdf peers tracing
 OPTIONAL := $(TESTED) long site
-PACKAGES := engine router operations cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py deploy/release.py
+PACKAGES := engine router operations cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py deploy/release.py requirements/record_wheels.py
 
 # Use the first supported interpreter that has pip; ensurepip is not needed. The distribution's interpreter is preferred,
 # because it is built with profile-guided optimization.
@@ -143,6 +143,7 @@ requirements: $(BUILD)/long.stamp ## pin requirements/*.in with hashes, for ever
 	cd requirements && for name in build runtime dev $(OPTIONAL); do \
 		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate $$name.in --output-file $$name.txt || exit 1; done
+	$(BIN)/python requirements/record_wheels.py
 
 proto: $(BUILD)/dev.stamp ## generate Python and Go code from the .proto files
 	$(BIN)/python proto/contract.py generate

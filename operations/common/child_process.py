@@ -1,8 +1,14 @@
-"""Ties the lifetime of a child process to that of its parent."""
+"""Chooses how a child process starts, and ties its lifetime to that of its parent."""
 
 import signal
 
+from engine.host import forking
 from engine.host.parent_exit import signal_on_parent_exit
+
+
+def is_fork_safe() -> bool:
+    """Return whether a forked child may keep running Python code on this system."""
+    return forking.IS_FORK_SAFE
 
 
 def exit_with_parent(parent: int) -> None:

@@ -18,7 +18,7 @@ from apps.jobs.statements.monthly_statement import MonthlyStatement
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import link_unnamed_file, open_unnamed_file
 from engine.storage.files import sync_descriptor, write_and_rename
-from operations.common.child_process import exit_with_parent
+from operations.common.child_process import exit_with_parent, is_fork_safe
 from operations.common.extras import import_extra
 
 ERROR_BYTES_MAX: Final = 1 << 12
@@ -57,7 +57,10 @@ class PdfWorkerPool:
 
 
 class PdfWorker:
-    """A process that renders statements one at a time, each in a forked child that inherits the loaded fonts."""
+    """A process that renders statements one at a time, each in a forked child that inherits the loaded fonts.
+
+    If forking is unsafe, the process loads the fonts again for each statement instead.
+    """
 
     def __init__(self) -> None:
         context = multiprocessing.get_context("spawn")
@@ -88,15 +91,20 @@ def _serve(parent: int, connection: Connection) -> None:
     import_extra("apps.jobs.statements.pdf", "pdf")
     from apps.jobs.statements import pdf  # noqa: PLC0415
 
-    fonts = pdf.Fonts()
-    fonts.shrink()
-    gc.freeze()  # Garbage collection would touch pages that forked children share.
-    gc.disable()
+    fonts = None
+    if is_fork_safe():
+        fonts = pdf.Fonts()
+        fonts.shrink()
+        gc.freeze()  # Garbage collection would touch pages that forked children share.
+        gc.disable()
     while True:
         try:
             path, statement = connection.recv()
         except EOFError:
             return
+        if fonts is None:
+            connection.send(_write_or_describe_error(path, partial(pdf.render_pdf, statement)))
+            continue
         read_fd, write_fd = os.pipe()
         child_pid = os.fork()
         if child_pid == 0:
@@ -110,13 +118,17 @@ def _serve(parent: int, connection: Connection) -> None:
 
 def _write_and_exit(path: Path, draw: Callable[[], bytes], error_fd: int) -> NoReturn:
     """Render and write a file in the forked child, report any error through the pipe, and exit."""
-    fault = ""
+    os.write(error_fd, _write_or_describe_error(path, draw).encode()[:ERROR_BYTES_MAX])
+    os._exit(0)
+
+
+def _write_or_describe_error(path: Path, draw: Callable[[], bytes]) -> str:
+    """Render and write a file. Return the message of any error, or an empty text."""
     try:
         write_atomically(path, draw())
     except Exception as error:
-        fault = str(error) if isinstance(error, EngineStopped) else f"{type(error).__name__}: {error}"
-    os.write(error_fd, fault.encode()[:ERROR_BYTES_MAX])
-    os._exit(0)
+        return str(error) if isinstance(error, EngineStopped) else f"{type(error).__name__}: {error}"
+    return ""
 
 
 def write_atomically(path: Path, content: bytes) -> None:

@@ -2,6 +2,8 @@
 
 The server has one thread and no other connections, because a fork copies only the calling thread. Modules that use
 threads or gRPC are imported here but started only in the forks.
+
+If forking is unsafe (`engine.host.forking`), the server starts a new interpreter for each request instead.
 """
 
 import contextlib
@@ -18,6 +20,7 @@ import msgspec
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
 from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import ExitCode, require
+from engine.host.forking import IS_FORK_SAFE
 from engine.host.local_messages import receive_message
 from engine.host.parent_exit import signal_on_parent_exit
 from engine.host.process_title import set_process_title
@@ -34,7 +37,8 @@ def serve(parent: int) -> bool:
     """
     signal_on_parent_exit(parent, signal.SIGTERM, may_start_thread=False)  # The control socket closes too.
     set_process_title("posting-engine fork-server")
-    _preload_modules()
+    if IS_FORK_SAFE:
+        _preload_modules()
     server = _ForkLoop(socket.socket(fileno=0))
     return server.run()
 
@@ -99,7 +103,7 @@ class _ForkLoop:
             return None
         request, channel = msgspec.json.decode(message, type=ForkRequest), socket.socket(fileno=descriptor)
         try:
-            pid = os.fork()
+            pid = os.fork() if IS_FORK_SAFE else _spawn(request)
         # For example, out of memory. Keep serving, because exiting would end every child.
         except OSError as error:
             channel.close()
@@ -127,28 +131,42 @@ class _ForkLoop:
                 _send_number(channel, os.waitstatus_to_exitcode(status))
 
     def _init_child(self, request: ForkRequest) -> None:
-        """Detach a newly forked child from the fork server's sockets, signals, session and output, and give it the
-        requested arguments and environment.
-        """
+        """Detach a newly forked child from the fork server's sockets and signals, and let it adopt the request."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._selector.close()
         for inherited_socket in (self._wakeup_reader, self._wakeup_writer, *self._channels.values()):
             inherited_socket.close()
-        os.setsid()
         # Descriptor 0 is about to be replaced, so the control socket's object must not close it.
         self._control.detach()
-        log_file.rename_if_full(Path(request.output))
-        for standard_fd, path in enumerate((os.devnull, request.output, request.errors or request.output)):
-            descriptor = log_file.open_log(Path(path))
-            os.dup2(descriptor, standard_fd)
-            os.close(descriptor)
-        if request.errors is None:
-            log_file.PROCESS_LOG_FILE.enable_rotation(Path(request.output))
-        os.environ.update(request.environment)
-        sys.argv = ["posting-engine", *request.arguments]
-        set_process_title(" ".join(sys.argv))
-        exit_with_parent(self._pid)
+        adopt_request(request, self._pid)
+
+
+def _spawn(request: ForkRequest) -> int:
+    """Start a new interpreter that adopts a request, and return its pid."""
+    encoded_request = msgspec.json.encode(msgspec.structs.replace(request, environment={})).decode()
+    return os.posix_spawn(
+        sys.executable,
+        [sys.executable, "-m", "cli.cluster.fork_server", str(os.getpid()), encoded_request],
+        {**os.environ, **request.environment},  # Other users can read a command line, but not the environment.
+        file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
+    )
+
+
+def adopt_request(request: ForkRequest, parent: int) -> None:
+    """Give a child of the fork server its own session, and the requested output, arguments and environment."""
+    os.setsid()
+    log_file.rename_if_full(Path(request.output))
+    for standard_fd, path in enumerate((os.devnull, request.output, request.errors or request.output)):
+        descriptor = log_file.open_log(Path(path))
+        os.dup2(descriptor, standard_fd)
+        os.close(descriptor)
+    if request.errors is None:
+        log_file.PROCESS_LOG_FILE.enable_rotation(Path(request.output))
+    os.environ.update(request.environment)
+    sys.argv = ["posting-engine", *request.arguments]
+    set_process_title(" ".join(sys.argv))
+    exit_with_parent(parent)
 
 
 def _send_number(channel: socket.socket, number: int) -> bool:

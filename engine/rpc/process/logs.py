@@ -16,6 +16,7 @@ import msgspec
 
 from engine.formatting import escape_json_for_terminal
 from engine.host.files import list_open_descriptors
+from engine.host.forking import IS_FORK_SAFE
 from engine.host.process_title import add_role_to_title
 from engine.host.unix import fcntl
 from postingengine.certificates import why_by_grpc
@@ -252,8 +253,11 @@ HANDSHAKE_FAILURE_MARKER: Final = b"] Handshake failed with error "
 def start_stderr_filter() -> None:
     """Route the stderr output of native libraries through a filter process. Python's own output bypasses the filter.
 
-    Call this after `set_up_logs` and before any thread starts, because it forks.
+    Call this after `set_up_logs` and before any thread starts, because it forks. If forking is unsafe, the output stays
+    unfiltered.
     """
+    if not IS_FORK_SAFE:
+        return
     read_end, write_end = os.pipe()
     if os.fork() == 0:
         _run_filter_process(read_end)

@@ -10,6 +10,8 @@ import socket
 import sys
 import time
 
+from engine.host import forking
+
 HIDDEN_NAMES = {
     os: "fdatasync posix_fallocate posix_fadvise O_DIRECT O_TMPFILE pidfd_open memfd_create eventfd SCHED_BATCH "
     "sched_getaffinity sched_setaffinity sched_setscheduler",
@@ -32,6 +34,8 @@ def audit(event, arguments):
         refuse_linux_path(arguments[0])
     elif event == "ctypes.dlsym" and arguments[1] in HIDDEN_C_FUNCTIONS:
         raise AttributeError(arguments[1])
+    elif event == "os.fork":
+        raise RuntimeError("a forked child can crash on macOS")
 
 
 def stat(path, *, real_stat=os.stat, **options):
@@ -43,6 +47,7 @@ for module, names in HIDDEN_NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
 os.process_cpu_count = os.cpu_count  # Python 3.13 and later define it in this way if `sched_getaffinity` is missing.
+forking.IS_FORK_SAFE = False
 sys.addaudithook(audit)
 os.stat = stat
 if hasattr(ctypes.CDLL(None), "prctl"):

@@ -23,7 +23,7 @@ from apps.jobs.statements.monthly_statement import (
     add_reservation_texts,
     build_closed_period,
 )
-from apps.jobs.statements.pdf_workers import write_atomically
+from apps.jobs.statements.pdf_workers import PdfWorker, write_atomically
 from apps.matching.reader import ReadOptions, read_file
 from engine.exit_codes import EngineStopped
 from operations.common.values import format_timestamp, id_text, parse_time
@@ -36,6 +36,7 @@ from postingengine.v1.admin_service_pb2 import BusinessCalendar, BusinessDay, Bu
 from postingengine.v1.transfer_pb2 import TransferFlag
 from tests.support.apps.statement_files import CAMT
 from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.paths import ROOT
 from tests.support.service.business_days import close_now
 
 MONTH, LAST = "2026-01", date(2026, 1, 31)
@@ -206,6 +207,18 @@ def test_characters_missing_from_all_fonts_are_listed_in_a_warning(
         write(tmp_path / "a.pdf", filled("Café", 1, 1))
         write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
     assert re.match(r"1 statements, such as .*b\.pdf, show a placeholder .* \(中\): install", capsys.readouterr().err)
+
+
+@pytest.mark.long
+def test_worker_renders_the_same_pdfs_without_forking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/without_linux"))
+    worker = PdfWorker()
+    try:
+        for text in ("rent", "Żółć Привет"):
+            worker.write(tmp_path / "a.pdf", filled(text, 1, 3))
+            assert (tmp_path / "a.pdf").read_bytes() == pdf.render_pdf(filled(text, 1, 3))
+    finally:
+        worker.close()
 
 
 @pytest.mark.long
