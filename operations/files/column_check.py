@@ -185,6 +185,10 @@ def _consists_of(text: str, words: Collection[str], fillers: Collection[str] = (
     return bool(own_words) and all(word in words for word in own_words)
 
 
+def _is_withholding(note: str) -> bool:
+    return note.lower() in known.WITHHOLDING_NOTES
+
+
 def _get_sign(value: str) -> int:
     return SIGN_BY_SIDE.get(value.lower(), 0)
 
@@ -196,6 +200,7 @@ class _ColumnCheck:
         self._table = table
         self._profiles = {title: ColumnProfile() for title in table.titles}
         self._tallies: dict[str, dict[str, ValueTally]] = {}
+        self._withholding_notes = {title: dict[str, None]() for title in table.titles}
         self._positives = self._negatives = 0
 
     def run(self) -> Iterator[_Finding]:
@@ -247,8 +252,10 @@ class _ColumnCheck:
         profiles = dict(self._profiles)
         for block in self._table.read_blocks():
             for title, profile in list(profiles.items()):
-                profile.add(block.columns[title])
-                if not profile.is_complete and self._is_descriptive(title):
+                profile.add(cells := block.columns[title])
+                if self._table.kind is RowKind.PAYROLL and title not in self._table.text_titles:
+                    self._withholding_notes[title] |= dict.fromkeys(filter(_is_withholding, cells))
+                elif not profile.is_complete and self._is_descriptive(title):
                     del profiles[title]  # So many values are no statuses, sides or currencies.
             if not profiles:
                 return
@@ -293,6 +300,7 @@ class _ColumnCheck:
             subject = _Subject.STATUS
         else:
             subject, values = _Subject.OTHER, self._list_unknown_values(title, filled)
+            values += [note for note in self._withholding_notes[title] if note not in values]
         return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
 
     def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
@@ -385,7 +393,10 @@ class _ColumnCheck:
         """Tally the rows of the doubtful columns, and return the evidence of each possible running balance."""
         table = self._table
         balances = [BalanceEvidence(title, list(doubts), table.parse_amount) for title in self._list_balance_titles()]
-        self._tallies = {title: {value: ValueTally() for value in self._profiles[title].counts} for title in doubts}
+        self._tallies = {
+            title: {value: ValueTally() for value in (*self._profiles[title].counts, *doubt.values)}
+            for title, doubt in doubts.items()
+        }
         for block in table.read_blocks():
             amounts = table.read_amounts(block)
             self._positives += sum(amount > 0 for amount in amounts)

@@ -130,3 +130,13 @@ salary wage wages bonus overtime commission expenses allowance pension regular m
 contractor full part time permanent payment transfer gehalt lohn salaire
 """)
 """The values that name a kind of pay."""
+WITHHOLDING_NOTES: Final = frozenset(
+    {
+        *("on hold", "do not pay", "cancelled", "canceled", "rejected", "blocked", "deleted", "voided"),
+        *("gesperrt", "storniert", "annulé"),
+    }
+)
+"""Notes that make a payroll's line need a decision, although notes otherwise need none. No value passes by this set.
+
+Every release has stopped at these notes, so a payroll office may rely on that.
+"""

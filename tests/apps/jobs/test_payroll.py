@@ -97,6 +97,12 @@ def test_payee_named_total_is_not_mistaken_for_a_total_row() -> None:
         pytest.param(f"account,amount\nname:a,1{' ' * 100_000}x\n", "is not an amount", id="blanks"),
         ("Account,Amount,Net pay (EUR)\nname:a,30,21\n", "the file has the columns Amount and Net pay"),
         ("account,amount,status\nname:a,5,ok\nname:b,6,On hold\n", "line 3 has 'On hold' under 'status'"),
+        ("account,amount,comment\nname:a,5,\nname:b,6,Do not pay\n", "line 3 has 'Do not pay' under 'comment'"),
+        pytest.param(
+            "account,amount,comment\n" + "".join(f"name:{n},5,Note {n}\n" for n in range(5000)) + "name:b,6,on hold\n",
+            "line 5002 has 'on hold' under 'comment'",
+            id="note-after-many-others",
+        ),
         ("account,amount,S/H\nname:a,5,H\nname:b,6,S\n", "line 3 has 'S' under 'S/H'"),
         ("account,amount\nname:a,100.00\nname:b,23", "may be truncated in line 3"),
         ("account,amount\nname:a,5\nname:b,-5\n", "line 3: the amount -5 is not above zero"),
