@@ -58,6 +58,7 @@ from operations.common.connection import STALE
 from operations.common.totals_report import render_totals_csv
 from operations.common.values import NS_PER_S, TIME_NS_MAX, format_timestamp, id_text, parse_id
 from operations.files.spreadsheet import render_entries_csv
+from postingengine.amounts import unsigned
 from postingengine.total_lines import LEVELS_MAX
 from postingengine.v1.types_pb2 import Consistency, Ledger
 
@@ -411,6 +412,7 @@ class Console:
             raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
         ledger_number = details.answer.state.account.ledger
         ledger = self._renderer.ledgers.get(ledger_number, Ledger(ledger=ledger_number, code=str(ledger_number)))
+        entries = [entry for entry in entries if unsigned(entry.amount)]
         # A file without dates keeps the columns of earlier releases.
         text = await asyncio.to_thread(render_entries_csv, entries, ledger, names_refunds=bool(period.calendar))
         suffix = f"-{period.calendar}-days" if period.calendar else ""

@@ -29,6 +29,7 @@ from operations.common.reconciliation import (
     read_consistent_audit,
 )
 from operations.common.references import TEXT_PREFIX, Reference, candidate_references
+from operations.common.transfer_display import is_empty_leg
 from operations.common.transfer_history import PayerFunds, funds_at_refusal
 from operations.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from postingengine.account_history import AccountRevision, decode_revision
@@ -341,11 +342,12 @@ class TransferDetails(NamedTuple):
     An element is None unless the transfer was refused for insufficient funds and those funds explain the refusal.
     """
     accounts: dict[bytes, AccountMessage]
-    """The payers and payees of the transfer and of the legs in `chain` that could be read, by id."""
+    """The payers and payees of the transfer and of `shown_legs` that could be read, by id."""
     chain: list[StoredTransfer]
-    """The first `SEARCH_RESULTS_MAX` legs of the transfer's chain, or none if it has no chain that could be read."""
-    chain_length: int
-    """The number of legs in the whole chain."""
+    """All legs of the transfer's chain, or none if it has no chain that could be read."""
+    shown_legs: list[StoredTransfer]
+    """The first `SEARCH_RESULTS_MAX` legs, apart from those that moved nothing."""
+    empty_leg_count: int
     refunds: list[StoredTransfer]
     """The first `SEARCH_RESULTS_MAX` reversals of the transfer, including refused reversals."""
     more_refunds: bool
@@ -451,7 +453,8 @@ class PageQueries:
             )
         is_leg = any(record.chain_state for record in stored_transfers)
         legs = _read_chain(calls, transfer_id, consistency) if is_leg else []
-        shown_legs, sides = legs[:SEARCH_RESULTS_MAX], _list_parties(stored_transfers)
+        nonempty_legs = [leg for leg in legs if not is_empty_leg(leg)]
+        shown_legs, sides = nonempty_legs[:SEARCH_RESULTS_MAX], _list_parties(stored_transfers)
         history = wait_for_history()
         calls.is_partial |= bool(history.missing)
         calls.skips_denied = True
@@ -465,7 +468,16 @@ class PageQueries:
             accounts |= readable_by(visitor, self.read_accounts(server, other_parties, is_partial=calls.is_partial))
         refunds, more_refunds = _read_refunds(calls, transfer_id, history, consistency)
         return TransferDetails(
-            stored_transfers, history, funds, accounts, shown_legs, len(legs), refunds, more_refunds, calls.is_partial
+            stored_transfers,
+            history,
+            funds,
+            accounts,
+            legs,
+            shown_legs,
+            len(legs) - len(nonempty_legs),
+            refunds,
+            more_refunds,
+            calls.is_partial,
         )
 
     def read_account(

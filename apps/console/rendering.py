@@ -22,9 +22,11 @@ from operations.common.output import read_member_docstrings
 from operations.common.reconciliation import is_bucket_move
 from operations.common.references import format_reference
 from operations.common.transfer_display import (
+    describe_chain,
     display_amount,
     expiry_time_ns,
     explain_unknown_reversed_amount,
+    is_empty_leg,
     is_refused_for_unknown_reason,
     kind_name,
     outcome_name,
@@ -47,6 +49,7 @@ UNDECIDED_TEXTS: Final = (
     "The transfer is in flight between groups, and may still be posted or refused.",
 )
 REFUSED_TEXTS: Final = "refused", "The group that knows the reason is not responding."
+EMPTY_LEG_TEXTS: Final = "posted", "This transfer moved nothing."
 POSTED_TEXTS: Final = {
     "POST": ("posted", "The money has moved."),
     "RESERVE": ("held", "The money is set aside, and has not moved."),
@@ -108,6 +111,7 @@ class Renderer:
         )
         self._environment.filters |= FILTERS | {
             "amount": self._format_amount,
+            "chain_summary": lambda legs: describe_chain(legs, self._format_amount),
             "code": self._ledger_code,
             "changes": self._describe_changes,
         }
@@ -187,6 +191,8 @@ def _describe_outcome(stored: StoredTransfer) -> tuple[str, str]:
         return REFUSED_TEXTS if is_refused_for_unknown_reason(stored) else UNDECIDED_TEXTS
     if int(stored.outcome) != outcomes.Outcome.POSTED:
         return _humanize(outcome_name(stored)), OUTCOME_DESCRIPTIONS.get(int(stored.outcome), "")
+    if is_empty_leg(stored) and kind_name(stored) == "POST":
+        return EMPTY_LEG_TEXTS
     return ENDED_RESERVATION_TEXTS.get(reservation_state_name(stored)) or POSTED_TEXTS[kind_name(stored)]
 
 

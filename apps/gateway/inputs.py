@@ -451,6 +451,8 @@ class StatementQuery(PeriodQuery, kw_only=True):
     """Whether the period and the order use the booking time or the value date."""
     newest_first: bool = False
     """Return the newest entries first."""
+    omit_zero: bool = False
+    """Leave out the legs that moved nothing. A page may then have fewer entries than `limit`."""
 
 
 class TransferQuery(PeriodQuery, kw_only=True):

@@ -610,6 +610,9 @@ class Chain(Struct):
 
     transfers: list[Transfer]
     """The legs in the order in which they were sent, or one transfer if it is unlinked."""
+    moved: dict[str, Amount]
+    """The amount that the chain moved, by ledger code. Money that an account passes on counts once. Holds, releases and
+    refused legs move nothing."""
 
 
 class EventEntry(Struct):

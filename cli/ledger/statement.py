@@ -45,6 +45,7 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
 )
 @calendar_option
 @click.option("--newest", is_flag=True, help="List the newest entries first.")
+@click.option("--omit-zero", is_flag=True, help="Leave out the legs that moved nothing.")
 @click.option(
     "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
 )
@@ -59,6 +60,7 @@ def statement(
     end: date | int,
     calendar: CalendarName | None,
     newest: bool,
+    omit_zero: bool,
     limit: int,
     consistency: Consistency | None,
     as_json: bool,
@@ -86,7 +88,7 @@ def statement(
         for page in read_pages(server, server.posting.ListEntries, request, limit):
             require_applied("--newest", is_applied=page.is_newest_first == newest)
             record_stalest_read(read_at, page.read_at)
-            yield from page.entries
+            yield from (entry for entry in page.entries if not omit_zero or unsigned(entry.amount))
 
     listing = LimitedListing(limit, iter_entries())
     if as_json:

@@ -29,6 +29,8 @@ type StatementQuery struct {
 	NewestFirst bool
 	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
 	Cursor string
+	// OmitZero leaves out the legs that moved nothing.
+	OmitZero bool
 }
 
 // Entry is the effect of one posted transfer on an account. A commit or reversal without a reference shows that of its
@@ -82,7 +84,13 @@ func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[
 			return nil, "", err
 		}
 		reportUnordered(ctx, page.ReadAt)
-		entries, err := decodeAll(ctx, page.Entries, c.decodeEntry)
+		selected := page.Entries[:0]
+		for _, entry := range page.Entries {
+			if !query.OmitZero || entry.Amount.GetLow()|entry.Amount.GetHigh() != 0 {
+				selected = append(selected, entry)
+			}
+		}
+		entries, err := decodeAll(ctx, selected, c.decodeEntry)
 		return entries, page.NextPageToken, err
 	})
 }

@@ -33,6 +33,7 @@ from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.annotations import AnnotationChange, AnnotationOutcome, AnnotationResult, AnnotationRevision
 from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
+from postingengine.chain_amounts import amounts_moved
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
 from postingengine.faults import (
@@ -152,6 +153,7 @@ __all__ = [
     "TransferPage",
     "TrialBalanceLine",
     "Unavailable",
+    "amounts_moved",
     "as_id",
     "commit_legs",
     "has_hold_changed",

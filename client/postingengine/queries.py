@@ -16,7 +16,7 @@ from postingengine.accounts import (
     Left,
     left_after,
 )
-from postingengine.amounts import Amount, LedgerName
+from postingengine.amounts import Amount, LedgerName, unsigned
 from postingengine.balances import TransferBalances, read_balances
 from postingengine.faults import ErrorStatus, Fault, NotFound, option_ignored
 from postingengine.finding import (
@@ -224,6 +224,7 @@ class Queries(ABC):
         from_time: Time = 0,
         to_time: Time = 0,
         newest_first: bool = False,
+        omit_zero: bool = False,
         page_entries: int = PAGE_ENTRIES,
         consistency: Freshness = Consistency.LINEARIZABLE,
         cursor: str = "",
@@ -247,7 +248,7 @@ class Queries(ABC):
         async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of, cursor):
             if newest_first and not page.is_newest_first:
                 raise option_ignored("newest_first")
-            if entries := page.entries[:]:
+            if entries := [entry for entry in page.entries if unsigned(entry.amount)] if omit_zero else page.entries[:]:
                 ledger = entries[0].ledger  # All entries are in the account's ledger.
                 scale = (await reads.scales({ledger}, deadline_of()))[ledger]
                 yield Page(
@@ -262,8 +263,8 @@ class Queries(ABC):
         """Iterate over an account's statement entries, each with its running balance.
 
         The statement runs from `from_time`, inclusive, to `to_time`, exclusive. A time of 0 means no bound. `basis`
-        selects booking time or value date. `newest_first` reverses the order. Pages of `page_entries` are fetched on
-        demand, each with its own `timeout_s`.
+        selects booking time or value date. `newest_first` reverses the order. `omit_zero` leaves out the legs that
+        moved nothing. Pages of `page_entries` are fetched on demand, each with its own `timeout_s`.
         """,
     )
 

@@ -1,9 +1,14 @@
 """Formats the fields of a stored transfer for display."""
 
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+import postingengine
 from engine.core.formats.records import AMOUNT_ALL, Flag
 from engine.formatting import NS_PER_S
 from operations.common.connection import enum_value_name
 from postingengine.amounts import unsigned
+from postingengine.messages import stored_transfer
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferKind
 
@@ -71,3 +76,25 @@ def chain_state_name(stored: StoredTransfer) -> str:
     if there is none.
     """
     return enum_value_name(ChainState, stored.chain_state)
+
+
+def is_empty_leg(stored: StoredTransfer) -> bool:
+    """Return whether a transfer took effect without moving, reserving or releasing anything."""
+    return outcome_name(stored) == "POSTED" and not display_amount(stored)
+
+
+def describe_chain(legs: Iterable[StoredTransfer], format_amount: Callable[[int, int], str]) -> str:
+    """Return a phrase such as "moved 40.00 EUR" for a chain. `format_amount` takes minor units and a ledger number."""
+    decoded_legs, reserved = list[postingengine.StoredTransfer](), Counter[int]()
+    for leg in legs:
+        if not leg.outcome and not is_refused_for_unknown_reason(leg):
+            return "has no outcome yet"
+        decoded_legs.append(stored_transfer(leg))
+        if kind_name(leg) == "RESERVE" and outcome_name(leg) == "POSTED":
+            reserved[leg.transfer.ledger] += display_amount(leg)
+    phrases = [
+        f"{verb} " + " and ".join(format_amount(amount, ledger) for ledger, amount in amounts.items())
+        for verb, amounts in (("moved", postingengine.amounts_moved(decoded_legs)), ("reserved", reserved))
+        if amounts
+    ]
+    return ", and ".join(phrases) or "moved no money"

@@ -291,6 +291,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
         from_time=dates.parse_bound(query.from_time, "from"),
         to_time=dates.parse_bound(query.to_time, "to"),
         newest_first=query.newest_first,
+        omit_zero=query.omit_zero,
         page_entries=query.limit,
         consistency=Consistency(query.consistency),
         cursor=query.cursor,

@@ -39,6 +39,7 @@ from postingengine import (
     Search,
     Side,
     StoredTransfer,
+    amounts_moved,
     as_id,
 )
 
@@ -102,7 +103,11 @@ async def get_chain(call: Call, query: inputs.ReadQuery) -> outputs.Chain:
     The id can be that of any leg. A refused chain is found too.
     """
     legs = await call.session.client.chain(call.path_id, consistency=Consistency(query.consistency))
-    return outputs.Chain([await _render_transfer(call.session, leg) for leg in legs])
+    moved = {}
+    for number, amount in amounts_moved(legs).items():
+        ledger = await call.session.ledger_by_number(number)
+        moved[ledger.code] = format_amount(amount, ledger.scale)
+    return outputs.Chain([await _render_transfer(call.session, leg) for leg in legs], moved)
 
 
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:

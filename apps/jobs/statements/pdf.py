@@ -75,7 +75,7 @@ COLUMNS: Final = (
     Column("balance", 28, Align.R),
 )
 TEXT_COLUMN: Final = 2
-LAYOUT_VERSION: Final = 2
+LAYOUT_VERSION: Final = 3
 """The version of the page layout.
 
 Increase it after any change to how a statement looks, so that existing files are rendered again.
@@ -399,14 +399,15 @@ def find_missing_characters(statement: MonthlyStatement, letters: Collection[int
     """Return the statement's characters that no font covers."""
     account, names = statement.account, statement.names
     texts = [account.description, account.reference.text, names.get(account.id, "")]
-    texts += [_format_entry_text(entry, names.get(entry.counter_account, "")) for entry in statement.entries]
+    texts += [text for _, text in _list_printed_entries(statement)]
     return {character for character in set("".join(texts)) if ord(character) not in letters}
 
 
 def render_pdf(statement: MonthlyStatement, fonts: Fonts | None = None) -> bytes:
     """Render the statement as a PDF file. `fonts` must not have been used for another statement."""
     fonts, account = fonts or Fonts(), statement.account
-    texts = [_format_entry_text(entry, statement.names.get(entry.counter_account, "")) for entry in statement.entries]
+    printed_entries = _list_printed_entries(statement)
+    texts = [text for _, text in printed_entries]
     fonts.restore_if_needed("".join([account.description, account.reference.text, *statement.names.values(), *texts]))
     page, period, scale = _StatementPdf(statement, fonts), statement.period, statement.ledger.scale
     page.add_page()
@@ -415,7 +416,7 @@ def render_pdf(statement: MonthlyStatement, fonts: Fonts | None = None) -> bytes
     )
     balance = statement.opening
     sums = [0, 0]
-    for entry, text in zip(statement.entries, texts, strict=True):
+    for entry, text in printed_entries:
         amount = signed_amount(entry)
         balance += amount
         sums[amount > 0] += entry.amount
@@ -429,6 +430,12 @@ def render_pdf(statement: MonthlyStatement, fonts: Fonts | None = None) -> bytes
         [str(period.last), "", "closing balance", *totals, format_amount(statement.closing, scale)], style="B"
     )
     return bytes(page.output())
+
+
+def _list_printed_entries(statement: MonthlyStatement) -> list[tuple[Entry, str]]:
+    """Return the entries that moved money, each with its text."""
+    entries = (entry for entry in statement.entries if entry.amount)
+    return [(entry, _format_entry_text(entry, statement.names.get(entry.counter_account, ""))) for entry in entries]
 
 
 def _format_entry_text(entry: Entry, counterparty: str) -> str:

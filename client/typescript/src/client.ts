@@ -588,7 +588,8 @@ export class PostingClient {
   async *#statementPages(account: string, period: Period, start: PageOptions): Pages<Entry> {
     for await (const page of this.#connection.pages<EntriesPage>("ListEntries", { ...statementMessage(account, period), ...pageMessage(start) })) {
       requireApplied("newestFirst", period.newestFirst, page.isNewestFirst);
-      yield { rows: page.entries.map(entryOf), nextCursor: page.nextPageToken, ...markUnordered(page.readAt) };
+      const rows = page.entries.map(entryOf).filter(({ amount }) => !period.omitZero || amount > 0n);
+      yield { rows, nextCursor: page.nextPageToken, ...markUnordered(page.readAt) };
     }
   }
 

@@ -5,6 +5,7 @@ export type { FoundAccount, FoundEntry, Ledger, Left, Limits } from "./accounts.
 export { AMOUNT_ALL, formatAmount, minorUnits } from "./amounts.js";
 export type { AnnotationChange, AnnotationResult, AnnotationRevision } from "./annotations.js";
 export type { CallSettings } from "./call-settings.js";
+export { amountsMoved } from "./chain-amounts.js";
 export type { Kind, Metadata } from "./checks.js";
 export { PostingClient } from "./client.js";
 export type { Options } from "./client.js";

@@ -18,6 +18,8 @@ export interface Period {
   /** The time by which entries are ordered and selected: the booking time (default) or the value date. */
   basis?: "BOOKED" | "VALUE";
   newestFirst?: boolean;
+  /** Leaves out the legs that moved nothing. */
+  omitZero?: boolean;
   /** The number of entries to fetch per page, up to 8190. The default is 1000. */
   pageEntries?: number;
   /** Whether possibly outdated data from one replica is acceptable. */
@@ -78,7 +80,7 @@ interface EntryMessage {
 
 /** Encodes a ListEntriesRequest. Throws an error that names any invalid field. */
 export function statementMessage(account: string, period: Period): object {
-  const { from, to, basis, newestFirst, pageEntries, stale, ...unknown } = period;
+  const { from, to, basis, newestFirst, omitZero, pageEntries, stale, ...unknown } = period;
   refuse(unknown, "a statement");
   return {
     account: bytesOf(account, "account"),

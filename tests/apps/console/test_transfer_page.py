@@ -100,3 +100,21 @@ async def test_console_hides_linked_transfers_in_ledgers_the_user_may_not_read(t
             assert (page.status, list_rows(page.text)) == (200, [])
             assert "The other legs are not shown" in page.text
             assert id_text(dollars.id) not in page.text
+
+
+async def test_console_heads_a_chain_with_its_amount_and_omits_legs_that_moved_nothing(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    write_cluster(config, tmp_path)
+    async with running(config) as cluster, console(tmp_path) as browser:
+        await create_accounts(cluster)
+        empty = cluster.pay(FEES, SHOP, 4000, flags=[*LINKED, TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT])
+        paid = cluster.pay(BUYER, SHOP, 4000, flags=[TransferFlag.TRANSFER_FLAG_REMAINDER])
+        assert await cluster.post(empty, paid) == [Outcome.POSTED] * 2
+        await browser.until(f"/transfer/{id_text(empty.id)}", "The chain moved 40.00 EUR")
+        page = (await browser.get(f"/transfer/{id_text(empty.id)}")).text
+        assert "The money has moved" not in page
+        assert list_rows(page) == ["posted Buyer Shop 40.00 EUR"]
+        assert "1 leg that moved nothing" in page
+        for path in ("", "/statement.csv"):
+            statement = (await browser.get(f"/account/{id_text(SHOP)}{path}")).text
+            assert (id_text(empty.id) in statement, id_text(paid.id) in statement) == (False, True)

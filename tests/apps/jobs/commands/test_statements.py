@@ -256,6 +256,13 @@ def test_pdf_shows_the_names_of_the_account_and_the_counterparty(monkeypatch: py
     assert pdf.compute_fingerprint(named, []) != pdf.compute_fingerprint(bare, [])
 
 
+def test_pdf_omits_entries_that_moved_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
+    paid = filled("rent", 1, 2)
+    drawn = b"".join(pages_of(paid._replace(entries=[*filled("voucher", 0, 1).entries, *paid.entries])))
+    assert (drawn.count(b"rent"), drawn.count(b"voucher")) == (3, 0)  # The heading has the text too.
+
+
 def test_page_count_placeholder_in_a_description_is_printed_literally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     drawn = b"".join(pages_of(filled("pay {nb} of", 1, 60)))

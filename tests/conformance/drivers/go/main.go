@@ -69,6 +69,7 @@ type command struct {
 	BalanceMax                                   string  `json:"balance_max"`
 	OnlyRefusals                                 bool    `json:"only_refusals"`
 	NewestFirst                                  bool    `json:"newest_first"`
+	OmitZero                                     bool    `json:"omit_zero"`
 	ByCode                                       bool    `json:"by_code"`
 	Consistency, Subscription, Basis, Date, List string
 	Commands                                     []command
@@ -378,6 +379,13 @@ func (c command) read(ctx context.Context) (object, error) {
 			return object{"transfers": nil}, ignoreNotFound(err)
 		}
 		return object{"transfers": convert(legs, formatStored)}, nil
+	case "amounts_moved":
+		legs, err := client.GetChain(ctx, c.ID)
+		amounts := []pe.Money{}
+		for _, amount := range pe.AmountsMoved(legs) {
+			amounts = append(amounts, amount)
+		}
+		return object{"amounts": amounts}, err
 	case "annotation_history":
 		changes, err := client.AnnotationHistory(ctx, c.ID)
 		return object{"changes": convert(changes, formatChange)}, err
@@ -412,7 +420,7 @@ func (c command) read(ctx context.Context) (object, error) {
 	case "totals":
 		return c.totals(ctx)
 	case "statement":
-		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account, NewestFirst: c.NewestFirst}).Collect()
+		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account, NewestFirst: c.NewestFirst, OmitZero: c.OmitZero}).Collect()
 		return object{"entries": convert(entries, formatEntry)}, err
 	case "events":
 		return c.events(ctx)

@@ -257,6 +257,9 @@ class Commands:
         found = self._find(f"/v1/transfers/{quote(id, safe='')}/chain")
         return {"transfers": found and [format_stored(leg) for leg in found["transfers"]]}
 
+    def amounts_moved(self, id: str) -> Json:
+        return {"amounts": list(self._call(f"/v1/transfers/{quote(id, safe='')}/chain")["moved"].values())}
+
     def search(self, since: str = "", **criteria: Any) -> Json:
         criteria["annotation"] = ["=".join(pair) for pair in criteria.pop("annotations", {}).items()]
         criteria["flag"] = [flag.lower() for flag in criteria.pop("flags", ())]

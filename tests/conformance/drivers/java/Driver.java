@@ -105,6 +105,7 @@ public class Driver {
     @SerializedName("balance_max") String balanceMax;
     @SerializedName("only_refusals") boolean onlyRefusals;
     @SerializedName("newest_first") boolean newestFirst;
+    @SerializedName("omit_zero") boolean omitZero;
     @SerializedName("by_code") boolean byCode;
     String consistency = "linearizable", subscription, basis, date, list;
     List<Command> commands;
@@ -204,12 +205,15 @@ public class Driver {
             : client.getTransfersNear(Ids.parse(account), List.of(Ids.parse(id))).get(0))
             .map(Driver::formatStored).orElse(null));
         case "lookup_chain" -> lookUpChain();
+        case "amounts_moved" -> object("amounts",
+            Chains.amountsMoved(client.getChain(Ids.parse(id))).values().stream().map(BigDecimal::toPlainString).toList());
         case "search" -> object("transfers", search().map(Driver::formatStored).toList());
         case "find_accounts" -> object("accounts", findAccounts().map(Driver::formatAccount).toList());
         case "account_history" -> object("revisions",
             client.accountHistory(Ids.parse(account), newestFirst).map(Driver::formatRevision).toList());
         case "statement" -> {
           StatementQuery query = new StatementQuery(Ids.parse(account));
+          query = omitZero ? query.omitZero() : query;
           yield object("entries",
               client.statement(newestFirst ? query.newestFirst() : query).map(Driver::formatEntry).toList());
         }

@@ -35,6 +35,7 @@ from postingengine import (
     StoredTransfer,
     Total,
     Transfer,
+    amounts_moved,
     id_for,
     key_legs,
     leg_id,
@@ -337,9 +338,13 @@ class Commands:
 
     def lookup_chain(self, id: str) -> Json:
         try:
-            return {"transfers": [format_stored(leg) for leg in self.client.chain(parse_id(id))]}
+            legs = self.client.chain(parse_id(id))
         except NotFound:
             return {"transfers": None}
+        return {"transfers": [format_stored(leg) for leg in legs]}
+
+    def amounts_moved(self, id: str) -> Json:
+        return {"amounts": list(map(format_amount, amounts_moved(self.client.chain(parse_id(id))).values()))}
 
     def search(self, account: str | None = None, code: int = 0, since: str = "", **criteria: Any) -> Json:
         criteria |= {"account": parse_id(account)} if account else {}

@@ -6,7 +6,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
 import { Fault, formatAmount, idFor, idOfKeyedName, idOfName, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
-import { refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
+import { amountsMoved, refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
 const SCALE = 2;
@@ -211,6 +211,7 @@ const commandsFor = (client) => ({
     const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
     return { transfers: legs && legs.map(formatStored) };
   },
+  amounts_moved: async ({ id }) => ({ amounts: [...amountsMoved(await client.chain(parseId(id))).values()].map(format) }),
   async search({ account, reference, metadata, code, since, only_refusals, annotations, flags, caller }) {
     const byKey = account ? { account: parseId(account), onlyRefusals: only_refusals } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
@@ -233,8 +234,8 @@ const commandsFor = (client) => ({
     };
     return { ledgers: ledgers.map(formatTotal), codes: codes?.map(formatTotal) };
   },
-  async statement({ account, newest_first }) {
-    return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first }), formatEntry) };
+  async statement({ account, newest_first, omit_zero }) {
+    return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first, omitZero: omit_zero }), formatEntry) };
   },
   async events({ account, count, cursor, kind = "POST", subscription }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind], subscription });

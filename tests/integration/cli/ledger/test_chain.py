@@ -35,3 +35,18 @@ def test_cli_lists_a_chains_legs_by_any_leg_id_and_finds_them_by_transfer_code(p
     assert list_ids(posting_engine, "transfers", "--code", str(CODE), "--from", start) == ids
     assert run(posting_engine, "transfers", "--kind", "post").exit_code == ExitCode.USAGE
     assert "no transfer with that id" in str(run(posting_engine, "chain", str(new_id())).exception)
+
+
+def test_cli_heads_a_chain_with_its_amount_and_omits_empty_legs_on_request(posting_engine: Engine) -> None:
+    promo, wallet, shop = new_id(), new_id(), new_id()
+    with Client(posting_engine.address) as client:
+        client.create_accounts([Account(account, 1) for account in (promo, wallet, shop)])
+        empty, paid = (str(leg.id) for leg in client.post_from([promo, wallet], shop, 4000, ledger=1))
+        hold, _ = client.reserve_from([promo, wallet], shop, 700, ledger=1)
+    assert run(posting_engine, "chain", empty).output.startswith("the chain moved 40.00 EUR\n")
+    assert run(posting_engine, "chain", str(hold.id)).output.startswith("the chain reserved 7.00 EUR\n")
+    assert list_ids(posting_engine, "chain", empty) == [empty, paid]
+    assert list_ids(posting_engine, "chain", empty, "--omit-zero") == [paid]
+    assert empty in run(posting_engine, "statement", str(shop)).output
+    statement = run(posting_engine, "statement", str(shop), "--omit-zero", "--limit", "1").output
+    assert (empty in statement, paid in statement) == (False, True)

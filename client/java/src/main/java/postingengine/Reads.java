@@ -159,6 +159,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
 
   Function<String, ResultPage<Entry>> statement(StatementQuery query) {
     ListEntriesRequest.Builder request = query.request.clone();
+    boolean omitsZero = query.omitsZero;
     request.setConsistency(consistency.encode());
     return token -> {
       Deadline deadline = calls.newDeadline();
@@ -166,6 +167,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
           calls.read(deadline, attempt -> attempt.call(Methods.LIST_ENTRIES, request.setPageToken(token).build()));
       Fault.requireApplied("newestFirst", request.getNewestFirst(), page.getIsNewestFirst());
       List<Entry> entries = page.getEntriesList().stream()
+          .filter(entry -> !omitsZero || (entry.getAmount().getLow() | entry.getAmount().getHigh()) != 0)
           .map(entry -> Entry.decode(entry, ledgers.byNumber(entry.getLedger(), false, deadline)))
           .toList();
       reportUnordered(page.getReadAt().getIsUnordered());

@@ -8,6 +8,7 @@ import postingengine.v1.ListEntriesRequest;
 /** Selects the entries of a statement. Each method changes the query and returns it. */
 public final class StatementQuery {
   final ListEntriesRequest.Builder request = ListEntriesRequest.newBuilder();
+  boolean omitsZero;
 
   /** Selects all entries of an account. */
   public StatementQuery(UUID account) {
@@ -35,6 +36,12 @@ public final class StatementQuery {
   /** Returns the newest entries first. Each entry keeps its running balance. */
   public StatementQuery newestFirst() {
     request.setNewestFirst(true);
+    return this;
+  }
+
+  /** Leaves out the legs that moved nothing. */
+  public StatementQuery omitZero() {
+    omitsZero = true;
     return this;
   }
 
