@@ -53,6 +53,7 @@ nav:
       - recipes/dispute.md
       - recipes/marketplace.md
       - recipes/balancing-legs.md
+      - recipes/lending.md
       - recipes/exchange.md
       - recipes/migration.md
       - recipes/events-to-database.md

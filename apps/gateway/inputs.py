@@ -30,6 +30,7 @@ from apps.gateway.schema_types import (
     TimeOrDate,
     Unsigned32,
 )
+from postingengine import DESTINATIONS_MAX
 
 TRANSFERS_PER_REQUEST_MAX: Final = 1000
 """Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
@@ -337,6 +338,30 @@ class NewPaymentCommit(NewPaymentRelease, kw_only=True):
     """The amount to move. The default is `all`, which is the whole hold."""
 
 
+class Destination(Input):
+    """An account that receives a part of a payment."""
+
+    credit: Id
+    """The account."""
+    cap: Amount | None = None
+    """The most that the account receives, whatever its balance is. Without a cap, it receives at most its debt."""
+
+
+class NewAllocation(DerivedChainInput, kw_only=True):
+    """A payment that fills several accounts in order. The other fields apply to every leg."""
+
+    offered_flags = _POST_FLAGS
+
+    debit: Id
+    """The account that pays."""
+    destinations: Annotated[list[Destination], Meta(min_length=1, max_length=DESTINATIONS_MAX)]
+    """The accounts that receive, in order. The last one receives the rest, and must not have a cap."""
+    amount: Amount
+    """The amount that the destinations receive together."""
+    ledger: LedgerCode
+    """The ledger of all accounts."""
+
+
 class SplitPart(Input):
     """One recipient of a split payment."""
 
@@ -366,7 +391,7 @@ class NewSplit(DerivedChainInput, kw_only=True):
 
 
 class NewRefund(DerivedChainInput, kw_only=True):
-    """A request to reverse every leg of a chain in the same proportion. The other fields apply to every reversal."""
+    """A request to reverse a part of the legs of a chain. The other fields apply to every reversal."""
 
     offered_flags = _REVERSAL_FLAGS
 
@@ -376,6 +401,8 @@ class NewRefund(DerivedChainInput, kw_only=True):
     """The sum of the chain's earlier refunds. Send it so that rounding differences do not add up."""
     other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []
     """Any leg of each further chain of the same order, such as the split that followed a capture."""
+    backwards: bool = False
+    """Whether to reverse the last part first, such as the last instalment, instead of every leg in proportion."""
 
 
 class ReadQuery(Input, kw_only=True):

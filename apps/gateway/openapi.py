@@ -29,6 +29,7 @@ TAGS: Final = (
     "holds",
     "chains",
     "payments",
+    "allocations",
     "splits",
     "batches",
     "events",
@@ -82,6 +83,13 @@ _EXAMPLES: Final[dict[str, Json]] = {
     },
     "commit_payment": {"id": "name:sale-5-capture", "amount": "10.00"},
     "release_payment": {"id": "name:sale-6-cancel"},
+    "create_allocation": {
+        "id": "name:sale-7",
+        "debit": "name:dana",
+        "destinations": [{"credit": "name:bakery-fees", "cap": "0.50"}, {"credit": "name:bakery"}],
+        "amount": "2.00",
+        "ledger": "EUR",
+    },
     "create_split": {
         "id": "name:sale-4",
         "debit": "name:dana",

@@ -58,6 +58,8 @@ class Feature(StrEnum):
     """Blocks, maximum balances, added balance limits and redaction. Only `add_controls` turns them on."""
     ANNOTATIONS = auto()
     """Annotations and redactions of transfers. `draw_features` never turns them on."""
+    DESTINATIONS = auto()
+    """Payments to several destinations, and their backward refunds. Only `add_lending` turns them on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -71,6 +73,9 @@ _PREREQUISITES: Final = {
 }
 FIRST_CONTROL_SEED: Final = 10_000
 """The first seed with account controls. Lower seeds have none, because tests rely on their histories."""
+FIRST_LENDING_SEED: Final = 60_000
+"""The first seed with the features of `_LENDING`, for the same reason."""
+_LENDING: Final = (Feature.DESTINATIONS,)
 FOCUS_CHANCE: Final = 0.85
 """The probability that the generator uses the focus feature wherever it has the choice."""
 
@@ -84,7 +89,7 @@ class FeatureSet(NamedTuple):
 
 def draw_features(rng: random.Random, supported: Set[Feature], chance: float = 0.35) -> FeatureSet:
     """Draw a focus and further features from those that a checker supports. `chance` applies to each feature."""
-    candidates = sorted(supported - {Feature.CONTROLS, Feature.ANNOTATIONS})
+    candidates = sorted(supported - {Feature.CONTROLS, Feature.ANNOTATIONS, *_LENDING})
     focus = rng.choice(candidates)
     enabled = {focus, *(feature for feature in candidates if rng.random() < _CHANCES.get(feature, chance))}
     enabled |= {_PREREQUISITES[feature] for feature in enabled & _PREREQUISITES.keys()}
@@ -98,3 +103,11 @@ def add_controls(features: FeatureSet, seed: int) -> FeatureSet:
     # The reads of `CHANGES_BETWEEN_PAGES` split any account, which fails for an account with controls.
     enabled = features.enabled - {Feature.CHANGES_BETWEEN_PAGES} | {Feature.CONTROLS}
     return FeatureSet(enabled, Feature.CONTROLS if seed % 2 else features.focus)
+
+
+def add_lending(features: FeatureSet, seed: int) -> FeatureSet:
+    """Turn on the features of `_LENDING` from `FIRST_LENDING_SEED` on, and make one the focus of every third seed."""
+    if seed < FIRST_LENDING_SEED:
+        return features
+    focus = features.focus if seed % 3 else _LENDING[seed // 3 % len(_LENDING)]
+    return FeatureSet(features.enabled | {*_LENDING}, focus)

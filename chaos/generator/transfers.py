@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from chaos.generator.features import FOCUS_CHANCE, Feature, FeatureSet
 from chaos.generator.limits import AMOUNT_LIMITS, draw_size
 from chaos.generator.operations import Batch, Chain, Leg, Opening, build_request, legs_of
-from postingengine import AMOUNT_ALL, Flag, Kind
+from postingengine import AMOUNT_ALL, Destination, Flag, Id, Kind, Transfer, legs_to_destinations
 
 EXPIRY_PERIOD_S: Final = 1000
 """The unit of generated timeouts. It outlasts all requests of a history, so only `Expire` ends a reservation."""
@@ -92,6 +92,7 @@ class TransferGenerator:
         """The chains that later requests may refer to."""
         self.avoided_group: int | None = None
         """An unavailable group. Payments prefer other counterparties, so that they can get outcomes."""
+        self._last_allocation: Chain = ()
         self._exhaustion_chance = rng.choice((0.1, 0.3, 0.9))
 
     def uses(self, feature: Feature, chance: float = 1.0) -> bool:
@@ -146,6 +147,8 @@ class TransferGenerator:
 
     def _draw_chain(self) -> Chain:
         rng = self.rng
+        if self.uses(Feature.DESTINATIONS, 0.25):
+            return self._refund_backwards() or self._pay_to_destinations()
         if self.uses(Feature.SOURCES, 0.3):
             return self.pay_from_sources(Kind.RESERVE if self.uses(Feature.RESERVATIONS, 0.5) else Kind.POST)
         if not self.uses(Feature.CHAINS, 0.4):
@@ -170,11 +173,39 @@ class TransferGenerator:
             self.build_leg(kind, source, payee, amount, flags=flag) for source, flag in zip(sources, flags, strict=True)
         )
 
+    def _pay_to_destinations(self) -> Chain:
+        """Return a payment that fills debts and caps in order, with the legs that the client builds."""
+        rng = self.rng
+        payer, *names = rng.sample([*self.hot, *self.plain], rng.choice((3, 4, 4)))
+        caps = [rng.choice((None, None, rng.randint(1, 4))) for _ in names[1:]]
+        debt = max(0, -self.ledger.estimate_account(names[0]).balance)
+        amount = max(1, min(rng.choice((debt, self.get_available(payer))), 10 * self.price_max) + rng.randint(-2, 5))
+        destinations = [Destination(number, cap) for number, cap in enumerate([*caps, None], 1)]
+        legs = legs_to_destinations(destinations, Transfer(len(names) + 1, 0, amount, 1, id=1))
+        name_by_number: dict[Id, str] = dict(enumerate(names, 1))
+        self._last_allocation = tuple(
+            self.build_leg(Kind.POST, payer, name_by_number[leg.credit], int(leg.amount), flags=leg.flags)
+            for leg in legs
+        )
+        return self._last_allocation
+
+    def _refund_backwards(self) -> Chain:
+        """Return reversals of the last legs of the latest payment to several destinations, or sometimes none."""
+        paid = [(leg, moved) for leg in self._last_allocation if (moved := self.ledger.get_moved(leg.id))]
+        if not paid or self.rng.random() < 0.6:
+            return ()
+        *whole_legs, (last_leg, last_moved) = paid[::-1][: self.rng.randint(1, len(paid))]
+        parts = [*whole_legs, (last_leg, self.rng.randint(1, last_moved))]
+        return tuple(self.build_leg(Kind.REVERSE, leg.debit, leg.credit, part, of=leg.id) for leg, part in parts)
+
     def _mirror(self, chain: Chain) -> Chain:
         """Return a chain that uses the same hot accounts in the opposite order."""
         legs = [replace(leg, id=self.new_id(), day=0) for leg in reversed(chain)]
-        if chain[-1].flags & Flag.REMAINDER:
-            return tuple(replace(leg, flags=original.flags) for leg, original in zip(legs, chain, strict=True))
+        if any(leg.flags & Flag.REMAINDER for leg in chain):
+            return tuple(
+                replace(leg, flags=original.flags, amount=original.amount)
+                for leg, original in zip(legs, chain, strict=True)
+            )
         return tuple(map(self._vary_counterparty, legs))
 
     def _draw_mistake(self) -> Chain:

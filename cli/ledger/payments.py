@@ -33,6 +33,7 @@ from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import (
     AMOUNT_ALL,
+    Destination,
     Id,
     InvalidItem,
     Kind,
@@ -44,7 +45,9 @@ from postingengine import (
     key_legs,
     leg_id,
     legs_from_sources,
+    legs_to_destinations,
     read_hold,
+    refund_backwards,
     refund_in_proportion,
     release_legs,
     split_by_percentages,
@@ -81,6 +84,17 @@ class _RecipientType(click.ParamType[_Recipient]):
         except InvalidOperation:
             self.fail(f"{share!r} is not a share: write a weight such as 3, or a percentage such as 2.5%", param, ctx)
         return _Recipient(ID.convert(account, param, ctx), number, share.endswith(_PERCENT))
+
+
+class _FillType(click.ParamType[tuple[bytes, str | None]]):
+    """A click parameter type for ACCOUNT or ACCOUNT=CAP. The cap stays a text until the ledger is known."""
+
+    name = "account[=cap]"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[bytes, str | None]:
+        """Split the text at its last equals sign, or fail with a usage error."""
+        account, separator, cap = value.rpartition("=")
+        return (ID.convert(account, param, ctx), cap) if separator else (ID.convert(value, param, ctx), None)
 
 
 class _Submission(NamedTuple):
@@ -197,6 +211,14 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
     help="Account that receives. Repeat it with weights (name:ann=3) or percentages (name:fees=2.5%) to split the "
     "amount. With percentages, one account without a share receives the rest.",
 )
+@click.option(
+    "--fill",
+    "fills",
+    type=_FillType(),
+    multiple=True,
+    help="Account that receives at most its debt, or at most a cap (name:fees=5.00), before --to receives the rest. "
+    "Repeat it to fill several accounts in order.",
+)
 @click.option("--via", type=ID, help="Account that the money passes through. Needed for several --from and --to.")
 @reserve_option
 @timeout_option
@@ -207,6 +229,7 @@ def pay(
     amount: str,
     sources: tuple[bytes, ...],
     recipients: tuple[_Recipient, ...],
+    fills: tuple[tuple[bytes, str | None], ...],
     via: bytes | None,
     reserve: bool,
     timeout: int,
@@ -220,6 +243,10 @@ def pay(
 
     Example: `posting-engine pay 30.00 --from name:promo --from name:cash --to name:shop`
     """
+    if fills and (reserve or len(recipients) > 1):
+        raise click.UsageError("--fill needs a single --to, which receives the rest, and cannot be used with --reserve")
+    if fills and via is None and len(sources) > 1:
+        raise click.UsageError("several --from and --fill need --via, an account that the money passes through")
     if via is None and len(sources) > 1 and len(recipients) > 1:
         raise click.UsageError("several --from and several --to need --via, an account that the money passes through")
     if reserve and (via is not None or len(recipients) > 1):
@@ -233,11 +260,19 @@ def pay(
     total = parse_amount_argument(amount, ledger.scale)
     parts = _split(total, recipients)
     kind = Kind.RESERVE if reserve else Kind.POST
+    destinations = [
+        Destination(account, None if cap is None else parse_amount_argument(cap, ledger.scale, "--fill"))
+        for account, cap in fills
+    ]
 
     def build_legs(id: bytes) -> list[Transfer]:
         payment = Transfer(
             sources[0], via or recipients[0].account, total, ledger.number, kind, id, expires_after_s=timeout
         )
+        if fills:
+            legs = [] if via is None else legs_from_sources(sources, payment)
+            allocation = replace(payment, debit=via or sources[0], id=leg_id(id, "share:0") if legs else id)
+            return legs + legs_to_destinations([*destinations, recipients[0].account], allocation)
         legs = legs_from_sources(sources, payment) if via is not None or len(recipients) == 1 else []
         for index, part in parts.items() if via is not None or len(recipients) > 1 else ():
             own_id = leg_id(id, f"share:{index}") if legs else id
@@ -297,9 +332,16 @@ def release(submission: _Submission, hold: bytes) -> None:
     metavar="AMOUNT",
     help="Sum of the earlier refunds of the same transfers, so that rounding differences do not add up.",
 )
+@click.option(
+    "--backwards",
+    is_flag=True,
+    help="Reverse the last part first, such as the last instalment, and not all parts in proportion.",
+)
 @_with_submission
-def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], refunded_before: str | None) -> None:
-    """Refund part of a chain, in proportion to its legs.
+def refund(
+    submission: _Submission, amount: str, originals: tuple[bytes, ...], refunded_before: str | None, backwards: bool
+) -> None:
+    """Refund part of a chain, in proportion or backwards.
 
     Each ID is a posted transfer or any leg of a chain. Give several if an order was paid and split in separate steps.
     AMOUNT, in major units, is part of the money that entered those transfers. All reversals take effect or none does.
@@ -313,7 +355,9 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
     before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
     units = parse_amount_argument(amount, scale)
-    build_refund = partial(refund_in_proportion, amount=units, refunded_before=before, scale=scale)
+    build_refund = partial(
+        refund_backwards if backwards else refund_in_proportion, amount=units, refunded_before=before, scale=scale
+    )
     earlier_attempt = list[StoredTransfer]()
     # The lookup of an unused id needs every group, so it runs only if an earlier attempt could have other legs.
     if submission.given_id is not None:

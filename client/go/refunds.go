@@ -1,6 +1,9 @@
 package postingengine
 
-import "math/big"
+import (
+	"math/big"
+	"sort"
+)
 
 // RefundInProportion returns the reversals that refund an amount of a posted chain, for PostChain. It posts nothing.
 //
@@ -12,7 +15,7 @@ import "math/big"
 // If earlier reversals have left a leg too little for its share, the refund is in proportion to the remaining amounts.
 // refundedBefore must then be exact, and a retry fails instead of being replayed. RefundAfterReversals avoids both.
 func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore Amount) ([]Transfer, error) {
-	return buildRefund(id, chain, amount, refundedBefore, nil)
+	return buildRefund(id, chain, amount, refundedBefore, nil, false)
 }
 
 // RefundAfterReversals is RefundInProportion for a chain whose legs may have been reversed one by one.
@@ -21,17 +24,32 @@ func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore A
 func RefundAfterReversals(
 	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, earlierAttempt []*StoredTransfer,
 ) ([]Transfer, error) {
+	return buildRefund(id, chain, amount, refundedBefore, listSentAmounts(earlierAttempt), false)
+}
+
+// RefundBackwards returns the reversals that refund an amount of a posted chain from its last part backwards.
+//
+// Use it for a payment from PostTo, or for a purchase with one leg per instalment. An account returns the money that it
+// kept before the money that it passed on, so a merchant's fee is reversed last. The engine refuses a refund that
+// exceeds what is left of the payment. The arguments are those of RefundAfterReversals.
+func RefundBackwards(
+	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, earlierAttempt []*StoredTransfer,
+) ([]Transfer, error) {
+	return buildRefund(id, chain, amount, refundedBefore, listSentAmounts(earlierAttempt), true)
+}
+
+func listSentAmounts(earlierAttempt []*StoredTransfer) map[ID]*big.Int {
 	sent := map[ID]*big.Int{}
 	for _, leg := range earlierAttempt {
 		amount, _ := leg.Amount.(Money) // A leg without a stated amount belongs to another request, and counts as zero.
 		sent[leg.Original] = amount.units()
 	}
-	return buildRefund(id, chain, amount, refundedBefore, sent)
+	return sent
 }
 
 // buildRefund returns the reversals. sent has an earlier attempt's amounts by original, or is nil without a lookup.
 func buildRefund(
-	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, sent map[ID]*big.Int,
+	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, sent map[ID]*big.Int, isBackward bool,
 ) (reversals []Transfer, err error) {
 	var legs []*StoredTransfer
 	for _, leg := range chain {
@@ -52,6 +70,9 @@ func buildRefund(
 	}
 	if len(ids) < len(legs) {
 		return nil, invalid("legs", "legs must not contain a transfer twice")
+	}
+	if isBackward {
+		sortByDestination(legs)
 	}
 	legs = sortByMoneyFlow(legs)
 	if refundedBefore == nil {
@@ -78,13 +99,13 @@ func buildRefund(
 	if refund.Sign() == 0 || refund.Cmp(rest) > 0 {
 		return nil, invalid("amount", "amount must be above zero and at most %v; got %v", Money{rest, scale}, Money{refund, scale})
 	}
-	parts, fits := original.distribute(new(big.Int).Add(before, refund)), true
-	for index, earlierTotal := range original.distribute(before) {
+	parts, fits := original.distribute(new(big.Int).Add(before, refund), isBackward), true
+	for index, earlierTotal := range original.distribute(before, isBackward) {
 		parts[index].Sub(parts[index], earlierTotal)
 		fits = fits && parts[index].Cmp(remaining[index]) <= 0
 	}
 	if !fits {
-		if remainingParts := original.divideRemaining(remaining, refund, rest, sent); remainingParts != nil {
+		if remainingParts := original.divideRemaining(remaining, refund, rest, sent, isBackward); remainingParts != nil {
 			parts = remainingParts
 		}
 	}
@@ -109,10 +130,12 @@ func buildRefund(
 // explains the method.
 type pool struct{ amount, refund big.Int }
 
-// take removes an amount, and returns its share of the refund, rounded half up.
-func (p *pool) take(amount *big.Int) *big.Int {
+// take removes an amount, and returns its share of the refund. A proportional share is rounded half up.
+func (p *pool) take(amount *big.Int, isBackward bool) *big.Int {
 	share := new(big.Int)
-	if amount.Sign() > 0 {
+	if isBackward {
+		share.Sub(amount, smaller(amount, new(big.Int).Sub(&p.amount, &p.refund)))
+	} else if amount.Sign() > 0 {
 		share.Mul(&p.refund, amount).Lsh(share, 1).Add(share, &p.amount).Quo(share, new(big.Int).Lsh(&p.amount, 1))
 	}
 	p.amount.Sub(&p.amount, amount)
@@ -131,6 +154,30 @@ func newPools(legs []*StoredTransfer) map[ID]*pool {
 		pools[leg.Debit], pools[leg.Credit] = new(pool), new(pool)
 	}
 	return pools
+}
+
+// sortByDestination puts the tranches of a payment from PostTo back in the order of its destinations.
+func sortByDestination(legs []*StoredTransfer) {
+	firstIndexes, keys, rank := map[[2]ID]int{}, map[ID][2]int{}, 0
+	for index, leg := range legs {
+		accounts, tieBreak := [2]ID{leg.Debit, leg.Credit}, 0
+		switch {
+		case leg.Flags&BalancingCredit != 0:
+			if _, isKnown := firstIndexes[accounts]; !isKnown {
+				firstIndexes[accounts] = index
+			}
+			rank = firstIndexes[accounts]
+		case leg.Flags&(Remainder|BalancingDebit) == Remainder:
+			tieBreak = len(legs) - index
+		default:
+			rank = index
+		}
+		keys[leg.ID] = [2]int{rank, tieBreak}
+	}
+	sort.SliceStable(legs, func(i, j int) bool {
+		first, second := keys[legs[i].ID], keys[legs[j].ID]
+		return first[0] < second[0] || first[0] == second[0] && first[1] < second[1]
+	})
 }
 
 // sortByMoneyFlow moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first.
@@ -174,7 +221,7 @@ func traceFlow(legs []*StoredTransfer, amounts, fromOutsideMax []*big.Int) flow 
 	for index, leg := range legs {
 		passedOn := copySmaller(amounts[index], &pools[leg.Debit].amount)
 		fromOutside := copySmaller(new(big.Int).Sub(amounts[index], passedOn), fromOutsideMax[index])
-		pools[leg.Credit].add(new(big.Int).Add(passedOn, fromOutside), pools[leg.Debit].take(passedOn))
+		pools[leg.Credit].add(new(big.Int).Add(passedOn, fromOutside), pools[leg.Debit].take(passedOn, false))
 		f.passedOn, f.fromOutside = append(f.passedOn, passedOn), append(f.fromOutside, fromOutside)
 	}
 	return f
@@ -188,12 +235,12 @@ func copySmaller(first, second *big.Int) *big.Int {
 }
 
 // distribute returns how much of each leg is reversed after refund has been refunded in total.
-func (f flow) distribute(refund *big.Int) (shares []*big.Int) {
+func (f flow) distribute(refund *big.Int, isBackward bool) (shares []*big.Int) {
 	outside, pools := new(pool), newPools(f.legs)
 	outside.add(sum(f.fromOutside), refund)
 	for index, leg := range f.legs {
-		share := outside.take(f.fromOutside[index])
-		share.Add(share, pools[leg.Debit].take(f.passedOn[index]))
+		share := outside.take(f.fromOutside[index], isBackward)
+		share.Add(share, pools[leg.Debit].take(f.passedOn[index], isBackward))
 		pools[leg.Credit].add(new(big.Int).Add(f.passedOn[index], f.fromOutside[index]), share)
 		shares = append(shares, share)
 	}
@@ -202,7 +249,7 @@ func (f flow) distribute(refund *big.Int) (shares []*big.Int) {
 
 // divideRemaining returns each leg's part of a refund that follows the remaining amounts, or nil if the engine must
 // reject the refund.
-func (f flow) divideRemaining(remaining []*big.Int, refund, refundable *big.Int, sent map[ID]*big.Int) []*big.Int {
+func (f flow) divideRemaining(remaining []*big.Int, refund, refundable *big.Int, sent map[ID]*big.Int, isBackward bool) []*big.Int {
 	if len(sent) > 0 {
 		parts := make([]*big.Int, len(f.legs))
 		for index, leg := range f.legs {
@@ -220,5 +267,5 @@ func (f flow) divideRemaining(remaining []*big.Int, refund, refundable *big.Int,
 	if isFirstAttempt := sent != nil || total.Cmp(refundable) == 0; !isFirstAttempt || refund.Cmp(total) > 0 {
 		return nil
 	}
-	return remainingFlow.distribute(refund)
+	return remainingFlow.distribute(refund, isBackward)
 }

@@ -35,6 +35,7 @@ from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.chain_amounts import amounts_moved
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
+from postingengine.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
 from postingengine.faults import (
     DeadlineExceeded,
@@ -52,7 +53,7 @@ from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_name
 from postingengine.ledger_codes import LedgerCodes
 from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
-from postingengine.refunds import refund_in_proportion
+from postingengine.refunds import refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, id_for, is_second_part, key_legs, leg_id, split_by_percentages, split_by_shares
 from postingengine.sources import (
@@ -81,6 +82,7 @@ from postingengine.v1.outcomes import Outcome
 __all__ = [
     "AMOUNT_ALL",
     "CONTROLS",
+    "DESTINATIONS_MAX",
     "NO_LIMIT",
     "Account",
     "AccountFlag",
@@ -109,6 +111,7 @@ __all__ = [
     "ControlChanges",
     "DayReport",
     "DeadlineExceeded",
+    "Destination",
     "Entry",
     "Event",
     "EventBatch",
@@ -163,6 +166,7 @@ __all__ = [
     "key_legs",
     "leg_id",
     "legs_from_sources",
+    "legs_to_destinations",
     "list_all_controls",
     "list_changed_controls",
     "minor_units",
@@ -172,6 +176,7 @@ __all__ = [
     "read_hold",
     "read_key",
     "read_pem",
+    "refund_backwards",
     "refund_in_proportion",
     "release_legs",
     "second_source_id",

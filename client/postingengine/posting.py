@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
+from postingengine.destinations import Destination, legs_to_destinations, parse_destinations
 from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
@@ -285,6 +286,44 @@ class Posting(ABC):
         fields = (NO_ID, credit, amount, ledger, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
         payment = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
         legs = legs_from_sources(sources, payment)
+        return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
+
+    async def post_to(
+        self,
+        debit: Id,
+        destinations: Sequence[Id | Destination],
+        amount: Amount,
+        *,
+        ledger: LedgerName,
+        id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
+        effective_at: Time = 0,
+        keyed_legs: bool = False,
+        balances: bool = False,
+        timeout_s: float | None = None,
+    ) -> list[Result]:
+        """Pay `amount` from `debit` to up to 100 `destinations`, in order, and return one `Result` per leg.
+
+        An account receives at most its debt, a `Destination` with a cap at most that cap, and the last account the
+        rest. The debt of an account with a maximum balance is its room below that maximum. If any leg is refused,
+        nothing moves. A retry with the same `id` returns the same parts.
+
+        Without caps, there is one leg per destination, and its `Result.moved` may be 0. With caps, a destination may
+        have no leg or several legs, so read their accounts from `chain(id)`. `keyed_legs` is as in `post_from`. The
+        other arguments and the errors are those of `post`.
+        """
+        deadline_s = self._admit_post(timeout_s)
+        minor, ledger_number = await self._resolve_amount(amount, ledger, deadline_s)
+        resolved = [
+            Destination(account, None if cap is None else (await self._resolve_amount(cap, ledger, deadline_s))[0])
+            for account, cap in parse_destinations(destinations)
+        ]
+        payment_id = new_chain_id([as_id(debit, "debit")], keyed_legs=keyed_legs) if id is None else id
+        fields = (debit, NO_ID, minor, ledger_number, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
+        legs = legs_to_destinations(resolved, TransferDraft(*fields, 0, effective_at, description, metadata).freeze())
         return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
 
     async def reserve_from(

@@ -1,4 +1,4 @@
-"""Builds the chain that refunds part of an earlier chain, in proportion to its legs.
+"""Builds the chain that refunds part of an earlier chain, in proportion to its legs or from its last part backwards.
 
 The refund follows the money. Each leg takes its amount from a *pool*: first from what its debit account received in
 earlier legs, and then from the money that entered the chain from outside. A leg that takes a share of a pool also takes
@@ -7,6 +7,9 @@ it received, such as an escrow account, therefore ends the refund at exactly zer
 
 For example, a buyer pays 100 into escrow, escrow pays 60 to Ann and 40 to Ben, and Ann pays a fee of 6. A refund of 50
 reverses 3, 20, 30 and 50.
+
+A backward refund differs only in how a leg takes its share: the refunded money is the last to leave each pool. The
+chain then ends as if less money had entered it. In the example, a refund of 50 reverses 0, 40, 10 and 50.
 
 The legs are first put in the order in which the money flows, so that a fee that is listed before its sale does not
 count as money from outside.
@@ -66,7 +69,43 @@ def refund_in_proportion(
 
     Each reversal has the reference of its original. To add metadata or flags, use `dataclasses.replace` on it.
     """
+    return _build_refund(legs, amount, id, refunded_before, scale, earlier_attempt, is_backward=False)
+
+
+def refund_backwards(
+    legs: Sequence[Transfer | StoredTransfer],
+    amount: Amount,
+    *,
+    id: Id,
+    refunded_before: Amount = 0,
+    scale: int | None = None,
+    earlier_attempt: Sequence[StoredTransfer] | None = None,
+) -> list[Transfer]:
+    """Return the reversals that refund `amount` of a posted chain from its last part backwards, for `post_chain`.
+
+    Use it for a payment from `post_to`, or for a purchase with one leg per instalment. The last part is reversed in
+    full before the part that precedes it. An account returns the money that it kept before the money that it passed on,
+    so a merchant's fee is reversed last. The engine refuses a refund that exceeds what is left of the payment.
+
+    The arguments and the errors are those of `refund_in_proportion`. For a further refund of the same chain, pass
+    `refunded_before` or `earlier_attempt`.
+    """
+    return _build_refund(legs, amount, id, refunded_before, scale, earlier_attempt, is_backward=True)
+
+
+def _build_refund(
+    legs: Sequence[Transfer | StoredTransfer],
+    amount: Amount,
+    id: Id,
+    refunded_before: Amount,
+    scale: int | None,
+    earlier_attempt: Sequence[StoredTransfer] | None,
+    *,
+    is_backward: bool,
+) -> list[Transfer]:
     originals = [original for leg in legs if (original := _read_original(leg, scale))]
+    if is_backward:
+        originals = _sort_by_destination(originals)
     if len({original.ledger for original, _ in originals}) != 1:
         raise invalid("the legs to refund must be one or more posts and commits of a single ledger", "legs")
     if len({as_id(original.id) for original, _ in originals}) < len(originals):
@@ -80,11 +119,16 @@ def refund_in_proportion(
         limit = f"{refundable} minor units" if scale is None else whole_units(refundable, scale)
         value = refund if scale is None else whole_units(refund, scale)
         raise invalid(f"amount must be above zero and at most {limit}; got {value}", "amount")
-    parts = [new - old for new, old in zip(flow.distribute(before + refund), flow.distribute(before), strict=True)]
+    parts = [
+        new - old
+        for new, old in zip(
+            flow.distribute(before + refund, is_backward), flow.distribute(before, is_backward), strict=True
+        )
+    ]
     reversed_by_id = {as_id(leg.transfer.id): leg.reversed or 0 for leg in legs if isinstance(leg, StoredTransfer)}
     remaining = [units - reversed_by_id.get(as_id(original.id), 0) for original, units in originals]
     if any(part > units for part, units in zip(parts, remaining, strict=True)):
-        parts = _divide_remaining(flow, remaining, refund, before, earlier_attempt) or parts
+        parts = _divide_remaining(flow, remaining, refund, before, earlier_attempt, is_backward) or parts
     reversals = [
         replace(
             original.reverse(part, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
@@ -126,6 +170,22 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
     return transfer, to_minor_units(transfer.amount, scale)
 
 
+def _sort_by_destination(originals: Sequence[tuple[Transfer, int]]) -> list[tuple[Transfer, int]]:
+    """Put the tranches of a payment (`postingengine.destinations`) back in the order of its destinations.
+
+    The legs of one debt come together. A tranche's last leg follows the debt before it, and later tranches go first.
+    """
+    first_indexes, keys, rank = dict[tuple[bytes, bytes], int](), list[tuple[int, int]](), 0
+    for index, (leg, _) in enumerate(originals):
+        ends_tranche = leg.flags & (Flag.REMAINDER | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.REMAINDER
+        if leg.flags & Flag.BALANCING_CREDIT:
+            rank = first_indexes.setdefault((as_id(leg.debit), as_id(leg.credit)), index)
+        elif not ends_tranche:
+            rank = index
+        keys.append((rank, len(originals) - index if ends_tranche else 0))
+    return [originals[index] for index in sorted(range(len(originals)), key=keys.__getitem__)]
+
+
 def _sort_by_money_flow(originals: Sequence[tuple[Transfer, int]]) -> list[tuple[Transfer, int]]:
     """Move each leg after the legs that credit its payer. In a cycle, the earliest waiting leg goes first."""
     credits_left = Counter(as_id(original.credit) for original, _ in originals)
@@ -157,9 +217,12 @@ class _Pool:
     amount: int = 0
     refund: int = 0
 
-    def take(self, amount: int) -> int:
-        """Remove an amount, and return its share of the refund, rounded half up."""
-        share = (2 * self.refund * amount + self.amount) // (2 * self.amount) if amount else 0
+    def take(self, amount: int, is_backward: bool) -> int:
+        """Remove an amount, and return its share of the refund. A proportional share is rounded half up."""
+        if is_backward:
+            share = max(0, amount + self.refund - self.amount)
+        else:
+            share = (2 * self.refund * amount + self.amount) // (2 * self.amount) if amount else 0
         self.amount, self.refund = self.amount - amount, self.refund - share
         return share
 
@@ -180,11 +243,11 @@ class _Flow:
             self.from_outside.append(from_outside)
         self.total = sum(self.from_outside)
 
-    def distribute(self, refund: int) -> list[int]:
+    def distribute(self, refund: int, is_backward: bool) -> list[int]:
         """Return how much of each leg is reversed after `refund` has been refunded in total."""
         outside, pools, shares = _Pool(self.total, refund), defaultdict[bytes, _Pool](_Pool), []
         for leg, passed_on, from_outside in zip(self.legs, self.passed_on, self.from_outside, strict=True):
-            share = outside.take(from_outside) + pools[as_id(leg.debit)].take(passed_on)
+            share = outside.take(from_outside, is_backward) + pools[as_id(leg.debit)].take(passed_on, is_backward)
             credit_pool = pools[as_id(leg.credit)]
             credit_pool.amount += passed_on + from_outside
             credit_pool.refund += share
@@ -193,7 +256,12 @@ class _Flow:
 
 
 def _divide_remaining(
-    flow: _Flow, remaining: Sequence[int], refund: int, before: int, earlier_attempt: Sequence[StoredTransfer] | None
+    flow: _Flow,
+    remaining: Sequence[int],
+    refund: int,
+    before: int,
+    earlier_attempt: Sequence[StoredTransfer] | None,
+    is_backward: bool,
 ) -> list[int] | None:
     """Return each leg's part of a refund that follows the remaining amounts, or None if the engine must reject it."""
     if earlier_attempt:
@@ -202,4 +270,5 @@ def _divide_remaining(
         return parts if _Flow(flow.legs, parts, parts).total == refund else None
     remaining_flow = _Flow(flow.legs, remaining, flow.from_outside)
     is_first_attempt = earlier_attempt is not None or remaining_flow.total == flow.total - before
-    return remaining_flow.distribute(refund) if is_first_attempt and refund <= remaining_flow.total else None
+    fits = refund <= remaining_flow.total
+    return remaining_flow.distribute(refund, is_backward) if is_first_attempt and fits else None

@@ -335,6 +335,7 @@ class Client:
     adjust = _run_in_caller_thread(Posting.adjust)
     release = _run_in_caller_thread(Posting.release)
     post_from = _run_in_caller_thread(Posting.post_from)
+    post_to = _run_in_caller_thread(Posting.post_to)
     reserve_from = _run_in_caller_thread(Posting.reserve_from)
     commit_from = _run_on_loop(AsyncClient.commit_from)
     release_from = _run_on_loop(AsyncClient.release_from)

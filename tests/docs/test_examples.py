@@ -307,3 +307,8 @@ def test_docs_example_output_comparison_ignores_whitespace_and_allows_ellipses(
     expected: str, actual: str, matches: bool
 ) -> None:
     assert output_matches(expected, actual) is matches
+
+
+def test_lending_recipe_has_fewer_than_80_lines_of_code() -> None:
+    code = "".join(example.code + "\n" for example in read_examples(ROOT / "docs/recipes/lending.md"))
+    assert 0 < sum(map(bool, code.splitlines())) < 80

@@ -40,7 +40,7 @@ OPERATIONS_BY_TIME: Final = {
         *("refund_chain", "redact_transfer"),
         *("create_hold", "list_holds", "adjust_hold", "commit_hold", "get_hold", "release_hold"),
         *("create_chain", "create_batch", "create_split", "create_payment", "commit_payment", "release_payment"),
-        *("get_totals", "update_account", "get_account_history"),
+        *("create_allocation", "get_totals", "update_account", "get_account_history"),
     ),
     datetime(2026, 2, 1, 9, tzinfo=UTC): ("get_past_balance", "close_day", "list_days", "get_day_report"),
 }

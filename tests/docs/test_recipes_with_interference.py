@@ -25,7 +25,17 @@ RECIPES: Final = [
     if all(example.language == "python" for example in read_examples(page))
 ]
 WRITES: Final = (
-    *("post", "post_transfer", "post_chain", "post_from", "reserve", "reserve_from", "commit", "commit_from"),
+    *(
+        "post",
+        "post_transfer",
+        "post_chain",
+        "post_from",
+        "post_to",
+        "reserve",
+        "reserve_from",
+        "commit",
+        "commit_from",
+    ),
     *("adjust", "release", "reverse", "annotate", "update_account"),
 )
 VOUCHER_CENTS: Final = 500

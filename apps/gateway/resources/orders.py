@@ -1,4 +1,4 @@
-"""Operations whose chain the gateway computes: split payments and proportional refunds.
+"""Operations whose chain the gateway computes: split payments and refunds.
 
 A resent request gives the same chain on any gateway. A split depends only on the request. A refund also depends on
 earlier reversals, so its retry repeats the stored chain.
@@ -26,6 +26,7 @@ from postingengine import (
     Outcome,
     StoredTransfer,
     as_id,
+    refund_backwards,
     refund_in_proportion,
     split_by_percentages,
     split_by_shares,
@@ -54,13 +55,13 @@ async def create_split(call: Call, body: inputs.NewSplit) -> outputs.ChainReceip
 
 
 async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainReceipt:
-    """Refund part of a chain in proportion.
+    """Refund part of a chain.
 
     The id in the path can be that of any leg. Every leg is reversed in the same proportion, atomically and in reverse
     order. Releases are skipped. If the order was paid and split in separate steps, name the other steps in
     `other_chains`. The first reversal gets the request's id, from which the other ids derive. The request also needs
     the `read` role. If earlier reversals have left a leg too little for its share, the refund is in proportion to the
-    remaining amounts.
+    remaining amounts. With `backwards`, the last part is instead reversed in full before the part that precedes it.
     """
     id, legs = call.choose_id(body.id), await _read_order(call, body.other_chains)
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
@@ -69,7 +70,7 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     if any(leg.reversed is None for leg in legs if leg.transfer.kind is not Kind.RELEASE):
         raise request_error(503, "NOT_READY", "a group did not respond: resend the request later with the same id")
     earlier_attempt = await find_earlier_attempt(call, id) if any(leg.reversed for leg in legs) else []
-    reversals = refund_in_proportion(
+    reversals = (refund_backwards if body.backwards else refund_in_proportion)(
         legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale, earlier_attempt=earlier_attempt
     )
     postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]

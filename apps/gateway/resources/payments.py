@@ -1,4 +1,4 @@
-"""Operations that pay or reserve an amount from several accounts in order, and that end such a hold."""
+"""Operations that pay or reserve from several accounts in order, that end such a hold, and that pay to several."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -17,12 +17,14 @@ from apps.gateway.schema_types import ALL
 from apps.gateway.values import parse_amount, parse_id
 from postingengine import (
     AMOUNT_ALL,
+    Destination,
     Kind,
     Ledger,
     StoredTransfer,
     Transfer,
     commit_legs,
     legs_from_sources,
+    legs_to_destinations,
     read_hold,
     release_legs,
 )
@@ -43,6 +45,23 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
     payment = prepare_posting(id, Kind[body.kind.upper()], parties, body, body.amount, expires_s=body.expires_after_s)
     legs = legs_from_sources(sources, payment.to_transfer())
     return await _post_legs(call, legs, parties.ledger, body)
+
+
+async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.ChainReceipt:
+    """Pay to several accounts in order.
+
+    Each destination receives at most its debt or its cap, and the last one receives the rest. The debt of an account
+    with a maximum balance is its room below that maximum. Without caps, the response has one transfer per destination,
+    whose amount may be zero. With caps, a destination may have no transfer or several. The first transfer gets the
+    request's id.
+    """
+    id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
+    ledger, destinations = await call.session.ledger_by_code(body.ledger), []
+    for index, item in enumerate(body.destinations):
+        cap = None if item.cap is None else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
+        destinations.append(Destination(parse_id(item.credit, f"destinations[{index}].credit"), cap))
+    payment = prepare_posting(id, Kind.POST, Parties(debit, debit, ledger), body, body.amount)
+    return await _post_legs(call, legs_to_destinations(destinations, payment.to_transfer()), ledger, body)
 
 
 async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:
@@ -90,6 +109,7 @@ async def _post_legs(
 
 
 OPERATIONS: Final = (
+    Operation("POST", "/v1/allocations", create_allocation, inputs.NewAllocation, outputs.ChainReceipt, 201),
     Operation("POST", "/v1/payments", create_payment, inputs.NewPayment, outputs.ChainReceipt, 201),
     Operation(
         "POST", "/v1/payments/{payment}/commit", commit_payment, inputs.NewPaymentCommit, outputs.ChainReceipt, 201

@@ -368,7 +368,10 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
         return
     id = format_id(call.path_id)
     next_legs = [leg.transfer for leg in await call.session.client.chain(call.path_id) if leg.leg == stored.leg + 1]
-    if any(Flag.REMAINDER in leg.flags or as_id(leg.id) == as_id(second_source_id(call.path_id)) for leg in next_legs):
+    remainders = [leg for leg in next_legs if Flag.REMAINDER in leg.flags]
+    has_destinations = noun != "hold" and any(leg.debit == stored.transfer.debit for leg in remainders)
+    is_second_source = (as_id(leg.id) == as_id(second_source_id(call.path_id)) for leg in next_legs)
+    if not has_destinations and (remainders or any(is_second_source)):
         advice = (
             f"commit or release them all under /v1/payments/{id}"
             if noun == "hold"
@@ -379,7 +382,8 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
             f" /v1/transfers/{id}/chain lists the ids of the other sources"
         )
         raise invalid_field(noun, message)
-    if noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs):
+    has_parts = noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs)
+    if has_destinations or has_parts:
         message = (
             f"has several parts: refund them all with /v1/transfers/{id}/refunds, or send `debit` and `credit` to"
             f" reverse only the first part. /v1/transfers/{id}/chain lists the ids of the other parts"

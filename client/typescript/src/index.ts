@@ -11,6 +11,8 @@ export { PostingClient } from "./client.js";
 export type { Options } from "./client.js";
 export type { BalanceRule, ControlChanges, Controls } from "./controls.js";
 export type { BusinessDay, BusinessDays, DayReport, TrialBalanceLine } from "./days.js";
+export { legsToDestinations } from "./destinations.js";
+export type { Allocation, Destination } from "./destinations.js";
 export type { AccountEntry } from "./entries.js";
 export type { AnnotationEventKind, Event, EventKind, Following } from "./events.js";
 export { Fault } from "./faults.js";
@@ -18,7 +20,7 @@ export type { AccountSearch, AccountStatus, Found, ReservationState, Search } fr
 export type { History, Step } from "./history.js";
 export { idFor, idOfKeyedName, idOfName, keyLegs, legId, newId } from "./ids.js";
 export type { PageOptions, ResultPage } from "./pages.js";
-export { refundInProportion } from "./refunds.js";
+export { refundBackwards, refundInProportion } from "./refunds.js";
 export type { Refund } from "./refunds.js";
 export { splitByPercentages, splitByShares } from "./shares.js";
 export type { Share } from "./shares.js";

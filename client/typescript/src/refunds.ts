@@ -6,7 +6,7 @@ import type { Found } from "./finding.js";
 import { hasPlacementKey, idFor, legId } from "./ids.js";
 import { following, type Transfer } from "./transfers.js";
 
-/** The options of `refundInProportion`. */
+/** The options of `refundInProportion` and `refundBackwards`. */
 export interface Refund {
   /** The id of this refund, which its first reversal gets. The other ids derive from it. Reuse it for every retry. */
   id: string;
@@ -54,6 +54,21 @@ export function requireSingleLeg(payment: string, chain: readonly Found[]): void
  * for its share, the refund is in proportion to the remaining amounts. Throws a TypeError or RangeError.
  */
 export function refundInProportion(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
+  return buildRefund(chain, amount, options, false);
+}
+
+/**
+ * Returns the reversals that refund `amount` of a posted chain from its last part backwards, for `postChain`.
+ *
+ * Use it for a payment from `postTo`, or for a purchase with one leg per instalment. An account returns the money that it
+ * kept before the money that it passed on, so a merchant's fee is reversed last. The engine refuses a refund that exceeds
+ * what is left of the payment. For a further refund of the same chain, pass `refundedBefore` or `earlierAttempt`.
+ */
+export function refundBackwards(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
+  return buildRefund(sortByDestination(chain), amount, options, true);
+}
+
+function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, isBackward: boolean): Transfer[] {
   const { id, refundedBefore = 0n, earlierAttempt, ...unknown } = options;
   refuse(unknown, "a refund");
   halvesOf(amount, "amount");
@@ -70,11 +85,11 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   if (amount === 0n || amount > refundable) {
     throw new RangeError(`amount must be above zero and at most ${refundable} minor units; got ${amount}`);
   }
-  const earlierTotals = distribute(flow, refundedBefore);
-  let parts = distribute(flow, refundedBefore + amount).map((total, index) => total - earlierTotals[index]!);
+  const earlierTotals = distribute(flow, refundedBefore, isBackward);
+  let parts = distribute(flow, refundedBefore + amount, isBackward).map((total, index) => total - earlierTotals[index]!);
   const remaining = legs.map(({ moved, reversed = 0n }) => moved - reversed);
   if (parts.some((part, index) => part > remaining[index]!)) {
-    parts = divideRemaining(flow, remaining, amount, refundable, earlierAttempt) ?? parts;
+    parts = divideRemaining(flow, remaining, amount, refundable, earlierAttempt, isBackward) ?? parts;
   }
   const reversals = legs.map((leg, index) => {
     // If there is a reference text, the stored `reference` is only its digest.
@@ -84,6 +99,25 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   const [first, ...others] = reversals.filter((reversal) => reversal.amount > 0n).reverse(); // An account gets its fee back before it returns the sale.
   // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
   return [{ ...first!, id }, ...others];
+}
+
+/** Puts the tranches of a payment from `postTo` back in the order of its destinations. */
+function sortByDestination(legs: readonly Found[]): Found[] {
+  const firstIndexes = new Map<string, number>();
+  let rank = 0;
+  const ranked = legs.map((leg, index) => {
+    const accounts = `${leg.debit} ${leg.credit}`;
+    if (leg.flags?.includes("BALANCING_CREDIT")) {
+      rank = firstIndexes.get(accounts) ?? index;
+      firstIndexes.set(accounts, rank);
+    } else if (leg.flags?.includes("REMAINDER") && !leg.flags.includes("BALANCING_DEBIT")) {
+      return { leg, rank, tieBreak: legs.length - index };
+    } else {
+      rank = index;
+    }
+    return { leg, rank, tieBreak: 0 };
+  });
+  return ranked.sort((first, second) => first.rank - second.rank || first.tieBreak - second.tieBreak).map(({ leg }) => leg);
 }
 
 /** Moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first. */
@@ -114,6 +148,7 @@ function divideRemaining(
   refund: bigint,
   refundable: bigint,
   earlierAttempt: readonly Found[] | undefined,
+  isBackward: boolean,
 ): bigint[] | undefined {
   if (earlierAttempt?.length) {
     const sent = new Map(earlierAttempt.map(({ followed, requestedAmount }) => [followed, requestedAmount]));
@@ -122,7 +157,7 @@ function divideRemaining(
   }
   const remainingFlow = traceFlow(flow.legs, remaining, flow.fromOutside);
   const isFirstAttempt = earlierAttempt !== undefined || remainingFlow.total === refundable;
-  return isFirstAttempt && refund <= remainingFlow.total ? distribute(remainingFlow, refund) : undefined;
+  return isFirstAttempt && refund <= remainingFlow.total ? distribute(remainingFlow, refund, isBackward) : undefined;
 }
 
 /** Traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside. */
@@ -143,11 +178,11 @@ function traceFlow(legs: readonly Found[], amounts: readonly bigint[], fromOutsi
 }
 
 /** Returns how much of each leg is reversed after `refund` has been refunded in total. */
-function distribute({ legs, passedOn, fromOutside, total }: Flow, refund: bigint): bigint[] {
+function distribute({ legs, passedOn, fromOutside, total }: Flow, refund: bigint, isBackward: boolean): bigint[] {
   const outside = { amount: total, refund };
   const pools = new Map(legs.flatMap(({ debit, credit }) => [debit, credit]).map((account) => [account, { amount: 0n, refund: 0n }]));
   return legs.map(({ debit, credit }, index) => {
-    const share = take(outside, fromOutside[index]!) + take(pools.get(debit)!, passedOn[index]!);
+    const share = take(outside, fromOutside[index]!, isBackward) + take(pools.get(debit)!, passedOn[index]!, isBackward);
     const creditPool = pools.get(credit)!;
     creditPool.amount += passedOn[index]! + fromOutside[index]!;
     creditPool.refund += share;
@@ -155,9 +190,13 @@ function distribute({ legs, passedOn, fromOutside, total }: Flow, refund: bigint
   });
 }
 
-/** Removes an amount from a pool, and returns its share of the refund, rounded half up. */
-function take(pool: Pool, amount: bigint): bigint {
-  const share = amount === 0n ? 0n : (2n * pool.refund * amount + pool.amount) / (2n * pool.amount);
+/** Removes an amount from a pool, and returns its share of the refund. A proportional share is rounded half up. */
+function take(pool: Pool, amount: bigint, isBackward: boolean): bigint {
+  const unrefunded = pool.amount - pool.refund;
+  let share = amount > unrefunded ? amount - unrefunded : 0n;
+  if (!isBackward && amount > 0n) {
+    share = (2n * pool.refund * amount + pool.amount) / (2n * pool.amount);
+  }
   pool.amount -= amount;
   pool.refund -= share;
   return share;

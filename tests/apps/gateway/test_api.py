@@ -743,6 +743,7 @@ def test_openapi_schema_lists_exactly_the_flags_that_each_request_accepts(books:
         "NewPayment": ("payments", money | {"sources": [payer], "credit": payee}),
         "NewPaymentCommit": (f"payments/{hold}/commit", {}),
         "NewPaymentRelease": (f"payments/{hold}/release", {}),
+        "NewAllocation": ("allocations", money | {"debit": payer, "destinations": [{"credit": payee}]}),
         "NewSplit": ("splits", money | {"debit": payer, "parts": [{"credit": payee, "share": "1"}]}),
     }
     for name, (path, body) in requests.items():

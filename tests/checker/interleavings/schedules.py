@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from chaos.generator.features import Feature, FeatureSet, draw_features
+from chaos.generator.features import Feature, FeatureSet, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Expire, Read, Transfer, Update, Wait, build_request, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
@@ -66,7 +66,8 @@ class _ScenarioBuilder:
         if rng.random() < (0.85 if Feature.REUSED_IDS in enabled else 0.1):
             enabled |= {Feature.UNIQUE_IDS}
         self._has_rounds = Feature.EXPIRY not in enabled and rng.random() < (0.6 if focus is Feature.UPDATES else 0.2)
-        features, self._groups, self._model = FeatureSet(enabled, focus), rng.choice((2, 2, 3)), LedgerModel()
+        features = add_lending(FeatureSet(enabled, focus), seed)
+        self._groups, self._model = rng.choice((2, 2, 3)), LedgerModel()
         self._transfers = TransferGenerator(rng, features, draw_accounts(rng, features, self._groups), self._model)
         self._flows, self._uses = FlowGenerator(self._transfers, self._groups), self._transfers.uses
         self._operations: list[Operation] = []

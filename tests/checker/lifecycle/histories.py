@@ -4,7 +4,7 @@ import random
 
 from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.annotations import add_annotations
-from chaos.generator.features import Feature, FeatureSet, add_controls, draw_features
+from chaos.generator.features import Feature, FeatureSet, add_controls, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Crash, Depose, Grow, MoveHistory, Opening, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
@@ -52,7 +52,7 @@ def draw_seed_features(seed: int) -> FeatureSet:
         enabled -= {Feature.CLOSED_DAYS}
     if seed >= FIRST_ANNOTATION_SEED:
         enabled |= {Feature.ANNOTATIONS, Feature.TEXTS}
-    return add_controls(FeatureSet(enabled, focus), seed)
+    return add_lending(add_controls(FeatureSet(enabled, focus), seed), seed)
 
 
 def generate_scenario(seed: int) -> Scenario:

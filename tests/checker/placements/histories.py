@@ -2,7 +2,7 @@
 
 import random
 
-from chaos.generator.features import Feature, FeatureSet, add_controls, draw_features
+from chaos.generator.features import Feature, FeatureSet, add_controls, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Batch, Grow, Opening, Read, Receipt, Totals, Transfer, Update
 from chaos.generator.transfers import TransferGenerator, draw_accounts
@@ -53,7 +53,7 @@ def generate_scenario(seed: int) -> Scenario:
     enabled, focus = draw_features(rng, CONCURRENT_FEATURES if is_concurrent else FEATURES, chance=0.5)
     if Feature.CHANGES_BETWEEN_PAGES in enabled:  # The reads then split accounts and add a group themselves.
         enabled -= {Feature.SPLITS, Feature.GROWTH}
-    features = add_controls(FeatureSet(enabled, focus), seed)
+    features = add_lending(add_controls(FeatureSet(enabled, focus), seed), seed)
     transfers = TransferGenerator(rng, features, draw_accounts(rng, features, GROUPS_MAX), model)
     operations, callers = list[Operation](), 0
     for operation in FlowGenerator(transfers, GROUPS_MAX).generate_history(FLOWS):

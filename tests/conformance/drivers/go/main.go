@@ -42,6 +42,11 @@ type command struct {
 		Credit pe.ID
 		Share  pe.Decimal
 	}
+	Destinations []struct {
+		Credit pe.ID
+		Cap    *pe.Decimal
+	}
+	Backwards                                    bool
 	RemainderTo                                  *pe.ID     `json:"remainder_to"`
 	RefundedBefore                               pe.Decimal `json:"refunded_before"`
 	FindsAttempt                                 bool       `json:"finds_attempt"`
@@ -217,6 +222,8 @@ func (c command) run(ctx context.Context) (object, error) {
 			return c.postLegs(ctx)(pe.LegsFromSources(c.Sources, reservation))
 		}
 		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
+	case "post_to":
+		return c.postTo(ctx)
 	case "commit_from":
 		if c.Metadata != nil || c.Balances || c.KeyedLegs {
 			return c.postLegs(ctx)(client.NewCommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
@@ -269,6 +276,19 @@ func (c command) split(ctx context.Context) (object, error) {
 	return c.postLegs(ctx)(legs, err)
 }
 
+func (c command) postTo(ctx context.Context) (object, error) {
+	destinations := make([]pe.Destination, len(c.Destinations))
+	for index, destination := range c.Destinations {
+		if destinations[index].Account = destination.Credit; destination.Cap != nil {
+			destinations[index].Cap = *destination.Cap
+		}
+	}
+	if c.KeyedLegs {
+		return c.postLegs(ctx)(pe.LegsToDestinations(destinations, c.Transfer.parse(), scale))
+	}
+	return formatChain(client.PostTo(ctx, destinations, c.Transfer.parse()))
+}
+
 func (c command) refund(ctx context.Context) (object, error) {
 	var legs []*pe.StoredTransfer
 	for _, anyLeg := range append([]pe.ID{c.Leg}, c.OtherChains...) {
@@ -278,12 +298,16 @@ func (c command) refund(ctx context.Context) (object, error) {
 		}
 		legs = append(legs, chain...)
 	}
-	if c.FindsAttempt {
+	if c.FindsAttempt || c.Backwards {
 		earlierAttempt, err := client.GetChain(ctx, c.ID)
 		if err != nil && !errors.Is(err, pe.ErrNotFound) {
 			return nil, err
 		}
-		return c.postLegs(ctx)(pe.RefundAfterReversals(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore, earlierAttempt))
+		build := pe.RefundAfterReversals
+		if c.Backwards {
+			build = pe.RefundBackwards
+		}
+		return c.postLegs(ctx)(build(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore, earlierAttempt))
 	}
 	return c.postLegs(ctx)(pe.RefundInProportion(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore))
 }

@@ -169,6 +169,10 @@ class Commands:
     def reserve_from(self, transfer: Json, **fields: object) -> Json:
         return self.post_from(transfer, **fields, kind="reserve")
 
+    def post_to(self, transfer: Json, **fields: object) -> Json:
+        del transfer["credit"]
+        return {"results": self._call("/v1/allocations", transfer | fields)["transfers"]}
+
     def commit_from(self, hold: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/commit", fields)["transfers"]}
 

@@ -71,7 +71,7 @@ public class Driver {
 
   static class Part {
     String credit;
-    BigDecimal share;
+    BigDecimal share, cap;
   }
 
   static class Command {
@@ -80,7 +80,8 @@ public class Driver {
     Map<String, String> metadata;
     UUID hold;
     List<UUID> sources;
-    List<Part> parts;
+    List<Part> parts, destinations;
+    boolean backwards;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
     @SerializedName("finds_attempt") boolean findsAttempt;
@@ -177,6 +178,7 @@ public class Driver {
         case "reserve_from" -> formatChain(() -> keyedLegs
             ? postLegs(client.newPaymentFrom(sources, transfer.parse().asReservation(Duration.ZERO)))
             : client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
+        case "post_to" -> formatChain(this::postTo);
         case "commit_from" -> formatChain(this::commitFrom);
         case "release_from" -> formatChain(() -> metadata != null || balances || keyedLegs
             ? postLegs(client.newReleaseFrom(Ids.parse(id), hold))
@@ -371,13 +373,20 @@ public class Driver {
       return amount == null ? client.commitFrom(ownId, hold) : client.commitFrom(ownId, hold, amount);
     }
 
+    List<Result> postTo() {
+      List<Destination> parsed = destinations.stream().map(part -> new Destination(Ids.parse(part.credit), part.cap)).toList();
+      return keyedLegs ? postLegs(client.newPaymentTo(parsed, transfer.parse())) : client.postTo(parsed, transfer.parse());
+    }
+
     List<Result> refund() {
       List<StoredTransfer> legs = Stream.concat(Stream.of(leg), otherChains.stream())
           .flatMap(anyLeg -> client.getChain(Ids.parse(anyLeg)).stream()).toList();
-      if (findsAttempt) {
+      if (findsAttempt || backwards) {
         List<StoredTransfer> earlierAttempt =
             client.getTransfer(Ids.parse(id)).isPresent() ? client.getChain(Ids.parse(id)) : List.of();
-        return postLegs(Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore, earlierAttempt));
+        return postLegs(backwards
+            ? Refunds.backwards(Ids.parse(id), legs, amount, refundedBefore, earlierAttempt)
+            : Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore, earlierAttempt));
       }
       return postLegs(Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore));
     }

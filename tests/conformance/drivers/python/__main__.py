@@ -24,6 +24,7 @@ from postingengine import (
     Client,
     Consistency,
     ControlChanges,
+    Destination,
     EventKind,
     Fault,
     Flag,
@@ -39,6 +40,7 @@ from postingengine import (
     id_for,
     key_legs,
     leg_id,
+    refund_backwards,
     refund_in_proportion,
     split_by_percentages,
     split_by_shares,
@@ -217,6 +219,13 @@ class Commands:
         del transfer["debit"]
         return format_results(method([parse_id(source) for source in sources], **parse_transfer(transfer), **options))
 
+    def post_to(self, destinations: list[Json], transfer: Json, **options: bool) -> Json:
+        del transfer["credit"]
+        parsed = [
+            Destination(parse_id(item["credit"]), item.get("cap") and Decimal(item["cap"])) for item in destinations
+        ]
+        return format_results(self.client.post_to(destinations=parsed, **parse_transfer(transfer), **options))
+
     def commit_from(self, id: str, hold: str, amount: str | None = None, **fields: Any) -> Json:
         part = Decimal(amount) if amount else AMOUNT_ALL
         return format_results(self.client.commit_from(parse_id(hold), part, id=parse_id(id), **fields))
@@ -243,7 +252,7 @@ class Commands:
         before, attempt = Decimal(refunded_before), None
         if fields.pop("finds_attempt", False):
             attempt = self.client.chain(parse_id(id)) if any(self.client.transfers([parse_id(id)])) else []
-        reversals = refund_in_proportion(
+        reversals = (refund_backwards if fields.pop("backwards", False) else refund_in_proportion)(
             legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE, earlier_attempt=attempt
         )
         reversals = key_legs(reversals) if fields.pop("keyed_legs", False) else reversals

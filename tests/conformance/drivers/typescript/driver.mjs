@@ -6,7 +6,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
 import { Fault, formatAmount, idFor, idOfKeyedName, idOfName, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
-import { amountsMoved, refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
+import { amountsMoved, refundBackwards, refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
 const SCALE = 2;
@@ -137,6 +137,10 @@ const commandsFor = (client) => ({
   async reserve_from({ sources, transfer, keyed_legs }) {
     return { results: await client.reserveFrom(sources, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };
   },
+  async post_to({ destinations, transfer, keyed_legs }) {
+    const parsed = destinations.map(({ credit, cap }) => (cap ? { account: credit, cap: minorUnits(cap, SCALE) } : credit));
+    return { results: await client.postTo(parsed, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };
+  },
   async commit_from({ id, hold, amount, metadata, balances, keyed_legs: keyedLegs }) {
     return { results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE), metadata, balances, keyedLegs }) };
   },
@@ -151,11 +155,11 @@ const commandsFor = (client) => ({
     });
     return { results: await client.postChain(keyed_legs ? keyLegs(legs) : legs) };
   },
-  async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, metadata, keyed_legs }) {
+  async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, backwards, metadata, keyed_legs }) {
     const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
     const chains = await Promise.all([leg, ...other_chains].map((anyLeg) => client.chain(anyLeg)));
     if (finds_attempt) options.earlierAttempt = (await client.transfers([id]))[0] ? await client.chain(id) : [];
-    const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
+    const reversals = (backwards ? refundBackwards : refundInProportion)(chains.flat(), minorUnits(amount, SCALE), options);
     return { results: await client.postChain((keyed_legs ? keyLegs(reversals) : reversals).map((reversal) => ({ ...reversal, metadata }))) };
   },
   annotate({ id, original, set, remove, expected_version, redact }) {

@@ -207,3 +207,18 @@ def test_keyed_legs_and_default_ids_have_the_placement_key(shell: Shell) -> None
     assert (first.bytes[4:9], second) == (payer.bytes[4:9], id_for(first, "1"))
     assert [leg["replayed"] for leg in shell.json(f"{payment} --id {first}")] == [True, True]
     assert shell.balances() == {"cash": 4800, "ann": 1400, "ben": 100}
+
+
+@pytest.mark.parametrize("payer", ["--from @cash", "--from @promo --from @cash --via @escrow"])
+def test_pay_fills_debts_and_caps_in_order_and_refund_runs_backwards(shell: Shell, payer: str) -> None:
+    payment = f"pay 20 {payer} --fill @fees=1.50 --fill @loan --fill @ann=5 --to @ben --id @order"
+    shell.client.create_account(Account(shell.id("loan"), 1))
+    shell.client.post(shell.id("loan"), shell.id("bank"), 1000, ledger=1)
+    assert shell.moved(payment) == shell.moved(payment)
+    assert [shell.balances()[name] for name in ("fees", "ann", "ben")] == [150, 500, 350]
+    for refund in ("refund 5 @order --backwards --id @first", "refund 4 @order --backwards --id @second") * 2:
+        shell.json(refund)
+    assert shell.balances().keys() & {"fees", "ann", "ben", "escrow"} == {"fees"}
+    assert shell.client.balance(shell.id("loan")).posted == -50
+    assert isinstance(shell.run("refund 11.01 @order --backwards").exception, EngineStopped)
+    assert shell.run("pay 1 --from @cash --fill @loan --to @ben --reserve").exit_code == ExitCode.USAGE

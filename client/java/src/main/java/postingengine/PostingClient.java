@@ -213,6 +213,23 @@ public class PostingClient implements AutoCloseable {
     return Sources.buildLegs(sources, payment);
   }
 
+  /**
+   * Pays to up to 100 accounts in order, all or nothing, and returns one result per leg.
+   *
+   * <p>Each destination receives at most its debt or its cap, and the last one receives the rest. The debt of an account
+   * with a maximum balance is its room below that maximum. Without caps, there is one leg per destination. With caps, a
+   * destination may have no leg or several legs. The destinations replace the payment's credit account. The first leg
+   * has the payment's id.
+   */
+  public List<Result> postTo(List<Destination> destinations, Transfer payment) {
+    return postChain(Destination.buildLegs(destinations, payment));
+  }
+
+  /** Builds the legs of {@link #postTo}, but posts nothing. */
+  public List<Transfer> newPaymentTo(List<Destination> destinations, Transfer payment) {
+    return Destination.buildLegs(destinations, payment);
+  }
+
   /** Like {@link #postFrom}, but makes one reservation per source. End the hold with commitFrom or releaseFrom. */
   public List<Result> reserveFrom(List<UUID> sources, Transfer reservation, Duration expiresAfter) {
     return postFrom(sources, reservation.asReservation(expiresAfter));

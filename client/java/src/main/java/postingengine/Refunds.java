@@ -8,6 +8,7 @@ import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -19,6 +20,7 @@ import java.util.UUID;
 import java.util.function.IntConsumer;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
+import postingengine.v1.TransferFlag;
 
 /** Builds the chain that refunds part of an earlier chain. The Python client's refunds.py explains the method. */
 public final class Refunds {
@@ -53,8 +55,25 @@ public final class Refunds {
    */
   public static List<Transfer> inProportion(UUID id, List<StoredTransfer> chain, BigDecimal amount,
       BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt) {
-    List<StoredTransfer> legs =
-        sortByMoneyFlow(chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList());
+    return build(id, chain, amount, refundedBefore, earlierAttempt, false);
+  }
+
+  /**
+   * Returns the reversals that refund an amount of a posted chain from its last part backwards.
+   *
+   * <p>Use it for a payment from {@link PostingClient#postTo}, or for a purchase with one leg per instalment. An account
+   * returns the money that it kept before the money that it passed on, so a merchant's fee is reversed last. The engine
+   * refuses a refund that exceeds what is left of the payment. The arguments are those of {@code inProportion}.
+   */
+  public static List<Transfer> backwards(UUID id, List<StoredTransfer> chain, BigDecimal amount,
+      BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt) {
+    return build(id, chain, amount, refundedBefore, earlierAttempt, true);
+  }
+
+  private static List<Transfer> build(UUID id, List<StoredTransfer> chain, BigDecimal amount,
+      BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt, boolean isBackward) {
+    List<StoredTransfer> paid = chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList();
+    List<StoredTransfer> legs = sortByMoneyFlow(isBackward ? sortByDestination(paid) : paid);
     List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
     if (originals.stream().map(Transfer::ledger).distinct().count() != 1
         || originals.stream().anyMatch(leg -> leg.kind() != TRANSFER_KIND_POST && leg.kind() != TRANSFER_KIND_COMMIT)) {
@@ -72,11 +91,12 @@ public final class Refunds {
     if (refund.signum() == 0 || refund.compareTo(rest) > 0) {
       throw Fields.invalid("amount", "must be above zero and at most " + new BigDecimal(rest, scale), amount);
     }
-    List<BigInteger> parts = subtract(flow.distribute(before.add(refund)), flow.distribute(before));
+    List<BigInteger> parts =
+        subtract(flow.distribute(before.add(refund), isBackward), flow.distribute(before, isBackward));
     List<BigInteger> remaining = subtract(moved,
         legs.stream().map(leg -> leg.reversed() == null ? BigInteger.ZERO : leg.reversed().unscaledValue()).toList());
     if (subtract(remaining, parts).stream().anyMatch(left -> left.signum() < 0)) {
-      parts = divideRemaining(flow, remaining, refund, rest, earlierAttempt).orElse(parts);
+      parts = divideRemaining(flow, remaining, refund, rest, earlierAttempt, isBackward).orElse(parts);
     }
     List<Transfer> reversals = new ArrayList<>();
     for (int index = legs.size() - 1; index >= 0; index--) { // An account gets its fee back before it returns the sale.
@@ -105,6 +125,29 @@ public final class Refunds {
                 + "Refunds.inProportion, or post the newReversal of one leg", payment);
           }
         });
+  }
+
+  /** Puts the tranches of a payment from postTo back in the order of its destinations. */
+  private static List<StoredTransfer> sortByDestination(List<StoredTransfer> legs) {
+    Map<List<UUID>, Integer> firstIndexes = new HashMap<>();
+    int[] ranks = new int[legs.size()];
+    int[] tieBreaks = new int[legs.size()];
+    for (int index = 0; index < legs.size(); index++) {
+      Transfer leg = legs.get(index).transfer();
+      Set<TransferFlag> flags = leg.flags();
+      if (flags.contains(TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT)) {
+        ranks[index] = firstIndexes.merge(List.of(leg.debit(), leg.credit()), index, Math::min);
+      } else if (flags.contains(TransferFlag.TRANSFER_FLAG_REMAINDER)
+          && !flags.contains(TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT)) {
+        ranks[index] = ranks[Math.max(0, index - 1)];
+        tieBreaks[index] = legs.size() - index;
+      } else {
+        ranks[index] = index;
+      }
+    }
+    Comparator<Integer> byRank = Comparator.comparingInt(index -> ranks[index]);
+    return IntStream.range(0, legs.size()).boxed().sorted(byRank.thenComparingInt(index -> tieBreaks[index]))
+        .map(legs::get).toList();
   }
 
   /** Moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first. */
@@ -137,7 +180,7 @@ public final class Refunds {
 
   /** Returns each leg's part of a refund that follows the remaining amounts, or none if the engine must reject it. */
   private static Optional<List<BigInteger>> divideRemaining(Flow flow, List<BigInteger> remaining, BigInteger refund,
-      BigInteger refundable, List<StoredTransfer> earlierAttempt) {
+      BigInteger refundable, List<StoredTransfer> earlierAttempt, boolean isBackward) {
     if (earlierAttempt != null && !earlierAttempt.isEmpty()) {
       Map<UUID, BigInteger> sent = new HashMap<>();
       earlierAttempt.stream().map(StoredTransfer::transfer).forEach(leg -> leg.original()
@@ -148,7 +191,7 @@ public final class Refunds {
     Flow remainingFlow = Flow.trace(flow.legs(), remaining, flow.fromOutside());
     boolean isFirstAttempt = earlierAttempt != null || remainingFlow.total().equals(refundable);
     boolean fits = refund.compareTo(remainingFlow.total()) <= 0;
-    return isFirstAttempt && fits ? Optional.of(remainingFlow.distribute(refund)) : Optional.empty();
+    return isFirstAttempt && fits ? Optional.of(remainingFlow.distribute(refund, isBackward)) : Optional.empty();
   }
 
   private static List<BigInteger> subtract(List<BigInteger> amounts, List<BigInteger> parts) {
@@ -178,7 +221,7 @@ public final class Refunds {
     }
 
     /** Returns how much of each leg is reversed after the given amount has been refunded in total. */
-    List<BigInteger> distribute(BigInteger refund) {
+    List<BigInteger> distribute(BigInteger refund, boolean isBackward) {
       Pool outside = new Pool();
       outside.add(total(), refund);
       Map<UUID, Pool> pools = new HashMap<>();
@@ -186,7 +229,8 @@ public final class Refunds {
       for (int index = 0; index < legs.size(); index++) {
         Pool debitPool = pools.computeIfAbsent(legs.get(index).debit(), account -> new Pool());
         Pool creditPool = pools.computeIfAbsent(legs.get(index).credit(), account -> new Pool());
-        BigInteger share = outside.take(fromOutside.get(index)).add(debitPool.take(passedOn.get(index)));
+        BigInteger share =
+            outside.take(fromOutside.get(index), isBackward).add(debitPool.take(passedOn.get(index), isBackward));
         creditPool.add(passedOn.get(index).add(fromOutside.get(index)), share);
         shares.add(share);
       }
@@ -204,10 +248,11 @@ public final class Refunds {
       refund = refund.add(addedRefund);
     }
 
-    /** Removes a part of the money, and returns its share of the refund, rounded half up. */
-    BigInteger take(BigInteger part) {
-      BigInteger share =
-          part.signum() == 0 ? part : refund.multiply(part).shiftLeft(1).add(amount).divide(amount.shiftLeft(1));
+    /** Removes a part of the money, and returns its share of the refund. A proportional share is rounded half up. */
+    BigInteger take(BigInteger part, boolean isBackward) {
+      BigInteger share = isBackward || part.signum() == 0
+          ? part.add(refund).subtract(amount).max(BigInteger.ZERO)
+          : refund.multiply(part).shiftLeft(1).add(amount).divide(amount.shiftLeft(1));
       add(part.negate(), share.negate());
       return share;
     }

@@ -248,6 +248,10 @@ public final class Transfer {
     return with(fields.toBuilder().setId(Fields.id("id", id)).setDebitAccount(Fields.id("sources", debit)));
   }
 
+  Transfer asPart(UUID credit, BigDecimal part) {
+    return new Transfer(fields.toBuilder().setCreditAccount(Fields.id("destinations", credit)), part, ledger, wantsBalances);
+  }
+
   private static boolean takesAllRemaining(TransferKind kind) {
     return kind == TransferKind.TRANSFER_KIND_COMMIT || kind == TransferKind.TRANSFER_KIND_REVERSE;
   }

@@ -1,0 +1,105 @@
+package postingengine
+
+import (
+	"context"
+	"math/big"
+	"strconv"
+)
+
+// destinationsMax keeps the legs of a payment within one chain, in any order of debts and caps.
+const destinationsMax = 100
+
+// Destination is an account that receives a part of a payment.
+type Destination struct {
+	Account ID
+	// Cap is the most that the account receives, whatever its balance is. If Cap is nil, it receives at most its debt.
+	Cap Amount
+}
+
+// PostTo pays to up to 100 accounts in order, all or nothing, and returns one result per leg.
+//
+// Each destination receives at most its debt or its Cap, and the last one receives the rest. The debt of an account
+// with a maximum balance is its room below that maximum. Without caps, there is one leg per destination. With caps, a
+// destination may have no leg or several legs. The payment's Credit is ignored. The first leg has the payment's ID.
+func (c *Client) PostTo(ctx context.Context, destinations []Destination, payment Transfer) ([]Result, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	ledger, err := c.ledgerByCode(ctx, payment.Ledger)
+	if err != nil {
+		return nil, err
+	}
+	legs, err := LegsToDestinations(destinations, payment, ledger.Scale)
+	if err != nil {
+		return nil, err
+	}
+	return c.PostChain(ctx, legs...)
+}
+
+// LegsToDestinations builds the legs of PostTo for a ledger with scale decimal places, but posts nothing. The Python
+// client's destinations.py explains the method.
+func LegsToDestinations(destinations []Destination, payment Transfer, scale int) ([]Transfer, error) {
+	if err := checkDestinations(destinations, payment.Debit); err != nil {
+		return nil, err
+	}
+	unassigned, err := exactUnits("amount", payment.Amount, scale)
+	if err != nil {
+		return nil, err
+	}
+	if unassigned.Sign() == 0 {
+		return nil, invalid("amount", "amount must be above zero; got %v", payment.Amount)
+	}
+	var debts []ID
+	var legs, balancingLegs []Transfer
+	for index, destination := range destinations {
+		units := unassigned
+		if destination.Cap != nil {
+			if units, err = exactUnits("destinations", destination.Cap, scale); err != nil {
+				return nil, err
+			}
+			units = smaller(units, unassigned)
+		} else if index < len(destinations)-1 {
+			debts = append(debts, destination.Account)
+			continue
+		}
+		payment.Amount, unassigned = Money{units, scale}, new(big.Int).Sub(unassigned, units)
+		if units.Sign() > 0 && len(debts) == 0 {
+			legs = append(legs, buildTranche(payment, nil, destination.Account)...)
+		} else if units.Sign() > 0 {
+			balancingLegs = append(buildTranche(payment, debts, destination.Account), balancingLegs...)
+		}
+	}
+	legs = append(legs, balancingLegs...)
+	for index := 1; index < len(legs); index++ {
+		if legs[index].ID, err = LegID(payment.ID, strconv.Itoa(index)); err != nil {
+			return nil, err
+		}
+	}
+	return legs, nil
+}
+
+func checkDestinations(destinations []Destination, debit ID) error {
+	if len(destinations) == 0 || len(destinations) > destinationsMax {
+		return invalid("destinations", "destinations must list 1 to %d accounts; got %d", destinationsMax, len(destinations))
+	}
+	isSeen := map[ID]bool{debit: true}
+	for _, destination := range destinations {
+		if isSeen[destination.Account] {
+			return invalid("destinations", "destinations must differ from each other and from the debit account; got %v twice", destination.Account)
+		}
+		isSeen[destination.Account] = true
+	}
+	if destinations[len(destinations)-1].Cap != nil {
+		return invalid("destinations", "the last destination receives the rest, so it must not have a cap")
+	}
+	return nil
+}
+
+func buildTranche(payment Transfer, debts []ID, lastAccount ID) (legs []Transfer) {
+	for _, debt := range debts {
+		leg := payment
+		leg.Credit, leg.Flags = debt, payment.Flags|BalancingCredit
+		legs, payment.Flags = append(legs, leg), payment.Flags|Remainder
+	}
+	payment.Credit = lastAccount
+	return append(legs, payment)
+}

@@ -1,0 +1,84 @@
+package postingengine;
+
+import java.math.BigDecimal;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import postingengine.v1.TransferFlag;
+
+/**
+ * An account that receives a part of a payment from {@link PostingClient#postTo}.
+ *
+ * @param cap the most that the account receives, whatever its balance is. If it is null, the account receives at most
+ *     its debt, or the rest if it is the last destination.
+ */
+public record Destination(UUID account, BigDecimal cap) {
+  /** Keeps the legs of a payment within one chain, in any order of debts and caps. */
+  private static final int DESTINATIONS_MAX = 100;
+  private static final int SCALE_MAX = 38;
+
+  /** Creates a destination without a cap. */
+  public Destination(UUID account) {
+    this(account, null);
+  }
+
+  /** Returns the legs of a payment. The Python client's destinations.py explains the method. */
+  static List<Transfer> buildLegs(List<Destination> destinations, Transfer payment) {
+    check(destinations, payment.debit());
+    BigDecimal unassigned = checkAmount("amount", payment.amount().orElse(null));
+    if (unassigned.signum() == 0) {
+      throw Fields.invalid("amount", "must be above zero", unassigned);
+    }
+    List<UUID> debts = new ArrayList<>();
+    List<Transfer> legs = new ArrayList<>();
+    int plainCount = 0;
+    for (Destination destination : destinations) {
+      if (destination.cap == null && destination != destinations.get(destinations.size() - 1)) {
+        debts.add(destination.account);
+        continue;
+      }
+      BigDecimal part = destination.cap == null ? unassigned : unassigned.min(checkAmount("cap", destination.cap));
+      unassigned = unassigned.subtract(part);
+      if (part.signum() > 0) {
+        legs.addAll(plainCount, buildTranche(payment, part, debts, destination.account));
+        plainCount += debts.isEmpty() ? 1 : 0;
+      }
+    }
+    for (int index = 1; index < legs.size(); index++) {
+      legs.set(index, legs.get(index).asLeg(Ids.ofLeg(payment.id(), String.valueOf(index)), payment.debit()));
+    }
+    return legs;
+  }
+
+  private static void check(List<Destination> destinations, UUID debit) {
+    if (Fields.required("destinations", destinations).isEmpty() || destinations.size() > DESTINATIONS_MAX) {
+      throw Fields.invalid("destinations", "must list 1 to " + DESTINATIONS_MAX + " accounts", destinations.size());
+    }
+    List<UUID> accounts = destinations.stream().map(item -> Fields.required("destinations", item).account).toList();
+    if (accounts.stream().filter(account -> !debit.equals(account)).distinct().count() < accounts.size()) {
+      throw Fields.invalid("destinations", "must differ from each other and from the debit account", accounts);
+    }
+    Destination last = destinations.get(destinations.size() - 1);
+    if (last.cap != null) {
+      throw Fields.invalid("destinations", "must end with an account without a cap, which receives the rest", last);
+    }
+  }
+
+  /** Rejects an amount that no ledger accepts, because subtracting an extreme amount is slow. */
+  private static BigDecimal checkAmount(String field, BigDecimal amount) {
+    int scale = Fields.required(field, amount).stripTrailingZeros().scale();
+    Shares.toMinorUnits(field, amount, Math.max(0, Math.min(scale, SCALE_MAX)));
+    return amount.stripTrailingZeros();
+  }
+
+  private static List<Transfer> buildTranche(Transfer payment, BigDecimal amount, List<UUID> debts, UUID lastAccount) {
+    List<Transfer> legs = new ArrayList<>();
+    Transfer template = payment;
+    for (UUID debt : debts) {
+      legs.add(template.asPart(debt, amount).withFlag(TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT));
+      template = payment.withFlag(TransferFlag.TRANSFER_FLAG_REMAINDER);
+    }
+    legs.add(template.asPart(lastAccount, amount));
+    return legs;
+  }
+}

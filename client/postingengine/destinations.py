@@ -1,0 +1,90 @@
+"""Builds the chain that pays an amount to several accounts in order.
+
+A destination takes its debt, which the engine determines, or a stated cap. The last destination takes the rest.
+
+A debt is a leg with BALANCING_CREDIT, and the next leg continues the payment with REMAINDER. No leg can take a capped
+part of a remainder, so the builder divides the amount into *tranches*, each of which is such a payment:
+
+1. Each cap, in order, sets a tranche aside. The amount that is left is the tranche of the last destination.
+2. A tranche first fills the debts that precede its destination, and then pays that destination.
+3. Tranches without a preceding debt are plain transfers, and come first. The others run last to first, so a debt uses
+   up the money of later destinations before that of earlier ones.
+
+For example, 100 goes to a debt of 85, a cap of 20 and a last account. The tranche of 80 pays 80 of the debt and nothing
+to the last account. The tranche of 20 pays the other 5, and 15 to the capped account.
+
+The legs depend only on the arguments, so a retry repeats them. The first leg has the payment's id, and the other ids
+derive from their positions.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from postingengine.amounts import Amount
+from postingengine.faults import invalid
+from postingengine.ids import Id, as_id
+from postingengine.shares import leg_id, to_minor_units
+from postingengine.transfers import Flag, Transfer
+
+DESTINATIONS_MAX: Final = 100
+"""The most destinations of one payment. In any order of debts and caps, their legs fit in one chain."""
+
+
+class Destination(NamedTuple):
+    """An account that receives a part of a payment. A plain id stands for a destination without a cap."""
+
+    account: Id
+    """Id of the account."""
+    cap: Amount | None = None
+    """The most that the account receives, whatever its balance is. Without a cap, it receives at most its debt."""
+
+
+def legs_to_destinations(
+    destinations: Sequence[Id | Destination], payment: Transfer, *, scale: int | None = None
+) -> list[Transfer]:
+    """Return the legs that pay `payment` to `destinations` in order, for `post_chain`. Nothing is posted yet.
+
+    The legs copy all fields of `payment` except its credit account. `Decimal` amounts need the ledger's number of
+    decimal places as `scale`. Raises `InvalidItem`.
+    """
+    parsed = parse_destinations(destinations)
+    accounts = {as_id(account, "destinations") for account, _ in parsed}
+    if len(accounts - {as_id(payment.debit, "debit")}) < len(parsed):
+        raise invalid("destinations must differ from each other and from the debit account", "destinations")
+    if parsed[-1].cap is not None:
+        raise invalid("the last destination receives the rest, so it must not have a cap", "destinations")
+    if not (unassigned := to_minor_units(payment.amount, scale)):
+        raise invalid("amount must be above zero; got 0", "amount")
+    debts, plain_legs, balancing_legs = list[Id](), list[Transfer](), list[Transfer]()
+    for index, (account, cap) in enumerate(parsed):
+        if cap is None and index < len(parsed) - 1:
+            debts.append(account)
+        elif amount := unassigned if cap is None else min(unassigned, to_minor_units(cap, scale)):
+            unassigned -= amount
+            tranche = _build_tranche(replace(payment, amount=amount), debts, account)
+            if debts:
+                balancing_legs[:0] = tranche
+            else:
+                plain_legs += tranche
+    legs = enumerate(plain_legs + balancing_legs)
+    return [replace(leg, id=leg_id(payment.id, str(index))) if index else leg for index, leg in legs]
+
+
+def parse_destinations(destinations: Sequence[Id | Destination]) -> list[Destination]:
+    """Return each id as a `Destination`. Raises `InvalidItem` unless the argument is a list of a valid length."""
+    is_list = isinstance(destinations, Sequence) and not isinstance(destinations, str | bytes | Destination)
+    if not is_list or not 1 <= len(destinations) <= DESTINATIONS_MAX:
+        got = f"{len(destinations)}" if is_list else f"a {type(destinations).__name__}"
+        raise invalid(f"destinations must be a list of 1 to {DESTINATIONS_MAX} accounts; got {got}", "destinations")
+    return [item if isinstance(item, Destination) else Destination(item) for item in destinations]
+
+
+def _build_tranche(payment: Transfer, debts: Sequence[Id], last_account: Id) -> list[Transfer]:
+    legs = []
+    for index, account in enumerate((*debts, last_account)):
+        flags = payment.flags | Flag.REMAINDER if index else payment.flags
+        legs.append(
+            replace(payment, credit=account, flags=flags | Flag.BALANCING_CREDIT if index < len(debts) else flags)
+        )
+    return legs

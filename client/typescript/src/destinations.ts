@@ -1,0 +1,71 @@
+// Builds the chain that pays an amount to several accounts in order. client/postingengine/destinations.py explains the
+// method.
+
+import { halvesOf } from "./amounts.js";
+import { refuse } from "./checks.js";
+import { bytesOf, keyLegs, legId, newId, newIdWithoutPlacement } from "./ids.js";
+import type { LegOptions } from "./sources.js";
+import { type Transfer, withFlag } from "./transfers.js";
+
+/** An account that receives a part of a payment. A plain id stands for a destination without a cap. */
+export interface Destination {
+  account: string;
+  /** The most that the account receives, whatever its balance is. Without a cap, it receives at most its debt. */
+  cap?: bigint | undefined;
+}
+
+/** A transfer without its credit account, which is replaced by a list of destinations. */
+export type Allocation = Omit<Transfer, "credit" | "kind" | "followed">;
+
+/** Keeps the legs of a payment within one chain, in any order of debts and caps. */
+const DESTINATIONS_MAX = 100;
+
+/** Returns the legs of `client.postTo`, for `postChain`. Nothing is posted yet. Throws a TypeError or RangeError. */
+export function legsToDestinations(destinations: readonly (string | Destination)[], { keyedLegs, ...payment }: Allocation & LegOptions): Transfer[] {
+  const parsed = parseDestinations(destinations, payment.debit);
+  halvesOf(payment.amount, "amount");
+  if (payment.amount === 0n) {
+    throw new RangeError("amount must be above zero; got 0");
+  }
+  const debts: string[] = [];
+  const plainLegs: Transfer[] = [];
+  const balancingLegs: Transfer[] = [];
+  let unassigned = payment.amount;
+  parsed.forEach(({ account, cap }, index) => {
+    const amount = cap !== undefined && cap < unassigned ? cap : unassigned;
+    if (cap === undefined && index < parsed.length - 1) {
+      debts.push(account);
+    } else if (amount > 0n) {
+      unassigned -= amount;
+      const tranche = [...debts, account].map((credit, position) => {
+        const leg = position < debts.length ? withFlag({ ...payment, credit, amount }, "BALANCING_CREDIT") : { ...payment, credit, amount };
+        return position > 0 ? withFlag(leg, "REMAINDER") : leg;
+      });
+      if (debts.length > 0) balancingLegs.unshift(...tranche);
+      else plainLegs.push(...tranche);
+    }
+  });
+  const id = payment.id ?? (keyedLegs ? newIdWithoutPlacement(payment.debit) : newId());
+  const legs = [...plainLegs, ...balancingLegs].map((leg, index) => ({ ...leg, id: index > 0 ? legId(id, String(index)) : id }));
+  return keyedLegs ? keyLegs(legs) : legs;
+}
+
+function parseDestinations(destinations: readonly (string | Destination)[], debit: string): Destination[] {
+  if (!Array.isArray(destinations) || destinations.length === 0 || destinations.length > DESTINATIONS_MAX) {
+    throw new TypeError(`destinations must be a list of 1 to ${DESTINATIONS_MAX} accounts`);
+  }
+  const parsed = destinations.map((item: string | Destination): Destination => (typeof item === "string" ? { account: item } : item));
+  const accounts = new Set([bytesOf(debit, "debit").toString("hex")]);
+  for (const { account, cap, ...unknown } of parsed) {
+    refuse(unknown, "a destination");
+    if (cap !== undefined) halvesOf(cap, "cap");
+    accounts.add(bytesOf(account, "destinations").toString("hex"));
+  }
+  if (accounts.size <= parsed.length) {
+    throw new TypeError("destinations must differ from each other and from the debit account");
+  }
+  if (parsed[parsed.length - 1]!.cap !== undefined) {
+    throw new TypeError("the last destination receives the rest, so it must not have a cap");
+  }
+  return parsed;
+}
