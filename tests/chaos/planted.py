@@ -19,6 +19,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.outcomes import Outcome
 from engine.rpc.messages.texts import Texts
+from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.reading.audit import are_transit
 from engine.service.writing.batcher import Batcher
@@ -98,6 +99,7 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
 
 PATCHES: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
     "decide-run-logged-late": decide_run_logged_late,
+    "ignores-old-peers": lambda: mock.patch.object(UpgradeGate, "find_fault", lambda *_: None),
     "pads-small-stores": lambda: mock.patch("engine.storage.padding.FREE_PAGES_MAX", 0),
     "short-write-unsynced": short_write_unsynced,
     "single-post-logged-late": single_post_logged_late,

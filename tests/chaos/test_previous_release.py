@@ -8,6 +8,7 @@ import asyncio
 import os
 import re
 import shutil
+import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
@@ -18,6 +19,11 @@ import lmdb
 import msgspec
 import pytest
 
+from chaos.history import read_history
+from chaos.judge.verdict import CheckResult, Verdict, judge
+from chaos.workload.callers import FEES, PAYROLL
+from chaos.workload.runner import RunPlan
+from chaos.workload.runner import run as run_workload
 from engine.core.formats.log_record import ID_CHECK_RULES, read_format_version
 from engine.rpc.process.process import installed_version
 from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_10
@@ -25,7 +31,7 @@ from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from postingengine import Account, Client, Result, Transfer, id_of_name
+from postingengine import Account, AsyncClient, Client, Result, Transfer, id_of_name
 from postingengine.annotations import AnnotationResult
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -53,6 +59,11 @@ STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 CALL_PAUSE_S: Final = 0.6
 """The pause before each call of the load. It keeps the history short, because every request is resent twice."""
 UNANSWERED_REQUESTS_MAX: Final = 4 * BATCH_TRANSFERS
+CHAOS_RATE: Final = 20.0
+"""The scenarios that the chaos workload starts per second."""
+STAGE_HISTORY_LINES: Final = 200
+"""The requests and responses that the chaos workload records after each fault."""
+PAUSE_S: Final = 1.0
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
 
@@ -236,11 +247,7 @@ async def upgrade_reversibly(cluster: MixedCluster) -> None:
 async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_transfer(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
-    path = init_old(tmp_path / "cluster", replicas=3, routers=2) / "cluster.yml"
-    config = msgspec.yaml.decode(path.read_bytes())
-    del config["groups"][1]["replicas"][1:]  # Without an old peer, only the pin holds this group back.
-    path.write_bytes(msgspec.yaml.encode(config))
-    cluster = open_old_cluster(path.parent)
+    cluster = open_old_cluster(init_uneven_old(tmp_path / "cluster"))
     caller = await open_caller(cluster)
 
     # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
@@ -293,6 +300,93 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
         assert result.returncode == 0, result.stderr
+
+
+async def run_chaos_during_upgrade(cluster: MixedCluster, path: Path, planted: str = "") -> CheckResult:
+    """Run the chaos workload while processes are killed, paused, upgraded and rolled back, and judge its history."""
+    stopped = asyncio.Event()
+
+    async def wait_for_calls() -> None:
+        target_count = path.read_bytes().count(b"\n") + STAGE_HISTORY_LINES
+        await wait_until(lambda: workload.done() or path.read_bytes().count(b"\n") >= target_count)
+        assert not cluster.fallen(), cluster.outputs()
+
+    async def crash_into(name: str, *, is_old: bool = False) -> None:
+        cluster.kill(name)
+        cluster.programs.pop(name, None)
+        if program := OLD_RELEASE if is_old else planted:
+            cluster.programs[name] = program
+        cluster.start(name)
+        await asyncio.to_thread(cluster.until_serving, name)
+        await wait_for_calls()
+
+    async def pause(name: str) -> None:
+        os.kill(pid := cluster.running[name].pid, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(PAUSE_S)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        await wait_for_calls()
+
+    # The first command runs on the main thread, because the fork server ends with the thread that started it.
+    pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
+    assert pinning.returncode == 0, pinning.stderr
+    async with AsyncClient(cluster.router) as client, AsyncClient(cluster.address_of("router1")) as other_client:
+        plan = RunPlan(ledger=1, rate=CHAOS_RATE, seconds=None, settle_s=2 * HEAL_S_MAX, seed=1)
+        workload = asyncio.create_task(run_workload([client, other_client], path, plan, stopped, lambda _: None))
+        try:
+            await wait_until(path.exists)
+            await wait_for_calls()
+            await wait_until(lambda: b'"POSTED"' in path.read_bytes())
+            for name in (FEES, PAYROLL):
+                await run_new(cluster, "split", read_history(path).accounts[name].id)
+            for name in ("router", "a", "b"):
+                await crash_into(name)
+            await run_new(cluster, "lead", "a")
+            await wait_for_calls()
+            await crash_into("1a")
+            await run_new(cluster, "lead", "c")  # The old release leads on the new release's log.
+            await pause("c")
+            await crash_into("1a", is_old=True)
+            for name in ("c", "1a", "router1"):
+                await crash_into(name)
+            await run_new(cluster, "upgrade", "--finalize")
+            await pause("1a")
+        except BaseException:
+            workload.cancel()
+            raise
+        finally:
+            stopped.set()
+            await asyncio.wait([workload])
+        workload.result()
+    return judge(read_history(path))
+
+
+def init_uneven_old(folder: Path) -> Path:
+    """Write the previous release's cluster.yml with two routers, three replicas in group 0 and one in group 1."""
+    path = init_old(folder, replicas=3, routers=2) / "cluster.yml"
+    config = msgspec.yaml.decode(path.read_bytes())
+    del config["groups"][1]["replicas"][1:]  # Without an old peer, only the pin holds this group back.
+    path.write_bytes(msgspec.yaml.encode(config))
+    return folder
+
+
+async def test_generated_features_keep_every_promise_while_both_releases_crash_during_an_upgrade(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_uneven_old(tmp_path / "cluster"))
+    result = await run_chaos_during_upgrade(cluster, tmp_path / "history.jsonl")
+    assert (result.verdict, result.samples, result.unverified) == (Verdict.PASSED, [], []), cluster.outputs()
+
+
+@pytest.mark.full_run
+async def test_chaos_during_an_upgrade_finds_a_leader_that_logs_records_which_old_replicas_cannot_read(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_uneven_old(tmp_path / "cluster"))
+    with pytest.raises(AssertionError):
+        await run_chaos_during_upgrade(cluster, tmp_path / "history.jsonl", planted="ignores-old-peers")
+    assert "c" not in cluster.running or cluster.running["c"].poll()
 
 
 async def test_arrays_of_chains_span_groups_of_both_releases_and_an_old_router_repeats_their_outcomes(
