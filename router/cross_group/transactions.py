@@ -9,9 +9,9 @@ long chain with that id is read only once.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 
@@ -45,15 +45,13 @@ from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting
 from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
 from router.posting.network import BatchContext
+from router.posting.round_call import ResumeDriver
 from router.posting.state import PostingState
 
 RUNNING_MAX: Final = 1024
 _NO_TIME_LEFT: Final = outcome_unknown(
     f"the batch has more cross-group transactions than can finish within the deadline; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
-
-ResumeDriver: TypeAlias = Callable[[TransactionDriver, int], None]
-"""A function that gives a new driver the states that an array has learned, given the transaction's first row."""
 
 
 class _Transaction:
@@ -91,7 +89,7 @@ class TransactionPoster:
         self._resume: ResumeDriver | None = None
 
     async def post(self, chains: Iterable[range], resume: ResumeDriver | None = None) -> None:
-        """Give each transaction an outcome, a fault or a stale mark. Pass `resume` if they have left an array."""
+        """Give each transaction an outcome, a fault or a stale mark. Pass `resume` if they have left their rounds."""
         transfers, sides, ids = self._context.transfers, self._context.sides.tobytes(), set[bytes]()
         self._resume = resume
         for rows in chains:
@@ -127,7 +125,11 @@ class TransactionPoster:
             self._ended.set_result(None)
 
     def _start(self, transaction: _Transaction) -> None:
-        own = None if self._is_redirected else plan_from_rows(transaction.packed, transaction.sides)
+        packed, sides = transaction.packed, transaction.sides
+        if self._resume is not None:
+            own: PlannedTransaction | None = build_transaction(packed, TransactionPlan(sides, sides[-1].credit))
+        else:
+            own = None if self._is_redirected else plan_from_rows(packed, sides)
         if own is None or may_have_run_on_buckets(self._context, own):
             self._spawn(transaction, self._plan_and_drive(transaction))
             return

@@ -45,7 +45,7 @@ from typing import Any, Final
 import numpy as np
 
 from engine.core.cross_group.plan import chain_starts
-from engine.core.cross_group.runs.routing import Phase, assign_first_phases
+from engine.core.cross_group.runs.request import mask_plain_posts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.routing.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
@@ -186,9 +186,7 @@ def _find_first_dependent(context: BatchContext) -> int:
 
 def mask_cross_group_posts(context: BatchContext) -> Mask:
     """Return a mask of the unlinked posts between two groups that runs can carry."""
-    phases, sides = np.empty(len(context.transfers), np.uint8), np.ascontiguousarray(context.sides)
-    assign_first_phases(np.ascontiguousarray(context.transfers), sides, phases)
-    is_post: Mask = (phases != Phase.ORDINARY.value) & (sides[:, 0] != sides[:, 1])
+    is_post: Mask = mask_plain_posts(context.transfers) & (context.sides[:, 0] != context.sides[:, 1])
     is_post[1:] &= context.transfers[:-1, LAST_WORD] & LINKED_BIT == 0
     return is_post
 

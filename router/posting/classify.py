@@ -54,20 +54,6 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     return ClassifiedBatch(local, cross_group, chains)
 
 
-def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
-    """Return the classified batch without the transfers at the indexes `rows`, which must form complete chains."""
-    if not len(rows):
-        return classified_batch
-    local = {
-        group: path_rows[~np.isin(path_rows, rows, kind="table")] for group, path_rows in classified_batch.local.items()
-    }
-    return ClassifiedBatch(
-        {group: path_rows for group, path_rows in local.items() if len(path_rows)},
-        classified_batch.batched[~np.isin(classified_batch.batched, rows, kind="table")],
-        classified_batch.chains[~np.isin(classified_batch.chains[:, 0], rows, kind="table")],
-    )
-
-
 def split_by_key(rows: RowIndexes, keys: npt.NDArray[np.integer[Any]]) -> list[RowIndexes]:
     """Divide `rows` into one array per value of `keys`, which has the same shape. Each array keeps its rows' order."""
     if len(rows) <= 1:

@@ -1,14 +1,14 @@
 """Sends each transfer of a batch along its posting path, and collects the results in the order of the batch.
 
-Local transfers and cross-group transactions run concurrently. The package docstring describes both paths.
+Local transfers and cross-group transactions run concurrently, in rounds or with drivers (see the package docstring).
 `batch_order` decides which transfers must wait for earlier ones.
 """
 
 import asyncio
+import copy
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from itertools import starmap
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -19,26 +19,24 @@ from engine.core.cross_group.plan import (
     chain_starts,
     unpack_sides,
 )
+from engine.core.cross_group.rounds.planning import NO_CLAIM
+from engine.core.cross_group.rounds.table import Integers
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.cross_group.step_arrays import Integers, mask_simple
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import Words
+from engine.core.formats.records import LAST_WORD, LINKED_BIT, Words
 from engine.core.outcomes import Outcome
-from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT, partition_unlinked
+from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT
 from engine.core.routing.row_copies import mask_undecided
 from engine.core.settings import ChainRouting
-from engine.rpc.cross_group.runs import Numbers
+from engine.rpc.cross_group.origin import Origin
 from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.cross_group.transaction import TransactionDriver
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.messages.texts import NO_TEXTS, Texts
 from router.cross_group.claims import IdClaim, find_id_conflicts
-from router.cross_group.planning import limit_unqueried_groups
 from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.cross_group.stored_outcomes import ROWS_MIN, report_stored_outcomes
-from router.cross_group.transactions import ResumeDriver, TransactionPoster, split_by_groups
-from router.posting.array_posts import ArrayCall
-from router.posting.array_transactions import TransactionArray, divide_into_arrays
+from router.cross_group.transactions import TransactionPoster, split_by_groups
 from router.posting.background_work import (
     BackgroundRow,
     PostingWork,
@@ -48,37 +46,38 @@ from router.posting.background_work import (
 from router.posting.batch_order import DeferredPoster, mask_cross_group_posts, plan_tentative_pass
 from router.posting.batch_results import BatchResults
 from router.posting.classify import (
-    ClassifiedBatch,
     RowIndexes,
     classify_batch,
     confine_internal_accounts,
-    exclude_rows,
     expand_to_chains,
     split_by_group_pair,
+    split_by_key,
 )
 from router.posting.local_driver import LocalDriver
 from router.posting.network import (
     SMALL_CALL_ROWS_MAX,
     BatchContext,
     GroupNetwork,
+    PostLocal,
     build_origin,
 )
+from router.posting.round_call import LeftTransactions, RoundCall, RoundClaims
 from router.posting.state import PostingState
 from router.posting.strict_order import post_in_strict_order
 
-FEW_ROWS_MAX: Final = 8
-"""Up to this many plain posts are cheaper as separate transactions than as an array."""
-RUN_ROWS_MIN: Final = 256
-"""From this many cross-group plain posts on, runs are worth their own log records, and a round for each refusal."""
-ARRAY_TRANSACTIONS_MIN: Final = 9
-"""From this many simple cross-group transactions on, an array of their steps is cheaper than their drivers."""
+FEW_TRANSACTIONS_MAX: Final = 8
+"""Up to this many single transfers and chains are cheaper with drivers than in rounds."""
+EARLY_SHARE_MIN: Final = 0.75
+"""A shared batch gets a partial response after this share of its unreported transfers has finished.
+
+Its callers then return to the next rounds, which would otherwise carry only a few slow transactions.
+"""
 CLEAN_BATCHES_MIN: Final = 4
 """A shared batch with fewer plain posts uses runs only after this many batches in which runs would skip nothing."""
 CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
 """The longest pause between checks of whether a conflicting transfer with the same id has ended."""
 _NO_ROWS: Final = np.empty(0, np.int64)
-_ONE_ROW: Final = np.array([0, 1])
 _ID_IN_PROGRESS: Final = unavailable(
     Reason.DEADLINE_PASSED,
     "another transfer with this id is in progress and its outcome is not known yet; this transfer was "
@@ -126,6 +125,27 @@ class BatchDispatcher:
         self._results = BatchResults(len(transfers))
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
+        self._claims: RoundClaims | None = None
+        self._post_claimed_local = network.post_local
+        self._on_partial: PartialResultsCallback | None = None
+        self._reported_count = 0
+
+    @property
+    def can_claim_in_rounds(self) -> bool:
+        """Whether the batch travels in rounds, which can also carry its claims."""
+        return (
+            self._is_worth_rounds(np.arange(len(self._transfers)))
+            and self.origin.can_combine
+            and self._network.lanes.take_claims
+        )
+
+    def claim_in_rounds(self, claim_groups: Integers, sent_as: StepRequestOptions, post_local: PostLocal) -> None:
+        """Make `run_shared` claim ids before it posts their chains with these options (`RoundClaims.groups`).
+
+        A chain is marked as stale unless its claims succeed at once.
+        """
+        origin = Origin(sent_as, self._deadline_s, self.origin.abort_ns, self.origin.texts)
+        self._claims, self._post_claimed_local = RoundClaims(claim_groups, origin), post_local
 
     def note_earlier_placement(self, sides: Sides) -> None:
         """Record that an earlier attempt sent these transfers to the groups in `sides`, under an outdated placement.
@@ -185,11 +205,7 @@ class BatchDispatcher:
     async def _post_claimed(self, claim: IdClaim, excluded_rows: RowIndexes) -> None:
         """Post all transfers except `excluded_rows` concurrently, and then release the claim on their ids."""
         try:
-            is_array = self._is_plain and len(self._transfers) > FEW_ROWS_MAX and not len(excluded_rows)
-            if is_array and not self._context.expects_replays:
-                await self._post_array(np.arange(len(self._transfers)))
-            else:
-                await self._post(exclude_rows(classify_batch(self._transfers, self.sides), excluded_rows))
+            await self._post(self._list_rows_except(excluded_rows))
         except asyncio.CancelledError:
             self.origin.is_cancelled = True
             raise
@@ -203,7 +219,7 @@ class BatchDispatcher:
         claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         await self._post_claimed(claim, contested_rows)
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
-            await self._post_contested(classify_batch(self._transfers, self.sides), contested_rows, groups_to_check)
+            await self._post_contested(contested_rows, groups_to_check)
         return self._results
 
     async def run_shared(self, on_partial: PartialResultsCallback | None = None) -> BatchResults:
@@ -215,8 +231,17 @@ class BatchDispatcher:
         """
         self._context = self._context._replace(is_shared=True)
         self.origin.is_bulk = len(self._transfers) > SMALL_CALL_ROWS_MAX * max(1, len(self._network.lanes))
-        running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
-        results = await self._run_parts(running_rows, on_partial, None)
+        if self._claims is not None:
+            self._claims.origin.is_bulk = self.origin.is_bulk
+            self._claims.origin.hurries_final_steps = self.origin.hurries_final_steps
+        running_rows, self._on_partial = (
+            self._state.unfinished.find_running(self._transfers, self._sent_as.attempt),
+            on_partial,
+        )
+        try:
+            results = await self._run_parts(running_rows, on_partial, None)
+        finally:
+            self._on_partial = None
         between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
         has_skips = ((between_groups["outcome"] != Outcome.POSTED.value) | (between_groups["flags"] != 0)).any()
         self._state.clean_batches = 0 if has_skips else self._state.clean_batches + 1
@@ -230,15 +255,15 @@ class BatchDispatcher:
         See `BackgroundWork.wait_for_parts` for the arguments.
         """
         already_running = np.array(list(earlier_rows), np.int64)
-        classified_batch = exclude_rows(classify_batch(self._transfers, self.sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
-        running_parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows)))
+        excluded_rows = np.concatenate((already_running, contested_rows))
+        running_parts = start_parts(self._plan_work(self._list_rows_except(excluded_rows)))
         # The parts of a shared batch usually end together, and one release is cheaper than a release per part.
         if releases_early := until_s is not None or len(contested_rows) > 0:
             self._release_after_each(claim, running_parts)
         if len(contested_rows):
             groups = {*self.sides[contested_rows].flat}.union(*groups_to_check.values())
-            posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
+            posting = self._post_contested(contested_rows, groups_to_check)
             running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
         try:
@@ -255,8 +280,12 @@ class BatchDispatcher:
         for part in parts:
             part.task.add_done_callback(partial(self._end_part, claim, part.rows))
 
-    async def _post(self, classified_batch: ClassifiedBatch) -> None:
-        await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
+    def _list_rows_except(self, excluded_rows: RowIndexes) -> RowIndexes:
+        rows = np.arange(len(self._transfers))
+        return np.delete(rows, excluded_rows) if len(excluded_rows) else rows
+
+    async def _post(self, rows: RowIndexes) -> None:
+        await _run_concurrently([work.run for work in self._plan_work(rows)])
 
     # ---- Ids that other groups may have on record ----
 
@@ -282,14 +311,16 @@ class BatchDispatcher:
         claim.release(contested_rows)
         return claim, groups_to_check, contested_rows
 
-    async def _post_contested(
-        self, classified_batch: ClassifiedBatch, contested_rows: RowIndexes, groups_to_check: GroupsToCheck
-    ) -> None:
+    async def _post_contested(self, contested_rows: RowIndexes, groups_to_check: GroupsToCheck) -> None:
         """Post the chains whose ids other groups may have logged for different transfers.
 
         Those groups are queried first, and again for as long as a conflicting transfer is in progress.
         """
         loop, pause_s = asyncio.get_running_loop(), CONFLICT_POLL_S_MIN
+        if self._claims is not None:  # The claims find these conflicts first.
+            needs_claim = self._claims.groups[contested_rows] != NO_CLAIM
+            self._results.stale += contested_rows[needs_claim].tolist()
+            contested_rows = contested_rows[~needs_claim]
         contested_rows = await self._refuse_finished_ids(contested_rows, groups_to_check)
         while len(contested_rows):
             transfers, sides = self._transfers[contested_rows], self.sides[contested_rows]
@@ -312,8 +343,7 @@ class BatchDispatcher:
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
                     self._recent.overwrite(self._transfers[new_rows], self.sides[new_rows])
                 if len(postable_rows):
-                    other_rows = np.setdiff1d(np.arange(len(self._transfers)), postable_rows)
-                    await self._post(exclude_rows(classified_batch, other_rows))
+                    await self._post(postable_rows)
             finally:
                 claim.release(None, self._rows_in_doubt(contested_rows))
             contested_rows = np.setdiff1d(contested_rows[waiting_indexes], finished_rows)
@@ -380,44 +410,77 @@ class BatchDispatcher:
 
     # ---- The posting paths ----
 
-    def _plan_work(self, classified_batch: ClassifiedBatch) -> list[PostingWork]:
-        """Return the coroutines that post a batch: one per set of groups, and one per kind of array."""
-        local_rows, unlinked_rows, bounds = classified_batch
-        work = [PostingWork(rows, {group}, self._post_local(group, rows)) for group, rows in local_rows.items()]
-        if self._prefers_runs(len(unlinked_rows), has_other_steps=bool(len(bounds))):
-            is_plain = mask_cross_group_posts(self._context)[unlinked_rows]
-            rows = unlinked_rows[is_plain]
-            if self._prefers_runs(len(rows), has_other_steps=bool(len(bounds)) or len(rows) < len(unlinked_rows)):
-                work.append(PostingWork(rows, set(_find_groups(self.sides[rows])), self._post_array(rows)))
-                unlinked_rows = unlinked_rows[~is_plain]
-        if len(unlinked_rows):
-            bounds = np.concatenate((bounds, unlinked_rows[:, None] + _ONE_ROW))
-            bounds = bounds[bounds[:, 0].argsort()]
-        if len(bounds) >= ARRAY_TRANSACTIONS_MIN and not self._context.expects_replays:
-            is_simple = mask_simple(self._transfers, self.sides, bounds, limit_unqueried_groups(self._context))
-            if len(simple_bounds := bounds[is_simple]) >= ARRAY_TRANSACTIONS_MIN:
-                for share in divide_into_arrays(simple_bounds):
-                    array = TransactionArray(self._context, self._results, share)
-                    work.append(PostingWork(array.rows, array.groups, self._post_transaction_array(array)))
-                bounds = bounds[~is_simple]
-        for groups, ranges in self._split_by_groups(bounds).items() if len(bounds) else ():
+    def _plan_work(self, rows: RowIndexes) -> list[PostingWork]:
+        """Return the coroutines that post some complete chains: one for rounds, or else one per set of groups."""
+        context = self._context
+        uses_rounds = self._claims is not None or self._is_worth_rounds(rows)
+        # Only runs can be tentative between groups.
+        if len(rows) and (uses_rounds or (context.is_tentative and mask_cross_group_posts(context)[rows].any())):
+            groups = _find_groups(self.sides if len(rows) == len(self.sides) else self.sides[rows])
+            if self._claims is not None:
+                groups |= _find_groups(self._claims.groups[self._claims.groups != NO_CLAIM])
+            return [PostingWork(rows, groups, self._post_in_rounds(rows, groups))]
+        return self._plan_drivers(rows)
+
+    def _is_worth_rounds(self, rows: RowIndexes) -> bool:
+        if len(rows) <= FEW_TRANSACTIONS_MAX or self._context.expects_replays:
+            return False
+        link_count = 0 if self._is_plain else np.count_nonzero(self._transfers[rows, LAST_WORD] & LINKED_BIT)
+        return len(rows) - int(link_count) > FEW_TRANSACTIONS_MAX
+
+    def _plan_drivers(self, rows: RowIndexes) -> list[PostingWork]:
+        if not len(rows):
+            return []
+        is_whole = len(rows) == len(self._transfers)
+        arrays = (self._transfers, self.sides) if is_whole else (self._transfers[rows], self.sides[rows])
+        local_indexes, unlinked_indexes, bounds = classify_batch(*arrays)
+        work = [
+            PostingWork(rows[indexes], {group}, self._post_local(group, rows[indexes]))
+            for group, indexes in local_indexes.items()
+        ]
+        chains = [range(rows.item(start), rows.item(end - 1) + 1) for start, end in bounds.tolist()]
+        chains = sorted(chains + _list_ranges(rows[unlinked_indexes]), key=lambda legs: legs.start)
+        for groups, ranges in split_by_groups(chains, self.sides).items() if chains else ():
             work.append(PostingWork(_join_ranges(ranges), groups, self._post_transactions(ranges)))
         return work
 
-    def _split_by_groups(self, bounds: Integers) -> dict[frozenset[int], list[range]]:
-        return split_by_groups(starmap(range, bounds.tolist()), self.sides)
-
-    def _prefers_runs(self, count: int, *, has_other_steps: bool) -> bool:
-        """Return whether this many cross-group plain posts should travel as runs, which never refuse a transfer.
-
-        If the batch sends ordinary steps anyway, a few posts join their log records instead. Otherwise even one post
-        is worth a run if the batch has many local transfers, because they share their records with runs.
-        """
+    async def _post_in_rounds(self, rows: RowIndexes, groups: set[int]) -> None:
         context = self._context
-        if context.is_tentative or context.expects_replays:
-            return context.is_tentative and count > 0
-        is_cheaper = not has_other_steps and self._state.clean_batches >= CLEAN_BATCHES_MIN
-        return count >= RUN_ROWS_MIN or (is_cheaper and count > 0 and len(self._transfers) > FEW_ROWS_MAX)
+        prefers_runs = self._state.clean_batches >= CLEAN_BATCHES_MIN or (self._is_plain and not context.is_shared)
+        async with asyncio.TaskGroup() as tasks:
+            hand_back, on_progress = partial(self._take_back, tasks), partial(self._report_progress, groups)
+            call = RoundCall(context, self._results, rows, self._claims, hand_back, on_progress)
+            await self._state.rounds.post(call, prefers_runs=prefers_runs)
+
+    def _report_progress(self, groups: set[int]) -> None:
+        """Send a partial response if most transfers have finished, or if the others may need a slow group."""
+        if self._on_partial is None:
+            return
+        is_undecided = mask_undecided(self._results.results)
+        if not (open_count := int(np.count_nonzero(is_undecided))):
+            return
+        unreported_count = len(is_undecided) - self._reported_count
+        is_mostly_finished = open_count <= (1 - EARLY_SHARE_MIN) * unreported_count
+        if is_mostly_finished or any(map(self._state.unfinished.is_slow, groups)):
+            self._reported_count = len(is_undecided) - open_count
+            self._on_partial(self._results, np.flatnonzero(~is_undecided))
+
+    def _take_back(self, tasks: asyncio.TaskGroup, left: LeftTransactions) -> None:
+        """Continue the transactions that have left their rounds without an outcome."""
+        dispatcher = self
+        if left.are_claimed and self._claims is not None:
+            dispatcher, network = copy.copy(self), self._network._replace(post_local=self._post_claimed_local)
+            dispatcher._context = self._context._replace(network=network, origin=self._claims.origin)
+        context, results, sides = dispatcher._context, self._results, self.sides
+        for work in dispatcher._plan_drivers(left.unsent_rows):
+            tasks.create_task(work.run)
+        for rows in split_by_key(left.local_rows, sides[left.local_rows, 0]):
+            group = int(sides[rows[0], 0])
+            tasks.create_task(LocalDriver(context, results).post_alone(group, rows, dispatcher._redirect))
+        for indexes in split_by_group_pair(np.arange(len(left.skipped_rows)), sides[left.skipped_rows]):
+            tasks.create_task(dispatcher._post_skipped(left.skipped_rows[indexes], left.prepared_ns[indexes]))
+        for chains in split_by_groups(left.chains, sides).values() if left.chains else ():
+            tasks.create_task(TransactionPoster(context, results, self._state).post(chains, left.resume))
 
     async def _post_local(self, group: int, rows: RowIndexes) -> None:
         await LocalDriver(self._context, self._results).post(group, rows, self._redirect)
@@ -426,15 +489,6 @@ class BatchDispatcher:
         if self._context.expects_replays:
             chains = await self._exclude_finished(chains)
         await TransactionPoster(self._context, self._results, self._state).post(chains)
-
-    async def _post_transaction_array(self, array: TransactionArray) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            await array.post(partial(self._resume_transactions, tasks))
-
-    def _resume_transactions(self, tasks: asyncio.TaskGroup, bounds: Integers, resume: ResumeDriver) -> None:
-        """Start drivers for the transactions that have left their array."""
-        for chains in self._split_by_groups(bounds).values():
-            tasks.create_task(TransactionPoster(self._context, self._results, self._state).post(chains, resume))
 
     async def _exclude_finished(self, chains: Sequence[range]) -> list[range]:
         rows = np.array([legs.start for legs in chains if len(legs) == 1], np.int64)
@@ -445,26 +499,7 @@ class BatchDispatcher:
         if chains := await self._exclude_finished(chains):
             await TransactionPoster(self._context, self._results, self._state, is_redirected=True).post(chains)
 
-    async def _post_array(self, rows: RowIndexes) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            ended = asyncio.get_running_loop().create_future()
-            try:
-                await self._state.arrays.post(
-                    ArrayCall(self._context, self._results, rows, partial(self._take_back, tasks), ended)
-                )
-            finally:
-                ended.cancel()  # An array outlives a cancelled call, and must then hand nothing back.
-
-    def _take_back(self, tasks: asyncio.TaskGroup, rows: RowIndexes, prepared_ns: Numbers) -> None:
-        """Continue the plain posts that their array has left without an outcome."""
-        context, results = self._context, self._results
-        local_indexes, cross_indexes, _ = partition_unlinked(self.sides[rows])
-        for group, indexes in local_indexes.items():
-            tasks.create_task(LocalDriver(context, results).post_alone(group, rows[indexes], self._redirect))
-        for indexes in split_by_group_pair(cross_indexes, self.sides[rows]):
-            tasks.create_task(self._post_skipped(rows[indexes], prepared_ns[indexes]))
-
-    async def _post_skipped(self, rows: RowIndexes, prepared_ns: Numbers) -> None:
+    async def _post_skipped(self, rows: RowIndexes, prepared_ns: Integers) -> None:
         """Continue the plain posts between two groups that a run has skipped."""
         context, results, is_prepared = self._context, self._results, prepared_ns != 0
         times_ns = dict(zip(rows[is_prepared].tolist(), prepared_ns[is_prepared].tolist(), strict=True))
@@ -494,8 +529,8 @@ def _join_ranges(chains: Iterable[range]) -> RowIndexes:
     return np.array([row for legs in chains for row in legs], np.int64)
 
 
-def _find_groups(sides: Sides) -> list[int]:
-    return [int(group) for group in np.flatnonzero(np.bincount(sides.reshape(-1)))]
+def _find_groups(groups: Sides | Integers) -> set[int]:
+    return set(np.bincount(groups.reshape(-1)).nonzero()[0].tolist())
 
 
 async def _run_concurrently(work: Sequence[Coroutine[Any, Any, None]]) -> None:

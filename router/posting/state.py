@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 from engine.core.routing.id_tables import RecentIds
 from router.cross_group.claims import IdClaimRegistry
-from router.posting.array_queue import ArrayQueue
 from router.posting.background_work import BackgroundWork
+from router.posting.rounds import Rounds
 
 
 @dataclass(slots=True)
@@ -16,6 +16,6 @@ class PostingState:
     """Caches the groups of recent ids."""
     claims: IdClaimRegistry = field(default_factory=IdClaimRegistry)
     unfinished: BackgroundWork = field(default_factory=lambda: BackgroundWork(lambda _: False))
-    arrays: ArrayQueue = field(default_factory=ArrayQueue)
+    rounds: Rounds = field(default_factory=Rounds)
     clean_batches: int = 0
     """How many shared batches in a row have had no refusal or retry between groups, which a run would skip."""

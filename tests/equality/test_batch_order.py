@@ -286,6 +286,6 @@ def test_a_small_batch_of_credits_to_a_split_account_takes_one_request() -> None
     async def scenario(cluster: SplitCluster) -> int:
         calls = count_calls(cluster)
         assert await cluster.send("post mint pool 1 id=a ; post shop pool 1 id=b") == "POSTED, POSTED"
-        return calls["PostTransfers"]
+        return calls["PostTransfers"] + calls["Step"]
 
     assert run_scenario(HOMES, build_history(is_split=True), scenario) == 1

@@ -167,12 +167,12 @@ def test_maximum_length_chain_replays_and_its_reservations_expire_after_reshardi
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("array_size_min", "prepared_count"), [(math.inf, 2), (12, 6)], ids=["drivers", "array"])
+@pytest.mark.parametrize(("few_count", "prepared_count"), [(math.inf, 2), (11, 6)], ids=["drivers", "rounds"])
 def test_batch_limits_its_drivers_for_an_unavailable_group_and_posts_the_other_chains(
-    monkeypatch, array_size_min, prepared_count
+    monkeypatch, few_count, prepared_count
 ):
     monkeypatch.setattr(transactions, "RUNNING_MAX", 2)
-    monkeypatch.setattr("tests.simulation.groups.scenario.ARRAY_TRANSACTIONS_MIN", array_size_min)
+    monkeypatch.setattr("tests.simulation.groups.scenario.FEW_TRANSACTIONS_MAX", few_count)
     batch = repeat("post a b 1 id=t{0} + post a b 1 id=u{0} ; post a c 1 id=v{0} + post a c 1 id=w{0}", 6, BATCH)
 
     async def scenario(cluster):

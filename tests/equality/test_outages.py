@@ -12,7 +12,7 @@ from postingengine.amounts import signed
 from postingengine.finding import transfers_request
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
-from router.posting.dispatch import RUN_ROWS_MIN
+from router.posting.rounds import RUN_POSTS_MIN
 from router.split import partial_reads
 from tests.equality.acts import read_lines
 from tests.equality.cluster import ROUTER, Layout
@@ -103,7 +103,7 @@ def test_nothing_is_prepared_for_a_group_that_is_down(failure):
             post("post a b 1 id=single"),
             post("post a h 1 id=first + post b h 1 id=second"),
             post("commit a b 1 id=late of=open"),
-            *(post(*(f"{kind} a b 1 id={kind}{n}" for n in range(RUN_ROWS_MIN))) for kind in ("post", "reserve")),
+            *(post(*(f"{kind} a b 1 id={kind}{n}" for n in range(RUN_POSTS_MIN))) for kind in ("post", "reserve")),
         ]
         for request in requests:
             fault = await call(caller, request)

@@ -14,6 +14,7 @@ Start with these modules:
 - `states`: the state that a group logs for a transaction, and the effect of each step on that state.
 - `driver`: which steps come next, and when the caller may receive the outcome.
 - `model` and `kernel`: the effect of the steps on balances, as a specification and as compiled code.
-- `runs`: the cheaper form of the same steps for arrays of plain posts.
+- `runs`: the cheaper form of the same steps for plain posts.
+- `rounds`: the compiled form of `driver`, with which a router sends the usual steps of many transactions at once.
 - `resolve_outcome`: how a read determines a transfer's outcome from the records of several groups.
 """

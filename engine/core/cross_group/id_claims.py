@@ -90,6 +90,7 @@ _FIELD_BITS: Final = np.array([location for _, *location in _FIELDS], np.uint64)
 _CONFLICTS: Final = np.array([*FIELD_CONFLICTS, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN], np.uint8)
 _SEEDS: Final = (np.uint64(0x243F6A8885A308D3), np.uint64(0x13198A2E03707344))
 _ZERO: Final = np.uint64(0)
+_SIDES_TYPE: Final = types.Array(types.uint16, 2, "A", readonly=True)
 _FIELD_HASH_SHIFT: Final = np.uint64(48)
 
 
@@ -130,9 +131,17 @@ def build_claims(transfers: Words) -> Words:
     return claims
 
 
-def add_coordinator_hints(claims: Words, coordinators: npt.NDArray[np.uint16]) -> Words:
-    """Store each transfer's probable coordinator, shape (n,), in its claim, and return the claims."""
-    claims.view("<u2")[:, -1] = coordinators + 1
+@cached_jit((types.uint64[:, ::1], CONTIGUOUS_REQUEST_ROWS_TYPE, _SIDES_TYPE), nogil=True)
+def add_coordinator_hints(claims: Words, transfers: Words, sides: npt.NDArray[np.uint16]) -> Words:
+    """Store the group of each chain's last credit, which usually decides the chain, in its claims, and return those.
+
+    `sides` has the debit group and the credit group of each transfer, shape (n, 2).
+    """
+    hint = _ZERO
+    for row in range(len(claims) - 1, -1, -1):
+        if transfers[row, LAST_WORD] & LINKED_BIT == _ZERO:
+            hint = np.uint64(sides[row, 1] + 1) << _FIELD_HASH_SHIFT
+        claims[row, CLAIM_WORDS - 1] |= hint
     return claims
 
 

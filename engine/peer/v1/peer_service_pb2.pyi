@@ -19,6 +19,7 @@ class PartKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PART_KIND_ORIGINALS: _ClassVar[PartKind]
     PART_KIND_ACCOUNT_FLAGS: _ClassVar[PartKind]
     PART_KIND_SEARCH_CLAIMS: _ClassVar[PartKind]
+    PART_KIND_CLAIMS: _ClassVar[PartKind]
 PART_KIND_UNSPECIFIED: PartKind
 PART_KIND_STEPS: PartKind
 PART_KIND_RUNS: PartKind
@@ -26,6 +27,7 @@ PART_KIND_TRANSFERS: PartKind
 PART_KIND_ORIGINALS: PartKind
 PART_KIND_ACCOUNT_FLAGS: PartKind
 PART_KIND_SEARCH_CLAIMS: PartKind
+PART_KIND_CLAIMS: PartKind
 
 class StepRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "placement_epoch", "rows", "steps", "attempt", "parts")

@@ -6,7 +6,7 @@ callers must therefore share requests, but a slow group or transfer must not del
 **The steps.**
 
 1. A `transaction.TransactionDriver` takes its next steps from the rules (`engine.core.cross_group.driver`), and puts
-   each into the *lane* of its group as an *item* (`items`). Local transfers, lookups and `runs` are items too.
+   each into the *lane* of its group as an *item* (`items`). Lookups and the work of a router's rounds are items too.
 2. The lane (`lanes`) sends all waiting items in one request after its previous request has ended or is overdue.
 3. The `sender` encodes items of the same kind as one *part* of that request. It sends a part separately if the leader
    would have to wait for it, or rejects only some of its items.

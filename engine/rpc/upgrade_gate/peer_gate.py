@@ -11,12 +11,16 @@ class PeerGate:
     """Tracks the level that one group has reported, which is `PREVIOUS_LEVEL` at first."""
 
     def __init__(self) -> None:
-        self._level = PREVIOUS_LEVEL
+        self._level, self._is_reported = PREVIOUS_LEVEL, False
 
     def allows(self, level: int) -> bool:
         """Return whether the group is known to support `level`."""
         return level <= self._level
 
+    def may_allow(self, level: int) -> bool:
+        """Return whether the group supports `level`, or has not reported its level yet."""
+        return not self._is_reported or self.allows(level)
+
     def note_reported(self, level: int) -> None:
         """Record the level in the group's latest response, which is lower after a rollback."""
-        self._level = level
+        self._level, self._is_reported = level, True

@@ -79,6 +79,9 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "outdated-amount-is-refused": {"engine.core.cross_group.driver.may_refuse_wrongly": lambda *_: False},
     "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
     "closing-sees-one-bucket": {"engine.service.split.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
-    "ids-are-not-claimed": {"router.cross_group.id_claims.IdClaimer.claim": _claim_nothing},
+    "ids-are-not-claimed": {
+        "router.cross_group.id_claims.IdClaimer.claim": _claim_nothing,
+        "router.posting.dispatch.BatchDispatcher.can_claim_in_rounds": False,
+    },
 }
 """The replacements that revert each fix, by the dotted name of their target."""

@@ -26,7 +26,6 @@ CALL_WAIT_S_MAX: Final = 0.05
 CHAIN_LEGS_MAX: Final = 32
 THRESHOLDS: Final = {
     "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
-    "router.posting.dispatch.FEW_ROWS_MAX": 2,
 }
 """Lets a dozen callers take the paths that would otherwise need hundreds of callers and no refusals."""
 

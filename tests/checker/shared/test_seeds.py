@@ -1,13 +1,13 @@
-"""Runs the checker with shared batches, and checks that its seeds reach runs, joined records and arrays of chains."""
+"""Runs the checker with shared batches, and checks that its seeds reach runs, joined records and chains in rounds."""
 
 from collections import Counter
 from unittest import mock
 
 import pytest
 
-from engine.core.cross_group.step_arrays import LEG_COUNT, PHASE, Phase
+from engine.core.cross_group.rounds.table import CARRIER, LEG_COUNT, Carrier
 from engine.service.writing import batcher
-from router.posting import array_transactions
+from router.posting import rounds
 from tests.checker.modes import MODES
 from tests.checker.runner import check
 from tests.checker.scenario import parse_script
@@ -20,24 +20,28 @@ SEEDS_MAX = 12
 COVERAGE_MIN = Counter(joined_record=40, posted_chain=100, left_chain=10, divided_array=3)
 
 
-def count_chains_in_arrays(monkeypatch):
-    """Return a counter of the chains that arrays posted or handed back, and of the arrays that handed back a part."""
-    counts, collect_ended = Counter(), array_transactions.collect_ended
+def count_chains_in_rounds(monkeypatch):
+    """Return a counter of the chains that rounds ended or handed back, and of the rounds that handed back a part."""
+    counts, collect_ended = Counter(), rounds.collect_ended
 
-    def count(table, *arguments):
-        was_open_chain = (table[:, PHASE] != Phase.COLLECTED) & (table[:, LEG_COUNT] > 1)
-        _, _, left = ended = collect_ended(table, *arguments)
-        ended_count, left_count = sum(was_open_chain & (table[:, PHASE] == Phase.COLLECTED)), sum(was_open_chain[left])
-        counts.update(posted_chain=ended_count - left_count, left_chain=left_count)
-        counts.update(divided_array=0 < left_count < sum(was_open_chain))
+    def count(entries, start, end):
+        ended_rows, left = ended = collect_ended(entries, start, end)
+        chains, transaction = set(), start
+        while transaction < end:
+            if entries[transaction, CARRIER] == Carrier.STEPS and entries[transaction, LEG_COUNT] > 1:
+                chains.add(transaction)
+            transaction += int(entries[transaction, LEG_COUNT])
+        left_count = len(chains.intersection(left.tolist()))
+        counts.update(posted_chain=len(chains.intersection(ended_rows.tolist())), left_chain=left_count)
+        counts.update(divided_array=0 < left_count < len(chains))
         return ended
 
-    monkeypatch.setattr(array_transactions, "collect_ended", count)
+    monkeypatch.setattr(rounds, "collect_ended", count)
     return counts
 
 
 def test_shared_posts_and_chains_fit_one_serial_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    counts = count_chains_in_arrays(monkeypatch)
+    counts = count_chains_in_rounds(monkeypatch)
     monkeypatch.setattr(batcher, "join_runs", join_runs := mock.Mock(wraps=batcher.join_runs))
     for seed in range(1, SEEDS_MAX + 1):
         assert check(generate_scenario(seed), seed).violation is None, f"seed {seed}"

@@ -11,7 +11,6 @@ import numpy as np
 from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, next_steps
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.runs.results import NONE_SKIPPED, RunResults
-from engine.core.cross_group.runs.routing import Phase
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, decode_steps, encode_steps, join_steps
 from engine.core.cross_group.step_responses import blank_step_responses
@@ -164,12 +163,12 @@ def decide_run_not_logged() -> AbstractContextManager[Any]:
     return answer_without_logging(answer)
 
 
-def skips_ignored(ignoring_phase: Phase) -> AbstractContextManager[Any]:
-    """Make a router treat the transfers that a group skipped in this phase as accepted."""
+def skips_ignored(ignoring_step: Step) -> AbstractContextManager[Any]:
+    """Make a router treat the transfers that a group skipped in runs of this step as accepted."""
     receive = RunsItem.receive
 
     def ignore_skips(self: RunsItem, results: Any) -> None:
-        is_ignored = isinstance(results, RunResults) and Step[ignoring_phase.name] in self.step_kinds
+        is_ignored = isinstance(results, RunResults) and ignoring_step in self.step_kinds
         receive(self, results._replace(skipped=NONE_SKIPPED) if is_ignored else results)
 
     return mock.patch.object(RunsItem, "receive", ignore_skips)
@@ -177,12 +176,12 @@ def skips_ignored(ignoring_phase: Phase) -> AbstractContextManager[Any]:
 
 def skipped_transfer_settled() -> AbstractContextManager[Any]:
     """Make a router settle the transfers that the coordinator skipped."""
-    return skips_ignored(Phase.DECIDE)
+    return skips_ignored(Step.DECIDE)
 
 
 def skipped_transfer_decided() -> AbstractContextManager[Any]:
     """Make a router have the coordinator post the transfers that the participant skipped."""
-    return skips_ignored(Phase.RESERVE)
+    return skips_ignored(Step.RESERVE)
 
 
 GROUP_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {

@@ -33,7 +33,7 @@ from tests.simulation.history import Violation
 from tests.simulation.virtual_loop import VirtualLoop
 from tests.support.core.protocol_rows import row
 
-ARRAY_TRANSACTIONS_MIN = 2
+FEW_TRANSACTIONS_MAX = 1
 """Replaces the routers' constant of the same name in every simulated cluster."""
 SERVICE = "/postingengine.v1.PostingService/"
 RAFT_EVERY = 10
@@ -185,9 +185,9 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.rpc.groups.group_client.GroupClient", Client))
         patches.enter_context(mock.patch("engine.service.replica_core.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
-        # The simulated batches are small, and would otherwise rarely travel as arrays.
-        patches.enter_context(mock.patch("router.posting.dispatch.ARRAY_TRANSACTIONS_MIN", ARRAY_TRANSACTIONS_MIN))
-        patches.enter_context(mock.patch("router.posting.dispatch.RUN_ROWS_MIN", 2))
+        # The simulated batches are small, and would otherwise rarely travel in rounds.
+        patches.enter_context(mock.patch("router.posting.dispatch.FEW_TRANSACTIONS_MAX", FEW_TRANSACTIONS_MAX))
+        patches.enter_context(mock.patch("router.posting.rounds.RUN_POSTS_MIN", 2))
         for server in (Node, RouterNode):
             patches.enter_context(mock.patch.object(server, "serves_short_calls", True))
         for user in SLOT_USERS:

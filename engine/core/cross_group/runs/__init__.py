@@ -33,6 +33,7 @@ ordinary steps, and a settlement that arrives afterwards changes nothing.
 - Group 1 posts 60 and 30, and the router settles the range of 2 transfers from position 500.
 - The router sends an ordinary RESERVE step for the 70. Group 0 refuses it after the other two are settled.
 
-**Modules.** `request` and `results` define the messages. `routing` builds requests in a router. `kernel` and `apply`
-apply them in a group, and `engine.core.cross_group.model.runs` states the same rules in plain Python.
+**Modules.** `request` and `results` define the messages, and `engine.core.cross_group.rounds` builds them in a router.
+`kernel` and `apply` apply them in a group, and `engine.core.cross_group.model.runs` states the same rules in plain
+Python.
 """

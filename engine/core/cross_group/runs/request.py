@@ -208,6 +208,12 @@ def require_valid_runs(request: RunRequest, group: int) -> int:
     return int(settled_count)
 
 
+def mask_plain_posts(rows: Words) -> npt.NDArray[np.bool_]:
+    """Apply `is_plain_post` to each of `rows`, shape (n, 16)."""
+    is_plain: npt.NDArray[np.bool_] = rows[:, LAST_WORD] & _KIND_AND_SPECIAL_FLAGS == _PLAIN_POST
+    return is_plain
+
+
 @helper
 def is_plain_post(last_word: U64) -> bool:
     """Return whether a transfer is an unlinked POST of a fixed amount, given the last word of its row."""

@@ -9,6 +9,7 @@ from engine.core.placement import compute_account_slots
 from engine.core.settings_change import RequireUniqueIds, encode_change
 from engine.peer.v1.peer_service_pb2 import ClaimIdsResponse
 from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, stale_placement
+from engine.service.cross_group.writing.claim_queue import ClaimSubmission
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 
@@ -18,18 +19,9 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
 
     A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
     """
-    _require_claims(payload)
     await replica.wait_for_accounts(deadline_s)
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    require_own_claims(replica, payload)
     settings = replica.settings()
-    slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
-    if not replica.machine.ledger_state.tables.slot_is_ours[slots].all():
-        raise CallFailed(
-            stale_placement(
-                "another group checks the uniqueness of these ids; retry with the current map of accounts to groups"
-            )
-        )
     try:
         async with asyncio.timeout_at(deadline_s):
             if not settings.unique_ids:
@@ -41,6 +33,26 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
                 "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
             )
         ) from None
+    return describe_claims(applied)
+
+
+def require_own_claims(replica: Replica, payload: bytes) -> None:
+    """Raise `CallFailed` unless the claims are well-formed, and this replica leads the group that owns their ids."""
+    _require_claims(payload)
+    if not replica.is_leader:
+        raise CallFailed(replica.not_leader_fault())
+    settings = replica.settings()
+    slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
+    if not replica.machine.ledger_state.tables.slot_is_ours[slots].all():
+        raise CallFailed(
+            stale_placement(
+                "another group checks the uniqueness of these ids; retry with the current map of accounts to groups"
+            )
+        )
+
+
+def describe_claims(applied: ClaimSubmission) -> ClaimIdsResponse:
+    """Return the response to claims that have been applied."""
     conflicts = bytearray(applied.conflicts)
     stored_indexes = [index for index in dict.fromkeys(applied.stored_indexes) if not conflicts[index]]
     for index in stored_indexes:  # A router of an earlier release then compares the transfers too.

@@ -17,10 +17,10 @@ WAITING_BYTES_MAX: Final = 16 << 20
 
 
 class ClaimSubmission(QueuedRequest):
-    """The encoded claims of one request. Its caller enforces the deadline, by cancelling `done`."""
+    """The encoded claims of one request. Without a deadline, its caller ends the wait by cancelling `done`."""
 
-    def __init__(self, claims: bytes, loop: asyncio.AbstractEventLoop) -> None:
-        self.claims, self.done, self.deadline_s = claims, loop.create_future(), math.inf
+    def __init__(self, claims: bytes, done: "asyncio.Future[None]", deadline_s: float = math.inf) -> None:
+        self.claims, self.done, self.deadline_s = claims, done, deadline_s
         self.conflicts = self.is_first = b""
         """One byte per claim each, after the claims were applied."""
         self.stored_indexes = list[int]()

@@ -16,12 +16,12 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from router.posting import dispatch
-from router.posting.dispatch import FEW_ROWS_MAX
+from router.posting.dispatch import FEW_TRANSACTIONS_MAX
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.unresponsive_group import Waiting
 from tests.support.service.peer_groups import NEVER_MS
 
-PADDING_POSTED = [Outcome.POSTED] * FEW_ROWS_MAX
+PADDING_POSTED = [Outcome.POSTED] * FEW_TRANSACTIONS_MAX
 
 
 @pytest.mark.quick_cases(1)
@@ -73,7 +73,7 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
         unrelated = asyncio.create_task(call(cluster.pay(bank, shop)))
         await until(lambda: bool(waiting_sizes) and unrelated.done(), "the leader waits")
         assert waiting_sizes[0] == 2, "only the payer's own request may wait"
-        assert requests[0][0] == 2 * FEW_ROWS_MAX + 3 and not in_doubt.done()
+        assert requests[0][0] == 2 * FEW_TRANSACTIONS_MAX + 3 and not in_doubt.done()
         assert requests[0][1].priority is Priority.LIVE
         may_decide.set()
         assert await refused_later != [Outcome.POSTED]
@@ -92,7 +92,7 @@ async def test_merged_bulk_calls_get_no_priority_over_live_payments(
             requests.append((submission.count, submission.caller))
         return admit(batcher, submission, *arguments)
 
-    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
+    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_TRANSACTIONS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)
@@ -106,5 +106,5 @@ async def test_merged_bulk_calls_get_no_priority_over_live_payments(
 
         assert await asyncio.gather(call(), call()) == [2 * PADDING_POSTED] * 2
         ((size, caller),) = requests
-        assert (size, caller.is_merged, caller.priority) == (2 * FEW_ROWS_MAX, True, None)
+        assert (size, caller.is_merged, caller.priority) == (2 * FEW_TRANSACTIONS_MAX, True, None)
         assert await cluster.balance(abroad) == await cluster.balance(shop) > 0

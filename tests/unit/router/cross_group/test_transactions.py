@@ -102,12 +102,11 @@ def test_cross_group_batch_is_split_if_one_coordinators_request_would_exceed_the
 ) -> None:
     async def work() -> None:
         cluster = FourGroups()
-        posted = await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run()
+        posted = await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run_shared()
         assert (posted.results["outcome"] == Outcome.POSTED).all()
         assert [size for group, size in cluster.network.requests if group == 3] == [6, 6]
 
-    for module in ("router.posting.array_posts", "engine.rpc.cross_group.sender"):
-        monkeypatch.setattr(f"{module}.PART_SIZE_MAX", 6)
+    monkeypatch.setattr("router.posting.rounds.STEP_ROWS_MAX", 6)
     run(work())
 
 

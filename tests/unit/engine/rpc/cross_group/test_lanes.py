@@ -234,7 +234,7 @@ async def test_background_commit_messages_are_sent_at_once_if_a_caller_needs_the
 async def test_settlements_share_the_part_of_their_callers_runs_and_arrive_even_if_it_is_rejected(
     cluster, monkeypatch, second_caller, response, expected_parts
 ):
-    monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 1)
+    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 0)
     assert is_posted(await post(cluster, transfer("first", 0, 1)))
     cluster.network.sent.clear()
     cluster.network.intercept = lambda _, part: response if len(part.steps) == 2 else None

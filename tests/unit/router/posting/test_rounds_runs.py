@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from unittest import mock
 
 import pytest
 
@@ -40,7 +39,8 @@ AFTER_THREE_POSTS = [FUNDS - 30, FUNDS + 30, FUNDS, FUNDS]
 def send_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a few transfers of one payer reach the driver together, as the transfers of a large batch do."""
     monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
-    monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 2)
+    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
+    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 2)
 
 
 async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> BatchResults:
@@ -280,18 +280,17 @@ def test_bulk_cross_group_balances_match_outcomes_despite_faults_mixed_versions_
     run(work())
 
 
-@pytest.mark.parametrize(("chain_payee", "array_count"), [(2, 1), (3, 0)])
-def test_posts_of_a_shared_batch_use_runs_if_its_chains_stay_in_their_groups(monkeypatch, chain_payee, array_count):
-    monkeypatch.setattr(dispatch, "RUN_ROWS_MIN", 256)
-    monkeypatch.setattr(dispatch, "ArrayCall", array_call := mock.Mock(wraps=dispatch.ArrayCall))
+@pytest.mark.parametrize(("chain_payee", "run_count"), [(2, 1), (3, 0)])
+def test_posts_of_a_shared_batch_use_runs_if_its_chains_stay_in_their_groups(monkeypatch, chain_payee, run_count):
+    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 256)
 
     async def scenario() -> None:
         cluster = FourGroups()
         for batch in range(dispatch.CLEAN_BATCHES_MIN + 1):
             chain = linked(*(transfer(f"leg{batch}-{leg}", 2, chain_payee, 1) for leg in range(2)))
-            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(dispatch.FEW_ROWS_MAX + 1)]
+            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(dispatch.FEW_TRANSACTIONS_MAX + 1)]
             assert list_results(await cluster.dispatcher([chain, *posts]).run_shared())[2:] == [NEW] * len(posts)
         await cluster.router.lanes.background.drain()
+        assert sum(Step.RESERVE in runs.step_kinds for _, runs in cluster.network.run_requests) == run_count
 
     run(scenario())
-    assert array_call.call_count == array_count

@@ -22,9 +22,9 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
-from router.posting import array_queue, dispatch
+from router.posting import dispatch
 from router.posting.batch_results import BatchResults
-from router.posting.dispatch import FEW_ROWS_MAX, BatchDispatcher
+from router.posting.dispatch import FEW_TRANSACTIONS_MAX, BatchDispatcher
 from router.posting.network import LocalPostResponse
 from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row
@@ -33,7 +33,7 @@ from tests.support.router.fake_router import FUNDS, NAMES, STORM, as_request_row
 from tests.support.seeds import seeds
 
 ACCOUNTS = NAMES[3]
-SIZE = FEW_ROWS_MAX + 1
+SIZE = FEW_TRANSACTIONS_MAX + 1
 CALL_ROWS_MAX = 20
 ALL_POSTED = [Outcome.POSTED] * SIZE
 INSTANT = Weather(late_s_max=0)
@@ -126,12 +126,15 @@ def test_router_coalesces_concurrent_calls_into_one_request_per_group_preserving
 @pytest.mark.parametrize(
     "rows",
     [
-        within(0, "a", FEW_ROWS_MAX),
-        [*within(0, "a"), row("b", debit=ACCOUNTS[0][2], credit=ACCOUNTS[0][3], flags=Flag.LINKED), *within(0, "c", 1)],
+        within(0, "a", FEW_TRANSACTIONS_MAX),
+        [
+            row("b", debit=ACCOUNTS[0][2], credit=ACCOUNTS[0][3], flags=Flag.LINKED),
+            *within(0, "a", FEW_TRANSACTIONS_MAX),
+        ],
     ],
     ids=["few", "chain"],
 )
-def test_router_forwards_a_call_without_coalescing_if_its_only_group_is_idle(rows: list[bytes]) -> None:
+def test_router_forwards_a_small_call_without_coalescing_if_its_only_group_is_idle(rows: list[bytes]) -> None:
     async def work() -> None:
         router = Router()
         assert outcomes(await router.post(rows)) == [Outcome.POSTED] * len(rows)
@@ -232,7 +235,6 @@ def test_router_divides_concurrent_callers_between_two_requests(
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
         assert callers / 3 <= np.median(calls_per_request[len(calls_per_request) // 3 :]) <= callers / 2
 
-    monkeypatch.setattr(array_queue, "WAIT_S_PER_ROW", 0.001)
     run(work())
 
 
@@ -249,8 +251,8 @@ def test_router_coalesces_bulk_calls_up_to_a_size_limit_and_separately_from_smal
         assert len(router.merged) == len(router.bulk) + 2 and not router.alone
 
     monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
-    for module in ("router.posting.array_queue", "engine.rpc.cross_group.sender"):
-        monkeypatch.setattr(f"{module}.PART_SIZE_MAX", 89)
+    monkeypatch.setattr("router.posting.rounds.TABLE_ROWS_MAX", 89)
+    monkeypatch.setattr("engine.rpc.cross_group.sender.PART_SIZE_MAX", 89)
     run(work())
 
 

@@ -1,19 +1,19 @@
-"""Tests that simple chains, reservations and dependent transfers travel as arrays while they succeed."""
+"""Tests that simple chains, reservations and dependent transfers travel in rounds without drivers."""
 
 import asyncio
 import random
-from unittest import mock
 
 import pytest
 
 from engine.core.cross_group.states import State, Step
 from engine.core.formats.records import AMOUNT_ALL, Kind
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, PART_KIND_TRANSFERS
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
 from router.cross_group import transactions
-from router.posting import dispatch
 from tests.model.group import freeze
 from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import ACCOUNTS, FUNDS, FourGroups, expected_balances, transfer
 from tests.support.seeds import seeds
@@ -23,9 +23,9 @@ POSTED, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
 
 @pytest.fixture(autouse=True)
 def drivers(monkeypatch):
-    """Let a few transfers of one payer form an array, and return the ids of the transfers that got a driver."""
+    """Let a few transfers of one payer use rounds, and return the ids of the transfers that got a driver."""
     monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
-    monkeypatch.setattr("router.posting.dispatch.ARRAY_TRANSACTIONS_MIN", 2)
+    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
     ids, build_driver = [], transactions.build_driver
 
     def build(context, own):
@@ -78,7 +78,7 @@ def test_reservations_commits_releases_and_reversals_need_no_driver(drivers):
     run(work())
 
 
-def test_refused_and_repeated_transfers_leave_the_array_and_get_their_own_outcomes(drivers):
+def test_decline_stays_in_its_rounds_while_repeated_and_orphaned_transfers_get_drivers(drivers):
     async def work():
         cluster = FourGroups()
         await post(cluster, [build_row("old", Kind.RESERVE, 10), build_row("used", Kind.RESERVE, 10)])
@@ -97,7 +97,7 @@ def test_refused_and_repeated_transfers_leave_the_array_and_get_their_own_outcom
             (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT, 0),
             (Outcome.FOLLOWED_MISSING, 0),
         ]
-        assert drivers == ["large", "old", "used", "orphan"] and count_reserved(cluster) == 30
+        assert drivers == ["old", "used", "orphan"] and count_reserved(cluster) == 30
         steps = [step for _, parts in cluster.network.sent for part in parts for step in part.steps]
         assert steps.count(Step.RESERVE) == len(rows)
 
@@ -202,11 +202,11 @@ def test_chain_that_any_group_refuses_leaves_its_array_whole_and_moves_nothing(d
     run(work())
 
 
-def test_chain_that_spends_in_two_groups_gets_a_driver(drivers):
+def test_chain_that_needs_another_coordinator_than_its_last_payee_gets_a_driver(drivers):
     async def work():
-        exchange = linked(transfer("exchange", 1, 2), transfer("in-return", 0, 3))
+        exchange = linked(transfer("exchange", 3, 1), transfer("in-return", 2, 0), transfer("tip", 0, 2))
         results = await post(FourGroups(), [build_purchase("a"), exchange, build_purchase("b")])
-        assert list_outcomes(results) == [POSTED] * 6 and drivers == ["exchange"]
+        assert list_outcomes(results) == [POSTED] * 7 and drivers == ["exchange"]
 
     run(work())
 
@@ -224,16 +224,74 @@ def test_slow_group_delays_only_its_own_chains_of_an_array():
     run(work())
 
 
-def test_large_batch_forms_several_arrays_of_whole_chains(monkeypatch, drivers):
-    monkeypatch.setattr("router.posting.array_transactions.ARRAY_ROWS_MAX", 5)
-    monkeypatch.setattr(dispatch, "TransactionArray", array_type := mock.Mock(wraps=dispatch.TransactionArray))
+def test_round_limits_its_steps_and_sends_whole_chains(monkeypatch, drivers):
+    monkeypatch.setattr("router.posting.rounds.STEP_ROWS_MAX", 5)
 
     async def work():
-        results = await post(FourGroups(), [build_purchase(f"p{number}") for number in range(6)])
+        cluster = FourGroups()
+        results = await post(cluster, [build_purchase(f"p{number}") for number in range(6)])
         assert list_outcomes(results) == [POSTED] * 12 and not drivers
+        assert [steps for group, steps in list_requests(cluster) if group == 2] == [[Step.DECIDE] * 3] * 2
 
     run(work())
-    assert [call.args[2][:, 0].tolist() for call in array_type.call_args_list] == [[0, 2], [4, 6], [8, 10]]
+
+
+def test_call_joins_the_rounds_of_an_earlier_call_and_returns_after_its_own_last_round():
+    async def work():
+        cluster = FourGroups(Weather(late_s_max=0))
+        cluster.network.delays_s = dict.fromkeys(range(4), 0.002)
+        purchases = asyncio.create_task(cluster.dispatcher([build_purchase(name) for name in "ab"]).run_shared())
+        await asyncio.sleep(0.001)
+        await cluster.dispatcher([transfer(name, 2, 2) for name in "cd"]).run_shared()
+        assert not purchases.done() and list_outcomes(await purchases) == [POSTED] * 4
+        (parts,) = [parts for group, parts in cluster.network.sent if group == 2]
+        assert [part.fields.kind for part in parts] == [PART_KIND_STEPS, PART_KIND_TRANSFERS]
+
+    run(work())
+
+
+def test_call_outlives_the_deadline_of_another_call_in_its_request():
+    async def work():
+        cluster = FourGroups()
+        cluster.network.down.add(0)
+        calls = [
+            asyncio.create_task(cluster.dispatcher([build_purchase(prefix + name) for name in "ab"], timeout_s).run())
+            for prefix, timeout_s in (("early", 2.1), ("late", 3.9))
+        ]
+        assert len((await calls[0]).faults) == 4
+        cluster.network.down.clear()
+        assert list_outcomes(await calls[1]) == [POSTED] * 4
+
+    run(work())
+
+
+@pytest.mark.parametrize("delay_s", [0.08, 20], ids=["distant", "frozen"])
+def test_rounds_do_not_wait_twice_for_a_slow_group(delay_s):
+    async def work():
+        cluster, clock = FourGroups(Weather(late_s_max=0)), asyncio.get_running_loop().time
+        cluster.network.delays_s = {0: 0.001, 1: 0.001, 2: 0.001, 3: delay_s}
+        slow_calls, durations_s = [], []
+        for number in range(12):
+            slow_chains = [build_purchase(f"slow{number}{name}", 3, amount=3) for name in "ab"]
+            slow_calls.append(asyncio.create_task(cluster.dispatcher(slow_chains).run()))
+            started_s = clock()
+            await cluster.dispatcher([build_purchase(f"quick{number}{name}", amount=3) for name in "ab"]).run()
+            durations_s.append(clock() - started_s)
+        assert max(durations_s) < 0.03 and max(durations_s[2:]) < 0.005
+        for call in slow_calls:
+            call.cancel()
+
+    run(work())
+
+
+def test_shared_batch_reports_most_of_its_outcomes_before_its_last_rounds():
+    async def work():
+        partial_rows = []
+        rows = [*(transfer(f"local{number}", 3, 3) for number in range(6)), build_purchase("last")]
+        results = await FourGroups().dispatcher(rows).run_shared(lambda _, rows: partial_rows.append(rows.tolist()))
+        assert partial_rows == [list(range(6))] and list_outcomes(results) == [POSTED] * 8
+
+    run(work())
 
 
 @pytest.mark.parametrize("seed", seeds(2, 40))

@@ -1,0 +1,190 @@
+"""The transfers that one call contributes to rounds, and the transactions that return to that call without outcomes."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import numpy as np
+
+from engine.core.cross_group.rounds.requests import RequestKind
+from engine.core.cross_group.rounds.table import (
+    CARRIER,
+    HAS_CLAIMS,
+    LEG_COUNT,
+    NEEDS_CLAIMS,
+    PREPARED_COUNT,
+    TIMESTAMP,
+    TRAITS,
+    Carrier,
+    Integers,
+    RoundTable,
+    list_legs,
+)
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_replies import read_replies
+from engine.core.cross_group.step_responses import encode_step_responses, take_responses
+from engine.rpc.cross_group.items import AwaitedItem, StepsItem, TransfersItem, TransfersReply
+from engine.rpc.cross_group.lanes import RETRY_PAUSE_S_MAX
+from engine.rpc.cross_group.origin import Origin
+from engine.rpc.cross_group.sender import may_be_item_specific
+from engine.rpc.cross_group.transaction import TransactionDriver, mark_in_progress
+from engine.rpc.faults import Fault
+from engine.rpc.messages.responses import empty_results
+from router.posting.batch_results import BatchResults
+from router.posting.classify import RowIndexes
+from router.posting.local_driver import is_worth_resending
+from router.posting.network import BatchContext
+
+DEADLINE_SPREAD_S_MAX: Final = 0.05
+"""A call continues after a request has timed out if its own deadline is later by more than this."""
+
+ResumeDriver: TypeAlias = Callable[[TransactionDriver, int], None]
+"""A function that gives a new driver the states that rounds have learned, given the transaction's first row."""
+
+
+class SentRequest(NamedTuple):
+    """One item of a round. `engine.core.cross_group.rounds.requests` describes its sends."""
+
+    kind: RequestKind
+    group: int
+    sends: Integers
+    item: AwaitedItem[Any]
+
+
+class RoundClaims(NamedTuple):
+    """The claims that must precede some of a batch's transfers."""
+
+    groups: Integers
+    """The claim group of each of the batch's `n` ids, or `NO_CLAIM`. Shape (n,)."""
+    origin: Origin
+    """The origin for transfers whose ids are claimed."""
+
+
+class LeftTransactions(NamedTuple):
+    """The transactions that have left their rounds, by the way in which they continue. All indexes are the batch's."""
+
+    are_claimed: bool
+    """Whether the rounds have claimed the ids."""
+    unsent_rows: RowIndexes
+    """The transfers that no group has received, except for plain posts between groups."""
+    local_rows: RowIndexes
+    """The local transfers that their group has not decided at once."""
+    skipped_rows: RowIndexes
+    """The plain posts that runs have not decided."""
+    prepared_ns: Integers
+    """The time at which its participant prepared each of `skipped_rows`, or 0."""
+    chains: list[range]
+    """The transactions that were sent as ordinary steps."""
+    resume: ResumeDriver
+
+
+class RoundCall:
+    """Some complete chains of a batch. They occupy the rows of a table from `start` to `end`."""
+
+    start = end = 0
+    has_open_amounts = False
+
+    def __init__(
+        self,
+        context: BatchContext,
+        results: BatchResults,
+        rows: RowIndexes,
+        claims: RoundClaims | None,
+        hand_back: Callable[[LeftTransactions], None],
+        on_progress: Callable[[], None],
+    ) -> None:
+        """`on_progress` is called after each round that has stored some of the outcomes in `results`."""
+        self.context, self.results, self.rows, self.claims = context, results, rows, claims
+        self._hand_back, self.on_progress = hand_back, on_progress
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Resolves after each transaction has ended or left. If it is cancelled, only open transactions continue."""
+        self.open_count = len(rows)
+        self.requests = list[SentRequest]()
+        """The table's requests since the call has joined it."""
+
+    def take_back(self, table: RoundTable, transactions: Integers) -> None:
+        """Give transactions that have left their table a fault or a stale mark, or pass them to `hand_back`."""
+        traits = table.entries[transactions, TRAITS] & (NEEDS_CLAIMS | HAS_CLAIMS)
+        self.results.stale += self._list_rows(table, transactions[traits == NEEDS_CLAIMS]).tolist()
+        for are_claimed, is_selected in ((False, traits == 0), (True, traits & HAS_CLAIMS != 0)):
+            if is_selected.any():
+                self._hand_back(self._examine(table, transactions[is_selected], are_claimed=are_claimed))
+
+    def _list_rows(self, table: RoundTable, transactions: Integers) -> RowIndexes:
+        return self.rows[list_legs(table.entries, transactions) - self.start]
+
+    def _examine(self, table: RoundTable, transactions: Integers, *, are_claimed: bool) -> LeftTransactions:
+        carriers, indexes = table.entries[transactions, CARRIER], transactions - self.start
+        was_sent, has_fault = np.zeros((2, len(self.rows)), np.bool_)
+        steps_by_row = dict[int, list[tuple[SentRequest, int]]]()
+        for request, send_indexes in self._find_sends(table, transactions[carriers != Carrier.DRIVER]):
+            was_sent[owners := request.sends[send_indexes, 0] - self.start] = True
+            if isinstance(request.item, StepsItem):
+                for row, index in zip(self.rows[owners].tolist(), send_indexes.tolist(), strict=True):
+                    steps_by_row.setdefault(row, []).append((request, index))
+            else:
+                has_fault[owners] |= self._record_response(request, send_indexes)
+        is_open, is_unsent = ~has_fault[indexes], ~was_sent[indexes] & (carriers != Carrier.RUN)
+        local_rows = self._list_rows(table, transactions[is_open & ~is_unsent & (carriers == Carrier.LOCAL)])
+        posts = transactions[is_open & (carriers == Carrier.RUN)]
+        chains = transactions[~is_unsent & (carriers == Carrier.STEPS)]
+        first_rows, leg_counts = self.rows[chains - self.start].tolist(), table.entries[chains, LEG_COUNT].tolist()
+
+        def resume(driver: TransactionDriver, row: int) -> None:
+            for request, index in steps_by_row[row]:
+                self._replay_response(driver, request, index)
+
+        return LeftTransactions(
+            are_claimed,
+            self._list_rows(table, transactions[is_unsent]),
+            local_rows[~self.results.is_deferred[local_rows]],
+            self.rows[posts - self.start],
+            table.roles[2 * posts, TIMESTAMP] * table.entries[posts, PREPARED_COUNT],
+            [range(row, row + count) for row, count in zip(first_rows, leg_counts, strict=True)],
+            resume,
+        )
+
+    def _find_sends(self, table: RoundTable, transactions: Integers) -> Iterator[tuple[SentRequest, Integers]]:
+        """Yield each request that has carried some of these transactions, with the indexes of their sends."""
+        is_wanted = np.zeros(len(table.entries), np.bool_)
+        is_wanted[transactions] = True
+        for request in self.requests if len(transactions) else ():
+            if request.kind is not RequestKind.CLAIMS and len(indexes := is_wanted[request.sends[:, 0]].nonzero()[0]):
+                yield request, indexes
+
+    def _record_response(self, request: SentRequest, indexes: Integers) -> bool:
+        """Store what a response shows about local transfers or runs, and return whether it gave them a fault."""
+        item, results, is_local = request.item, self.results, isinstance(request.item, TransfersItem)
+        rows, response = self.rows[request.sends[indexes, int(is_local)] - self.start], item.ended.result()
+        is_prepared = request.kind is RequestKind.DECIDE_RUNS
+        if item.may_be_logged or is_prepared:
+            results.recorded.update(rows.tolist())
+        if isinstance(response, TransfersReply):
+            results.recorded.update(rows[response.is_in_doubt[indexes]].tolist())
+            if self.context.is_tentative:
+                results.store_outcomes(rows, response.results[indexes])
+                results.store_outcomes(rows := results.defer_validated(rows), empty_results(len(rows)))
+            self.context.network.lanes.background.hurry()
+        if not isinstance(response, Fault) or self._has_time_after(item):
+            return False
+        if is_worth_resending(response) if is_local else may_be_item_specific(response):
+            return False
+        results.fail(rows, mark_in_progress(response) if is_prepared else response)
+        return True
+
+    def _replay_response(self, driver: TransactionDriver, request: SentRequest, index: int) -> None:
+        """Give a driver the response to one step of a request, as if the driver had sent that step."""
+        _, group, _, item = request
+        step = Step(item.record.steps["step"][index]) if isinstance(item, StepsItem) else Step.NONE
+        command, response = StepCommand(step, group, driver.own), item.ended.result()
+        driver.has_lost_response |= item.may_be_logged
+        if not isinstance(response, Fault):
+            encoded = encode_step_responses(take_responses(response, np.array([index])))
+            driver.handle_response(command, read_replies(encoded, [driver.own], group)[0], item.log_index)
+        elif not (may_be_item_specific(response) or self._has_time_after(item)):
+            driver.handle_response(command, response, item.log_index)
+
+    def _has_time_after(self, item: AwaitedItem[Any]) -> bool:
+        """Return whether an item may have failed only because of the earlier deadline of another call."""
+        is_expired = asyncio.get_running_loop().time() >= item.deadline_s - RETRY_PAUSE_S_MAX
+        return is_expired and self.context.deadline_s > item.deadline_s + DEADLINE_SPREAD_S_MAX
