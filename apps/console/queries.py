@@ -787,12 +787,14 @@ def _list_transfers(calls: _ConcurrentCalls, request: ListTransfersRequest) -> l
             have_pairs = (request.annotations.items() <= record.annotations.items() for record in page.transfers)
             if (is_audit_search and not page.is_audit_search) or not all(have_pairs):
                 raise ClusterTooOld
+            if request.owners and page.transfers and not page.is_filtered_by_owner:
+                raise ClusterTooOld
             calls.is_partial |= bool(page.missing)
             transfers += page.transfers
     except EngineStopped as error:
         fault = underlying_fault(error)
         # An earlier release does not see the new filters, so it reports that a search by them alone has no filter.
-        has_new_filter = is_audit_search or request.annotations
+        has_new_filter = is_audit_search or request.annotations or request.owners
         has_no_filter = fault and (fault.reason, fault.field) == (Reason.REQUEST_INVALID, "account")
         if has_new_filter and (has_no_filter or (fault and fault.reason == Reason.CALL_UNKNOWN)):
             raise ClusterTooOld from error

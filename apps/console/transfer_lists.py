@@ -1,4 +1,4 @@
-"""The filters of the page that lists transfers by annotation, flag and caller."""
+"""The filters of the page that lists transfers by annotation, flag, caller and owner."""
 
 import re
 from collections.abc import Mapping
@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from apps.console.forms import PAIR_SEPARATOR, parse_choice, parse_pairs
 from apps.console.periods import Period
+from engine.core.roles import check_owner
 from operations.common.values import parse_id
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
@@ -32,6 +33,7 @@ class TransferListQuery(NamedTuple):
     """One exact annotation. Links use it, because a value may contain the separator, or end in a space."""
     flag: str = ""
     caller: str = ""
+    owner: str = ""
     account: str = ""
     start: str = ""
     """The first day of the period. `PeriodQuery` describes this field and the next two."""
@@ -56,11 +58,14 @@ class TransferListQuery(NamedTuple):
         """Build the search, which includes refused transfers. Raises ValueError for an invalid query."""
         if self.flag:
             parse_choice(self.flag, "flag", tuple(filter(None, FLAG_CHOICES)))
+        if self.owner and (problem := check_owner(self.owner)):
+            raise ValueError(problem)
         return ListTransfersRequest(
             annotations=parse_pairs(filter(None, (*self.annotation.split(PAIR_SEPARATOR), self.pair))),
             flags=FLAG_CHOICES[self.flag][1],
             caller=f"ipv4:{self.caller}" if _IPV4_ADDRESS.fullmatch(self.caller) else self.caller,
             account=parse_id(self.account) if self.account else b"",
+            owners=[self.owner] if self.owner else [],
             from_time=period.from_ns,
             to_time=period.to_ns,
             with_refusals=True,

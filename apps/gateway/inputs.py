@@ -487,7 +487,7 @@ class TransferQuery(PeriodQuery, kw_only=True):
 
     account: Id | None = None
     """Only transfers of this account. A search needs this, `reference`, `metadata`, `annotation`, `code`, `flag`,
-    `caller`, `from` or `to`."""
+    `caller`, `owner`, `from` or `to`."""
     reference: Reference | None = None
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     metadata: list[str] = []
@@ -506,6 +506,9 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Only transfers with at least one of these flags, such as `force` and `limit_exempt`."""
     caller: str | None = None
     """Only transfers that this caller sent, such as `client/shop`, or may have sent if their `caller` is null."""
+    owner: list[Owner] = []
+    """Only transfers with an account of one of these owners. If your `read` role is limited to owners and you name no
+    account, the default is those."""
     amount_min: Amount | None = None
     """Smallest amount, inclusive. It needs `ledger` or `account`."""
     amount_max: Amount | None = None
@@ -593,6 +596,9 @@ class EventQuery(Input):
     """Start at this time. Without `after` and `from`, only new events are sent."""
     account: list[Id] = []
     """Only events of one of these accounts."""
+    owner: list[Owner] = []
+    """Only events with an account of one of these owners, including accounts that are opened later. If your `read` role
+    is limited to owners and you name no account, the default is those."""
     ledger: list[LedgerCode] = []
     """Only events of one of these ledgers. Required if your `read` role is limited to some ledgers."""
     kind: list[EventKindName] = []

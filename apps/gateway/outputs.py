@@ -681,6 +681,8 @@ class Event(Struct):
     controls: dict[str, str | bool | None] | None
     """The `debit_block`, `credit_block` and `balance_max` that the request changes, with null for a removal. After
     `"redacted": true`, delete your copies of the account's name, description and metadata."""
+    owner: str | None
+    """The owner that a `create_account` or `update_account` gives the account."""
     adjusted_by: SignedAmount | None
     """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None

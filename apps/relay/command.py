@@ -24,6 +24,7 @@ from operations.common.signals import stop_on_sigterm
 from operations.common.values import NS_PER_S, format_timestamp, id_text
 from operations.options.common import TIME, Command, with_router
 from operations.options.events import EventFilterOptions, build_event_filter, with_event_filter
+from operations.options.owners import event_owners_option
 from postingengine import AccountFlag, Client, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterRequest, ReadDaysRequest
@@ -116,10 +117,11 @@ def relay() -> None:
 @relay.command()
 @address_argument("url")
 @schema_option("Schema in which to keep the tables.")
+@event_owners_option
 @refusals_option
 @once_option
 @with_router
-def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) -> None:
+def postgres(server: Server, url: str, schema: str, owners: tuple[str, ...], refusals: bool, once: bool) -> None:
     """Mirror accounts and transfers into PostgreSQL.
 
     URL has the form postgresql://USER@HOST/DATABASE. Other users may see it, so keep the password in ~/.pgpass or
@@ -128,6 +130,9 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
     The relay creates and migrates the tables of accounts, transfers and entries. It applies each event exactly once, so
     the balances equal the engine's. The views `balances` and `movements` show signed amounts in major units, account
     names, and the business day after that day has closed.
+
+    A tenant's mirror, or one with --owner, also has a row for each counterparty. Its `created_at` is null, and its sums
+    cover only the mirrored transfers. Use a new schema if the owners change, or if an existing account joins them.
     """
     _require_relay_module("postgres")
     from apps.relay.postgres import PostgresSink
@@ -136,16 +141,25 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
         return list(server.call(server.admin.ReadDays, ReadDaysRequest()).days.closed)
 
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(server, client, PostgresSink(url, schema, client, read_closed_days), 0, once=once, refusals=refusals)
+        _run_relay(
+            server,
+            client,
+            PostgresSink(url, schema, client, read_closed_days),
+            0,
+            once=once,
+            refusals=refusals,
+            owners=owners,
+        )
 
 
 @relay.command()
 @address_argument("url")
 @schema_option("Schema that holds the tables.")
 @click.option("--since", "since_ns", type=TIME, default=0, help="Compare only transfers booked since this time (UTC).")
+@event_owners_option
 @json_option
 @with_router
-def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool) -> None:
+def compare(server: Server, url: str, schema: str, owners: tuple[str, ...], since_ns: int, as_json: bool) -> None:
     """Check a PostgreSQL mirror against the engine.
 
     Compares the tables that `relay postgres` keeps at URL with the engine, as of the mirror's cursor. The check covers
@@ -162,7 +176,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
 
     try:
         with server.build_client() as client:
-            comparison = compare_copy(client, url, schema, server.deadline_s, since_ns)
+            comparison = compare_copy(client, url, schema, server.deadline_s, since_ns, owners)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
         raise EngineStopped(
@@ -393,10 +407,13 @@ def retry(url: str, state: Path, secret: Path) -> None:
     type=click.Choice(["uuid", "text"]),
     help="Id format for a new folder: Parquet's UUID type, or text, which Spark requires.  [default: uuid]",
 )
+@event_owners_option
 @refusals_option
 @once_option
 @with_router
-def parquet(server: Server, files: Path, every: float, ids: str | None, refusals: bool, once: bool) -> None:
+def parquet(
+    server: Server, files: Path, every: float, ids: str | None, owners: tuple[str, ...], refusals: bool, once: bool
+) -> None:
     """Export transfers and accounts to Parquet files.
 
     Files are written below FOLDER, partitioned by ledger and booking day. Each file appears complete and never changes,
@@ -407,14 +424,16 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     started with --ids text.
 
     Amounts are in minor units of `ledger_code`, with `scale` decimal places. An amount of 39 digits appears only in
-    `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
-    when the file was written.
+    `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name`, `owner` and limits that
+    they had when the file was written.
     """
     _require_relay_module("parquet", "parquet")
     from apps.relay.parquet import ParquetSink
 
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(server, client, ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals)
+        _run_relay(
+            server, client, ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals, owners=owners
+        )
 
 
 @relay.command()

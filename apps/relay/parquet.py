@@ -168,6 +168,8 @@ class ParquetState(msgspec.Struct):
     """Whether the files have the `metadata` column, and account files have `new_description`."""
     has_event_ids: bool = False
     """Whether the files have the `event_id` column."""
+    has_owners: bool = False
+    """Whether account files have the `owner` column."""
 
 
 class ParquetSink(Sink):
@@ -213,6 +215,7 @@ class ParquetSink(Sink):
                     has_limits=has_client,
                     has_metadata=True,
                     has_event_ids=True,
+                    has_owners=has_client,
                 )
             )
             if self._id_format not in (None, self._state.ids):
@@ -261,7 +264,7 @@ class ParquetSink(Sink):
                 files[staging_name] = f"{table}/ledger={ledger}/day={day}/{file_number:08d}.parquet"
                 rows = pa.concat_tables(chunks)
                 if client is not None:
-                    rows = _add_looked_up_columns(rows, ledgers.get(ledger), client, has_limits=self._state.has_limits)
+                    rows = _add_looked_up_columns(rows, ledgers.get(ledger), client, self._state)
                 with (self._folder / STAGING_FOLDER / staging_name).open("wb") as file:
                     parquet.write_table(rows, file)
                     _sync_file(file)
@@ -354,8 +357,8 @@ def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: 
     return pa.table(arrays)
 
 
-def _add_looked_up_columns(rows: pa.Table, ledger: Ledger | None, client: Client, *, has_limits: bool) -> pa.Table:
-    """Add columns that events do not carry, with their current values: ledger code, scale, account name and limits.
+def _add_looked_up_columns(rows: pa.Table, ledger: Ledger | None, client: Client, state: ParquetState) -> pa.Table:
+    """Add columns that events do not carry, with their current values: ledger code, scale, name, owner and limits.
 
     `ledger` is None if a refused transfer named an unknown ledger. Raises `Fault`.
     """
@@ -366,11 +369,11 @@ def _add_looked_up_columns(rows: pa.Table, ledger: Ledger | None, client: Client
     ids, looked_up = [UUID(str(id)) for id in rows["account"].to_pylist()], list[tuple[Any, ...]]()
     for offset in range(0, len(ids), NAME_LOOKUP_ACCOUNTS_MAX):
         looked_up += map(get_name_and_limits, client.accounts(ids[offset : offset + NAME_LOOKUP_ACCOUNTS_MAX]))
-    names, *limits = zip(*looked_up, strict=True)
+    names, *limits, owners = zip(*looked_up, strict=True)
     rows = rows.append_column("name", pa.array([name or None for name in names], pa.string()))
-    for column, values in zip(LIMIT_COLUMNS, limits, strict=True) if has_limits else ():
+    for column, values in zip(LIMIT_COLUMNS, limits, strict=True) if state.has_limits else ():
         rows = rows.append_column(column, pa.array([limit and min(limit, AMOUNT_MAX) for limit in values], AMOUNT_TYPE))
-    return rows
+    return rows.append_column("owner", pa.array(owners, pa.string())) if state.has_owners else rows
 
 
 def _sync_file(file: BinaryIO) -> None:

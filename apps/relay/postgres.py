@@ -116,7 +116,8 @@ SET_EXPIRED_SQL: Final = """
     FROM unnest(%b::uuid[], %b::integer[], %b::timestamptz[]) AS new(id, group_number, expired_at)
     WHERE transfers.id = new.id AND transfers.group_number = new.group_number
 """
-SELECT_UNNAMED_ACCOUNTS_SQL: Final = "SELECT id FROM accounts WHERE name IS NULL LIMIT 1000"
+SELECT_UNNAMED_ACCOUNTS_SQL: Final = "SELECT id FROM accounts WHERE name IS NULL AND created_at IS NOT NULL LIMIT 1000"
+"""Omits the accounts whose creation has not arrived, because a tenant may not read its counterparties."""
 SET_LOOKED_UP_SQL: Final = sql.SQL(
     "UPDATE accounts SET ({0}) = ({1}) FROM unnest(%b::uuid[], {2}) AS new(id, {0}) WHERE accounts.id = new.id"
 ).format(
@@ -175,7 +176,7 @@ class AccountRow:
     controls: dict[str, str | int | None] = field(default_factory=dict)
     """The account's blocks and maximum balance, by name."""
     name_and_limits: tuple[object, ...] = (None,)
-    """The account's name and velocity limits, in the order of `LOOKED_UP_COLUMNS`.
+    """The account's name, velocity limits and owner, in the order of `LOOKED_UP_COLUMNS`.
 
     The name is None until the relay has looked it up in the engine.
     """

@@ -9,7 +9,7 @@ Transfers and entries are verified row by row, in `compare_rows`.
 
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import islice
 from time import monotonic
@@ -159,6 +159,7 @@ def compare_rows(
     places: Mapping[int, Place],
     since_ns: int = 0,
     timeout_s: float = math.inf,
+    owners: Sequence[str] = (),
 ) -> RowComparisonResult:
     """Compare the rows visible in the current PostgreSQL transaction with the engine's events, up to each group's
     journal position in `places`.
@@ -175,7 +176,7 @@ def compare_rows(
     end = {group: place.position for group, place in places.items()}
     pending_redactions = _PendingRedactions(client, places, timeout_s)
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
-    with closing(client.event_batches(since_ns, kinds=kinds, wait_s=timeout_s)) as batches:
+    with closing(client.event_batches(since_ns, kinds=kinds, owners=owners, wait_s=timeout_s)) as batches:
         for batch in read_batches_until(batches, end, timeout_s, INCOMPLETE_MESSAGE):
             pending_redactions.expire()
             relayed_events = [event for event in batch if event.position < end.get(batch.group, 0)]
@@ -367,9 +368,11 @@ class CopyComparisonResult(NamedTuple):
     rows: RowComparisonResult
 
 
-def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_ns: int = 0) -> CopyComparisonResult:
+def compare_copy(
+    client: Client, url: str, schema: str, timeout_s: float, since_ns: int = 0, owners: Sequence[str] = ()
+) -> CopyComparisonResult:
     """Compare the relay's PostgreSQL tables in `schema` with the engine: all accounts, and the transfers booked since
-    `since_ns`.
+    `since_ns`. `owners` is the filter with which the relay has run.
 
     Raises `EngineStopped` if the comparison cannot be completed, and `Fault` if the engine does not respond.
     """
@@ -384,7 +387,7 @@ def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_
                 raise EngineStopped(
                     ExitCode.REFUSED, f"no events have been relayed to schema {schema} yet: run the relay first"
                 )
-            return _CopyComparison(client, connection, cursor).run(timeout_s, since_ns)
+            return _CopyComparison(client, connection, cursor, owners).run(timeout_s, since_ns)
     except SinkUnavailable as unavailable:
         raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING_COMPARED_MESSAGE}: {unavailable}") from unavailable
     except psycopg.Error as error:
@@ -407,8 +410,10 @@ class _CopyComparison:
     It brings the stored rows up to date in memory by applying the events that are not relayed yet.
     """
 
-    def __init__(self, client: Client, connection: "psycopg.Connection[Any]", cursor: str) -> None:
-        self._client, self._connection, self._cursor = client, connection, cursor
+    def __init__(
+        self, client: Client, connection: "psycopg.Connection[Any]", cursor: str, owners: Sequence[str]
+    ) -> None:
+        self._client, self._connection, self._cursor, self._owners = client, connection, cursor, owners
         self._rows = TableChanges({}, {})
         self._account_count = 0
 
@@ -417,7 +422,7 @@ class _CopyComparison:
         deadline_s, differences = monotonic() + timeout_s, list[AccountDifference]()
         suspects = self._find_differing_accounts()
         self._rows.accounts |= load_accounts(self._connection, suspects)
-        with closing(self._client.event_batches(self._cursor, wait_s=timeout_s)) as batches:
+        with closing(self._client.event_batches(self._cursor, owners=self._owners, wait_s=timeout_s)) as batches:
             positions = dict[int, int]()
             while suspects:
                 touched_accounts = self._apply_events_until(batches, positions, self._fetch_end_positions(timeout_s))
@@ -434,7 +439,7 @@ class _CopyComparison:
                 }
                 if monotonic() > deadline_s:
                     break
-        rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, timeout_s)
+        rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, timeout_s, self._owners)
         ledgers = [*self._find_ledger_mismatches()]
         rows = rows._replace(
             mismatch_count=rows.mismatch_count + len(ledgers),
@@ -463,7 +468,7 @@ class _CopyComparison:
         The value is None if only PostgreSQL has the account.
         """
         accounts, suspects, copied_count = (
-            self._client.find_accounts(with_kept=True),
+            self._client.find_accounts(with_kept=True, owners=self._owners),
             dict[bytes, ComparedAccount | None](),
             0,
         )
@@ -482,9 +487,12 @@ class _CopyComparison:
                     "PostgreSQL"
                 )
                 raise EngineStopped(ExitCode.REFUSED, f"{message}: compare them once the relay has caught up")
-        (count,) = self._connection.execute("SELECT count(*) FROM accounts").fetchone() or (0,)
+        with closing(self._client.event_batches(None, owners=self._owners)) as batches:
+            # The copy of some owners also has rows for their counterparties, whose creation it never receives.
+            accounts_sql = "accounts WHERE created_at IS NOT NULL" if next(batches).is_filtered_by_owner else "accounts"
+        (count,) = self._connection.execute(f"SELECT count(*) FROM {accounts_sql}").fetchone() or (0,)
         if count > copied_count:
-            ids = (IdBytes(id.bytes) for (id,) in self._connection.execute("SELECT id FROM accounts"))
+            ids = (IdBytes(id.bytes) for (id,) in self._connection.execute(f"SELECT id FROM {accounts_sql}"))
             while id_page := list(islice(ids, PAGE_ACCOUNTS)):
                 suspects |= {
                     account: engine

@@ -250,6 +250,12 @@ MIGRATIONS: Final = (
     COMMENT ON COLUMN transfers.event_id IS 'never repeats, even after a restore; null in rows of earlier releases';
     COMMENT ON COLUMN refusals.event_id IS 'as in transfers';
     """,
+    """
+    ALTER TABLE accounts ADD IF NOT EXISTS owner text;
+    COMMENT ON COLUMN accounts.owner IS 'the permanent owner, or null for none; it is looked up together with name';
+    CREATE INDEX IF NOT EXISTS accounts_owner ON accounts (owner) WHERE owner IS NOT NULL;
+    UPDATE accounts SET name = NULL WHERE name IS NOT NULL; -- accounts that were mirrored before may have an owner
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -274,7 +280,7 @@ ACCOUNT_COLUMNS: Final = {
     "metadata": "jsonb",
     **{setting.name: "numeric" if setting.is_amount else "text" for setting in CONTROLS},
 }
-LOOKED_UP_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
+LOOKED_UP_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric"), "owner": "text"}
 """Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""
 TRANSFER_COLUMN_TYPES: Final = {
     "id": "uuid",

@@ -80,10 +80,15 @@ LIMIT_COLUMNS: Final = tuple(f"{side}_{span}" for side in ("debit", "credit") fo
 
 
 def get_name_and_limits(account: AccountState | None) -> tuple[object, ...]:
-    """Return an account's name followed by its velocity limits, in the order of `LIMIT_COLUMNS`.
+    """Return an account's name, its velocity limits in the order of `LIMIT_COLUMNS`, and its owner or None.
 
     The relay looks these up in the engine rather than reading them from events.
     """
     if account is None:
-        return "", *Limits(), *Limits()
-    return account.name, *(account.debit_limits or Limits()), *(account.credit_limits or Limits())
+        return "", *Limits(), *Limits(), None
+    return (
+        account.name,
+        *(account.debit_limits or Limits()),
+        *(account.credit_limits or Limits()),
+        account.owner or None,
+    )

@@ -17,7 +17,12 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.redaction import redact_urls
-from operations.common.event_stream import ANNOTATION_EVENT_KINDS, is_from_lost_history, read_batches_until
+from operations.common.event_stream import (
+    ANNOTATION_EVENT_KINDS,
+    is_from_lost_history,
+    read_batches_until,
+    select_scope,
+)
 from postingengine import Client, Event, EventBatch, EventKind, Fault
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
@@ -162,7 +167,8 @@ class Relay:
         """Relay one stream of events. Return False if the stream must be opened again, with the kind REDACT."""
         cursor = self._open_sink()
         self._sink.cluster = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
-        end_places = _fetch_end_places(self._client, self._timeout_s, "no events were relayed") if once else {}
+        scope = select_scope(self._event_options)
+        end_places = _fetch_end_places(self._client, self._timeout_s, "no events were relayed", **scope) if once else {}
         _require_cursor_within_journal(cursor, end_places)
         end = {group: place.position for group, place in end_places.items()}
         last_write_s = -math.inf if cursor is None else monotonic()
@@ -200,10 +206,8 @@ class Relay:
 
     def _accepts_redaction_kind(self) -> bool:
         """Return whether the engine now accepts a subscription to redactions. Raises `Fault`."""
-        ledgers, accounts = self._event_options.get("ledgers", ()), self._event_options.get("accounts", ())
-        batches = self._client.event_batches(
-            ledgers=ledgers, accounts=accounts, kinds=[EventKind.REDACT], wait_s=BACKOFF_S_MAX
-        )
+        options = select_scope(self._event_options) | Wanted(kinds=[EventKind.REDACT], wait_s=BACKOFF_S_MAX)
+        batches = self._client.event_batches(**options)
         try:
             with closing(batches):
                 return not any(place.was_away for place in next(batches).places.values())
@@ -325,10 +329,12 @@ def fetch_end_positions(client: Client, timeout_s: float, error_prefix: str) -> 
     return {group: place.position for group, place in _fetch_end_places(client, timeout_s, error_prefix).items()}
 
 
-def _fetch_end_places(client: Client, timeout_s: float, error_prefix: str) -> Mapping[int, Place]:
+def _fetch_end_places(
+    client: Client, timeout_s: float, error_prefix: str, **scope: Unpack[Wanted]
+) -> Mapping[int, Place]:
     deadline_s = monotonic() + timeout_s
     while True:
-        with closing(client.event_batches(None)) as batches:
+        with closing(client.event_batches(None, **scope)) as batches:
             places = next(batches).places
         if not any(place.was_away for place in places.values()):
             return places

@@ -50,7 +50,7 @@ from postingengine import AccountFlag, Client, Event, EventKind, Fault
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.following import Begin, Wanted
 from postingengine.ids import NO_ID
-from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, SubscriptionPlace
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse, SubscriptionPlace
 
 LIMIT_DEFAULT: Final = 1000
 
@@ -261,7 +261,7 @@ def _format_account_status(server: Server, event: Event) -> str:
         ]
     for name, value in get_changed_controls(event).items():
         limits.append(_format_control(name, value, scale))
-    return ", ".join([" and ".join(statuses) or "open", *limits])
+    return ", ".join([" and ".join(statuses) or "open", *limits, *[f"owner {event.owner}"] * bool(event.owner)])
 
 
 def _format_control(name: str, value: object, scale: int) -> str:
@@ -303,6 +303,7 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "event_id": event.event_id,
         "cursor": event.cursor,
         **({"redacted": True} if event.redacted else {}),
+        **({"owner": event.owner} if event.owner else {}),
         **get_entry_fields(event),
         **get_annotation_fields(event),
         **get_event_balances(event),
@@ -330,8 +331,13 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
     """List subscriptions and how far each one lags.
 
     The lag is counted in journal positions, per group. Exits with INCOMPLETE if a group has no leader that responds.
+
+    A caller that may not read all accounts sees only its own subscriptions. Other callers see those with a suffix such
+    as ~1f0c9a52d7e3b846, which is part of the name for `subscriptions forget`.
     """
     description = cluster.description
+    if any(group.omits_subscriptions for group in description.groups):
+        description = cluster.call("DescribeCluster", DescribeClusterRequest(private_suffix=""))
     cursors = _list_cursors(description)
     if as_json:
         missing_groups = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
@@ -341,7 +347,11 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
             (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")
             for group, cursor in cursors
         ]
-        print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
+        if any(cursor.caller for _, cursor in cursors):
+            with_callers = [(*row, cursor.caller) for row, (_, cursor) in zip(rows, cursors, strict=True)]
+            print_table((*COLUMNS, "caller"), with_callers, numbers=COLUMNS[1:3])
+        else:
+            print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
     else:
         print_line("There is no named subscription.")
     require_complete(cluster.undescribed_groups)
@@ -380,4 +390,5 @@ def _cursor_to_json(group: int, cursor: SubscriptionPlace) -> dict[str, object]:
         "position": cursor.position,
         "behind": cursor.behind,
         "worked_on_until": _format_cursor_time(cursor) or None,
+        **({"caller": cursor.caller} if cursor.caller else {}),
     }

@@ -1,6 +1,6 @@
 """The `open` and `reservations` commands, which list open reservations and cross-group transactions."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import click
@@ -34,7 +34,7 @@ from operations.common.references import format_reference
 from operations.common.transfer_display import display_amount, expiry_time_ns
 from operations.common.values import NS_PER_S, format_amount, format_timestamp, id_text
 from operations.options.common import ID, stale_option, with_cluster, with_server_to_read
-from operations.options.texts import add_description_column, text_fields_to_json
+from operations.options.texts import add_description_column, format_metadata, text_fields_to_json
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.finding_pb2 import ListTransfersRequest
@@ -111,7 +111,8 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
         if open_items.reservations:
             reservations = list(merge_reservations(open_items.reservations))
             rows = [_format_reservation_row(cluster, reservation) for reservation in reservations]
-            table = add_description_column(RESERVATION_COLUMNS, rows, [reservation.own for reservation in reservations])
+            records = [reservation.own for reservation in reservations]
+            table = add_description_column(*_add_annotation_column(RESERVATION_COLUMNS, rows, records), records)
             print_table(*table, numbers=["amount", "committed", "left", "age s"])
         if not open_items.chains and not open_items.reservations:
             print_line("Nothing is open in the groups that answered." if cluster.missing else "Nothing is open.")
@@ -212,6 +213,7 @@ def _reservation_to_json(reservation: MergedReservation) -> dict[str, object]:
         "position": record.position,
         "code": record.code,
         **text_fields_to_json(record),
+        **({"annotations": dict(sorted(record.annotations.items()))} if record.annotations else {}),
     }
 
 
@@ -288,15 +290,24 @@ def holds(server: Server, account: bytes, limit: int, consistency: Consistency |
         )
         return
     if reservations:
+        rows = [_format_account_reservation_row(server, reservation) for reservation in reservations]
         table = add_description_column(
-            ACCOUNT_RESERVATION_COLUMNS,
-            [_format_account_reservation_row(server, reservation) for reservation in reservations],
+            *_add_annotation_column(ACCOUNT_RESERVATION_COLUMNS, rows, reservations),
             [reservation.transfer for reservation in reservations],
         )
         print_table(*table, numbers=["amount", "left"])
     else:
         print_line("Nothing is reserved on this account.")
     print_staleness(read_at)
+
+
+def _add_annotation_column(
+    columns: Sequence[str], rows: list[list[str]], reservations: Sequence[StoredTransfer | OpenReservation]
+) -> tuple[Sequence[str], list[list[str]]]:
+    """Return a table with the reservations' annotations as a further column, if any reservation has one."""
+    if not any(cells := [format_metadata(reservation.annotations) for reservation in reservations]):
+        return columns, rows
+    return [*columns, "annotations"], [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
 
 
 def _format_account_reservation_row(server: Server, stored: StoredTransfer) -> list[str]:

@@ -39,6 +39,7 @@ from operations.common.transfer_display import (
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
 from operations.options.common import ID, ParsedParamType, stale_option, unless_subcommand, with_server_to_read
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
+from operations.options.owners import OWNER
 from operations.options.texts import (
     add_description_column,
     build_metadata_option,
@@ -173,6 +174,7 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
             require_applied("--only-refusals", is_applied=page.has_only_refusals or not request.only_refusals)
             require_applied("--flag and --caller", is_applied=page.is_audit_search or not is_audit_search(request))
+            require_applied("--owner", is_applied=page.is_filtered_by_owner or not request.owners)
             if request.annotations:
                 require_applied("--annotation", is_applied=all(item.annotations for item in page.transfers))
             responses.append(page)
@@ -187,6 +189,9 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
     is_stale = request.consistency.WhichOneof("level") == "stale"
     if not (missing_groups or is_stale or any(page.undecided for page in responses)):
         return TransferSearchResult(transfers, more_follow, [], "", read_at)
+    if any(page.is_filtered_by_owner for page in responses):  # The list of open transactions has no owners.
+        problem = "a search by owner cannot list them" * any(page.undecided for page in responses)
+        return TransferSearchResult(transfers, more_follow, sorted(missing_groups), problem, read_at)
     groups, cluster = sorted({point.group for point in read_at}), build_cluster_reader(server)
     try:
         transactions = (
@@ -287,7 +292,7 @@ FLAGS = [name.removeprefix("TRANSFER_FLAG_").lower().replace("_", "-") for name,
 
 MISSING_FILTER_MESSAGE = (
     "a filter is required: pass --reference, --account, --metadata, --annotation, --code, --flag, --caller, "
-    "--from or --to"
+    "--owner, --from or --to"
 )
 
 
@@ -329,6 +334,13 @@ def _parse_caller(text: str) -> str:
     type=ParsedParamType("name", _parse_caller),
     help="Show only transfers that this caller sent, such as client/shop.",
 )
+@click.option(
+    "--owner",
+    "owners",
+    type=OWNER,
+    multiple=True,
+    help="Show only transfers of this owner's accounts. May be repeated. A tenant gets its own by default.",
+)
 @click.option("--ledger", help="Show only transfers in this ledger (code or number).")
 @click.option(
     "--from", "start", type=PERIOD_BOUND, default=0, help="Earliest booking date, or time in UTC (inclusive)."
@@ -358,6 +370,7 @@ def transfers(
     codes: tuple[int, ...],
     flags: tuple[str, ...],
     caller: str | None,
+    owners: tuple[str, ...],
     ledger: str | None,
     start: date | int,
     end: date | int,
@@ -388,7 +401,7 @@ def transfers(
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
     has_text = any(references[0]) or metadata or annotations
-    if account is None and not (has_text or codes or flags or caller or from_ns or to_ns):
+    if account is None and not (has_text or codes or flags or caller or owners or from_ns or to_ns):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:
@@ -405,6 +418,7 @@ def transfers(
         codes=codes,
         flags=[f"TRANSFER_FLAG_{flag.upper().replace('-', '_')}" for flag in flags],
         caller=caller,
+        owners=owners,
         from_time=from_ns,
         to_time=to_ns,
         amount_min=_parse_amount_bound(server, ledger_number, least, "--min"),
@@ -461,7 +475,8 @@ def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) 
         "overrides": [", ".join(list_overrides(sum(stored.transfer.flags))) for stored in stored_transfers],
         "caller": [stored.asked_by for stored in stored_transfers],
         "annotations": [
-            "(redacted)" if stored.redacted else format_metadata(stored.annotations) for stored in stored_transfers
+            " ".join(filter(None, ("(redacted)" * stored.redacted, format_metadata(stored.annotations))))
+            for stored in stored_transfers
         ],
     }
     for column, cells in optional_columns.items():

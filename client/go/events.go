@@ -49,6 +49,9 @@ type EventQuery struct {
 	// Subscription is a name under which the engine stores the cursor. Cursor and From then apply only to the name's first
 	// use. One instance at a time receives events, and the others wait. An event is processed after its handler returns nil.
 	Subscription string
+	// Owners selects the events with an account of one of these owners, including accounts that are created later. A caller
+	// whose role covers only some owners gets those by default, unless it sets Accounts.
+	Owners []string
 }
 
 // Event is one change to the ledger, such as a posted transfer or a created account.
@@ -95,6 +98,8 @@ type Event struct {
 	Redacted bool
 	// Annotation is the change that a KindAnnotate reports, and otherwise nil.
 	Annotation *AnnotationRevision
+	// Owner is the owner that an account event gives its account, or empty.
+	Owner string
 
 	before cursor
 	// journalTime is when Group recorded the event, which is after BookedAt if another group booked the transfer.
@@ -197,6 +202,7 @@ func (c *Client) newEventStream(ctx context.Context, query EventQuery) (*eventSt
 		}
 		request.Ledgers = append(request.Ledgers, ledger.Number)
 	}
+	request.Owners = e.owners(query.Owners)
 	e.text("subscription", query.Subscription)
 	stream := &eventStream{client: c, request: request, idleMax: streamIdleFirst}
 	if query.Cursor != "" {
@@ -282,6 +288,9 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	if s.request.Entries && (!response.Entries || len(response.Sides) != len(events)) {
 		return nil, optionIgnored("requests for entries")
 	}
+	if len(s.request.Owners) > 0 && !response.IsFilteredByOwner {
+		return nil, optionIgnored("Owners")
+	}
 	texts := map[int]*pb.EventTexts{}
 	for _, text := range response.Texts {
 		texts[int(text.Event)] = text
@@ -347,7 +356,7 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	return events, nil
 }
 
-// addEventDetails gives decoded events their ids, callers, flags and annotations. EventOrigin in event.proto defines the ids.
+// addEventDetails gives decoded events their ids, callers, flags, owners and annotations. EventOrigin in event.proto defines the ids.
 func addEventDetails(events []Event, response *pb.SubscribeResponse) {
 	callers := append([]string{""}, response.Callers...)
 	for index := range events {
@@ -370,6 +379,11 @@ func addEventDetails(events []Event, response *pb.SubscribeResponse) {
 			if number := int(binary.LittleEndian.Uint16(response.AskedBy[2*index:])); number < len(callers) {
 				event.Caller = callers[number]
 			}
+		}
+	}
+	for _, owner := range response.Owners {
+		if int(owner.Event) < len(events) {
+			events[owner.Event].Owner = owner.Owner
 		}
 	}
 	for _, annotation := range response.Annotations {

@@ -41,6 +41,9 @@ type TransferQuery struct {
 	Flags TransferFlags
 	// Caller selects the transfers that this caller sent, such as "client/shop", or may have sent if their Caller is empty.
 	Caller string
+	// Owners selects the transfers with an account of one of these owners. A caller whose role covers only some owners gets
+	// those by default, unless it sets Account.
+	Owners []string
 }
 
 // AccountStatus is a status by which FindAccounts selects. An account can have several statuses at once.
@@ -106,6 +109,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		Annotations:   e.metadata(query.Annotations),
 		Flags:         encodeFlags[pb.TransferFlag](uint8(query.Flags)),
 		Caller:        e.text("caller", query.Caller),
+		Owners:        e.owners(query.Owners),
 	}
 	if isAuditSearch(request) && request.FromTime == 0 {
 		request.FromTime = 1 // Otherwise an older server would claim that the search has no filter.
@@ -142,6 +146,9 @@ func checkTransferFilters(request *pb.ListTransfersRequest, page *pb.ListTransfe
 	}
 	if isAuditSearch(request) && !page.IsAuditSearch {
 		return optionIgnored("the filters by flag and caller")
+	}
+	if len(request.Owners) > 0 && !page.IsFilteredByOwner {
+		return optionIgnored("Owners")
 	}
 	for _, stored := range page.Transfers {
 		if len(request.Annotations) > 0 && len(stored.Annotations) == 0 {

@@ -207,6 +207,8 @@ class Event(Extended, _Event):
     """Whether a redaction hides texts of this event, which an earlier delivery may have had."""
     annotation: AnnotationRevision | None = None
     """For ANNOTATE, the change of the transfer's annotations."""
+    owner: str = ""
+    """For an account event that gives the account its owner, that owner."""
 
     _journal_time: int = 0
     _origin: _Origin = _UNKNOWN_ORIGIN
@@ -309,6 +311,16 @@ class EventBatch:
         """The journal position of each event."""
         return _unpack_numbers("Q", self._answer.positions)
 
+    @property
+    def is_filtered_by_owner(self) -> bool:
+        """Whether the stream has only some owners' events, because of `owners` or because of the caller's roles."""
+        return self._answer.is_filtered_by_owner
+
+    def list_other_owners_accounts(self) -> set[bytes]:
+        """Return the debit and credit accounts in this batch that the stream's filter by owner does not match."""
+        records = zip(EVENT_RECORD.iter_unpack(self.packed), self._answer.owner_sides, strict=False)
+        return {fields[1 + bit] for fields, sides in records for bit in (0, 1) if not sides >> bit & 1}
+
     def parts(self, size: int) -> "Iterator[EventBatch]":
         """Split the batch into batches of at most `size` events, so that the first events can be delivered before the
         balances for all events have been read.
@@ -317,7 +329,7 @@ class EventBatch:
             yield self
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked", "annotations"):
+        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked", "annotations", "owners"):
             for extra_item in getattr(self._answer, name):
                 extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
@@ -329,6 +341,8 @@ class EventBatch:
                 positions=self._answer.positions[8 * start_index : 8 * end],
                 asked_by=self._answer.asked_by[2 * start_index : 2 * end],
                 sides=self._answer.sides[start_index:end],
+                owner_sides=self._answer.owner_sides[start_index:end],
+                is_filtered_by_owner=self.is_filtered_by_owner,
                 origins=self._answer.origins,
                 as_of=self.as_of if end == len(self) else 0,
             )
@@ -356,7 +370,7 @@ class EventBatch:
             yield from _list_entries(event, event_sides, place or Place(event.position, 0))
             place = Place(event.position + 1, event.journal_time)
 
-    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912 - a call per event would slow consumers down.
+    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912 - a call per event would be slow.
         names = ("", *self._answer.callers)
         requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
@@ -367,6 +381,7 @@ class EventBatch:
         changes = {item.event: signed(item.change) for item in self._answer.adjusted}
         booking_times = {item.event: item.time for item in self._answer.booked}
         annotations = {item.event: decode_annotation_revision(item.change) for item in self._answer.annotations}
+        owners = {item.event: item.owner for item in self._answer.owners}
         group, places_before, origin = self.group, self.before, _UNKNOWN_ORIGIN
         later_origins = [_Origin(item.position, item.cluster_id) for item in reversed(self._answer.origins)]
         for index, (fields, position, caller_number) in enumerate(records):
@@ -427,6 +442,8 @@ class EventBatch:
                 event.adjusted_by = changes[index]
             if annotations and index in annotations:
                 event.annotation = annotations[index]
+            if owners and index in owners:
+                event.owner = owners[index]
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))

@@ -28,8 +28,8 @@ AUDIT_FILTERS: Final = "the filters by flag and caller"
 class Search(TypedDict, total=False):
     """Keyword arguments of `find_transfers`. All given filters apply.
 
-    One of `account`, `reference`, `metadata`, `annotations`, `codes`, `flags`, `caller`, `from_time` and `to_time`
-    is required.
+    One of `account`, `reference`, `metadata`, `annotations`, `codes`, `flags`, `caller`, `owners`, `from_time` and
+    `to_time` is required.
     """
 
     account: Id
@@ -72,6 +72,8 @@ class Search(TypedDict, total=False):
     """Only transfers that this caller sent, such as "client/shop", or may have sent if `asked_by` is empty."""
     annotations: Mapping[str, str]
     """Only transfers whose current annotations contain all of these pairs."""
+    owners: Iterable[str]
+    """Only transfers with an account of one of these owners. A tenant that names no account gets its own by default."""
 
 
 class AccountSearch(TypedDict, total=False):
@@ -128,7 +130,7 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
         overdrawn=search.get("overdrawn"),
         balance_min=_encode_balance(search.get("balance_min"), "balance_min"),
         balance_max=_encode_balance(search.get("balance_max"), "balance_max"),
-        owners=_check_owners(search.get("owners", ())),
+        owners=check_owners(search.get("owners", ())),
     )
 
 
@@ -173,12 +175,13 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         raise invalid("reference is empty: pass a reference, or add an account to the search", "reference")
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
-    if "flags" in search or "caller" in search:
-        _add_audit_filters(request, search)
+    if "flags" in search or "caller" in search or "owners" in search:
+        _add_newer_filters(request, search)
     return request
 
 
-def _add_audit_filters(request: ListTransfersRequest, search: Search) -> None:
+def _add_newer_filters(request: ListTransfersRequest, search: Search) -> None:
+    request.owners.extend(check_owners(search.get("owners", ())))
     request.flags.extend(_check_flags(search.get("flags", ())))
     if "caller" in search:
         request.caller = _check_caller(search["caller"])
@@ -221,7 +224,8 @@ def _check_codes(codes: Iterable[int]) -> list[int]:
     return [whole(code, "codes", CODE_MAX) for code in codes]
 
 
-def _check_owners(owners: Iterable[str]) -> list[str]:
+def check_owners(owners: Iterable[str]) -> list[str]:
+    """Return the names in a filter by owner. Raise `InvalidItem` for an invalid filter."""
     names = list(owners) if isinstance(owners, Iterable) and not isinstance(owners, str) else [""]
     if not all(isinstance(name, str) and name for name in names):
         raise wrong_type(f'owners must be a list of names, such as ["cards"]; got {owners!r}', "owners")

@@ -24,6 +24,7 @@ from postingengine.faults import (
     invalid,
     wrong_type,
 )
+from postingengine.finding import check_owners
 from postingengine.ids import Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import ClientReader, Consistency
@@ -72,6 +73,9 @@ _STREAM_ENDED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server ende
 _NO_ENTRIES: Final = ErrorStatus(
     grpc.StatusCode.UNIMPLEMENTED, "the server runs a release without entry streams: upgrade it"
 )
+_NO_OWNERS: Final = ErrorStatus(
+    grpc.StatusCode.UNIMPLEMENTED, "the server runs a release that cannot filter events by owner: upgrade it"
+)
 _OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade the server"
 
 Begin: TypeAlias = str | Time | None
@@ -89,6 +93,11 @@ class Wanted(TypedDict, total=False):
     ledgers: Iterable[LedgerName]
     accounts: Iterable[Id]
     """Only events with one of these accounts on either side."""
+    owners: Iterable[str]
+    """Only events with an account of one of these owners, including accounts that are created later.
+
+    A caller whose role covers only some owners gets those by default, unless it names `accounts`.
+    """
     kinds: Iterable[EventKind]
     codes: Iterable[int]
     """Only events with one of these codes. An EXPIRE has the code of its reservation."""
@@ -102,7 +111,8 @@ class Wanted(TypedDict, total=False):
     balances: bool
     """Whether to add both accounts' balances after each transfer.
 
-    Each balance is a separate read, so this suits hundreds of events per second but not bulk load.
+    Each balance is a separate read, so this suits hundreds of events per second but not bulk load. A stream by owner
+    has only the balances of those owners' accounts.
     """
     subscription: str
     """A name under which the engine stores the cursor, so that the next subscriber with this name resumes there."""
@@ -135,7 +145,7 @@ class EventStreams:
         if any(isinstance(ledger, str) for ledger in ledgers):
             until_s = self._now_s() + self._timeout_s
             ledgers = [(await self._reads.codes.resolve(0, ledger, until_s))[1] for ledger in ledgers]
-        wanted["ledgers"] = ledgers
+        wanted["ledgers"], wanted["owners"] = ledgers, check_owners(wanted.get("owners", ()))
         name = wanted.get("subscription")
         if name is None:
             wait_s = wanted.get("wait_s", math.inf)
@@ -223,8 +233,9 @@ class EventStreams:
             return
         until_s = self._now_s() + wanted.get("wait_s", math.inf)
         transfers = [event for event in batch if event.kind in TRANSFER_EVENT_KINDS]
+        others = batch.list_other_owners_accounts()
         lookups = [
-            *{(account_id, event.timestamp) for event in transfers for account_id in (event.debit, event.credit)}
+            *{(account, event.timestamp) for event in transfers for account in {event.debit, event.credit} - others}
         ]
         remaining_lookups, balances = iter(lookups), dict[tuple[bytes, int], int]()
 
@@ -376,6 +387,8 @@ async def _stream_responses(
             response, packed = read_answer(data)
             if request.entries and not response.entries:
                 raise AttemptFailed(_NO_ENTRIES)
+            if request.owners and not response.is_filtered_by_owner:
+                raise AttemptFailed(_NO_OWNERS)
             yield response, packed
     except grpc.aio.AioRpcError as error:
         status = endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)
@@ -404,6 +417,7 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
         codes=_integer_filter(wanted, "codes", CODE_MAX),
         with_refusals=wanted.get("refusals", False),
         entries=wanted.get("entries", False),
+        owners=check_owners(wanted.get("owners", ())),
     )
     if request.entries and (request.with_refusals or not TRANSFER_EVENT_KINDS.issuperset(request.kinds)):
         raise invalid("refusals and changes of accounts or settings have no entries: read them as events", "entries")

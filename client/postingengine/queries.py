@@ -312,6 +312,8 @@ class Queries(ABC):
                 raise option_ignored("only_refusals")
             if is_audit_search(request) and not page.is_audit_search:
                 raise option_ignored(AUDIT_FILTERS)
+            if "owners" in search and request.owners and not page.is_filtered_by_owner:
+                raise option_ignored("owners")
             matches = page.transfers[:]
             if "annotations" in search and request.annotations and not all(item.annotations for item in matches):
                 raise option_ignored("annotations")

@@ -372,6 +372,7 @@ class Client:
     holds = _iterate_items(Queries.hold_pages, Queries.holds)
     history = _run_in_caller_thread(Queries.history)
     chain = _run_in_caller_thread(Queries.chain)
+    granted_owners = _run_on_loop(AsyncClient.granted_owners)
     days = _run_on_loop(AsyncClient.days)
     close_day = _run_on_loop(AsyncClient.close_day)
     day_report = _run_on_loop(AsyncClient.day_report)

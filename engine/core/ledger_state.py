@@ -330,7 +330,7 @@ class LedgerState:
         self.was_restored = False
         """True if a restore or a promotion may have lost id claims. Any thread may read it."""
         self.cursors: tuple[SubscriptionCursor, ...] = ()
-        """The cursors of the named subscriptions, sorted by name."""
+        """The cursors of the named subscriptions, in the order of their `sort_key`."""
         self.pending_cutover: PendingCutover | None = None
         """The resharding cutover that this group is waiting for, if any."""
         self.day_ends: DayEnds | None = None

@@ -9,6 +9,9 @@ two guarantees:
 - A ledger that some group does not know yet holds no money anywhere.
 """
 
+import re
+from bisect import bisect_left, insort
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 import msgspec
@@ -35,10 +38,15 @@ from engine.exit_codes import EngineStopped, ExitCode
 # publishes no event. A replica restores the cursors from the last checkpoint and the journal blocks after it.
 
 SUBSCRIPTIONS_MAX: Final = 100
+"""The most shared subscriptions, and the most private subscriptions of one caller."""
+PRIVATE_SUBSCRIPTIONS_MAX: Final = 40_000
+"""The most private subscriptions of all callers. Both limits decide the effect of log records, so they are fixed."""
+PRIVATE_SUFFIX: Final = re.compile(r"~[0-9a-f]{16}\Z")
+"""The end of the stored name of a private subscription, which is a digest of its caller's name."""
 NAME_CHARACTERS_MAX: Final = 64
 
 
-class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The position in one group's journal at which a named subscription resumes."""
 
     subscription: str
@@ -46,6 +54,13 @@ class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """The journal position of the next event to deliver."""
     before_ns: int
     """The booking time of the journal row before `position`, used to verify that the cursor belongs to this journal."""
+    caller: str = ""
+    """The caller's name without the cluster's id. It needs log record version 22, and is empty without roles."""
+
+    @property
+    def sort_key(self) -> tuple[bool, str]:
+        """Whether the cursor counts as private, and its name. A cursor without a caller counts as shared."""
+        return bool(self.caller and PRIVATE_SUFFIX.search(self.subscription)), self.subscription
 
 
 class SaveCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="keep place"):
@@ -63,20 +78,47 @@ class DeleteCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 CursorChange: TypeAlias = SaveCursor | DeleteCursor
 
 
+_get_sort_key: Final = attrgetter("sort_key")
+
+
+def list_shared_cursors(cursors: tuple[SubscriptionCursor, ...]) -> tuple[SubscriptionCursor, ...]:
+    """Return the cursors that count as shared, which come first, without reading the private cursors."""
+    if not (cursors and cursors[-1].caller):
+        return cursors
+    return cursors[: bisect_left(cursors, (True, ""), key=_get_sort_key)]
+
+
+def find_cursor_index(cursors: tuple[SubscriptionCursor, ...], name: str) -> int | None:
+    """Return the index of a subscription's cursor, or None if there is none."""
+    for is_private in (False, True):
+        index = bisect_left(cursors, (is_private, name), key=_get_sort_key)
+        if index < len(cursors) and cursors[index].subscription == name:
+            return index
+    return None
+
+
 def apply_cursor_change(
     cursors: tuple[SubscriptionCursor, ...], change: CursorChange
 ) -> tuple[SubscriptionCursor, ...]:
-    """Return the subscription cursors, sorted by name, after one is saved or deleted.
+    """Return the subscription cursors, in the order of their `sort_key`, after one is saved or deleted.
 
-    A new subscription is ignored if the list is full.
+    A new subscription is ignored if there is no room for its kind.
     """
     name = change.subscription if isinstance(change, DeleteCursor) else change.place.subscription
-    other_cursors = [cursor for cursor in cursors if cursor.subscription != name]
-    if isinstance(change, DeleteCursor):
-        return tuple(other_cursors)
-    if len(other_cursors) >= SUBSCRIPTIONS_MAX:
-        return cursors
-    return tuple(sorted([*other_cursors, change.place], key=lambda cursor: cursor.subscription))
+    updated, shared_count = list(cursors), len(list_shared_cursors(cursors))
+    if (index := find_cursor_index(cursors, name)) is not None:
+        del updated[index]
+    if isinstance(change, SaveCursor):
+        is_private, _ = change.place.sort_key
+        is_full = (
+            len(cursors) - shared_count >= PRIVATE_SUBSCRIPTIONS_MAX
+            if is_private
+            else shared_count >= SUBSCRIPTIONS_MAX
+        )
+        if is_full and index is None:
+            return cursors
+        insort(updated, change.place, key=_get_sort_key)
+    return tuple(updated)
 
 
 TIME_NS_MAX: Final = (1 << 64) - 1

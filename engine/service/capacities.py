@@ -6,7 +6,7 @@ from engine.core.accounts.limit_zones import ZONES_MAX
 from engine.core.bounds import GROUPS_MAX, LEDGERS_MAX
 from engine.core.business_days import HOLIDAYS_MAX
 from engine.core.roles import GRANTS_MAX
-from engine.core.settings_change import SUBSCRIPTIONS_MAX
+from engine.core.settings_change import PRIVATE_SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_MAX, list_shared_cursors
 from engine.rpc.process.capacities import Capacity
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.table_limits import TableRows
@@ -18,7 +18,10 @@ def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:
     if not state.is_source_copy:  # A new group's tables still describe its source group.
         yield from map(Capacity, TableRows._fields, budget.used, budget.limits)
     yield Capacity("time_zones", len(state.zones), ZONES_MAX)
-    yield Capacity("named_subscriptions", len(state.cursors), SUBSCRIPTIONS_MAX)
+    shared_count = len(list_shared_cursors(state.cursors))
+    yield Capacity("named_subscriptions", shared_count, SUBSCRIPTIONS_MAX)
+    if private_count := len(state.cursors) - shared_count:
+        yield Capacity("private_subscriptions", private_count, PRIVATE_SUBSCRIPTIONS_MAX)
     if (settings := state.settings) is not None:
         yield Capacity("ledgers", len(settings.ledgers), LEDGERS_MAX)
         yield Capacity("groups", len({slot_range.group for slot_range in settings.slots}), GROUPS_MAX)

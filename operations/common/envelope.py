@@ -102,7 +102,7 @@ def build_event_data(event: Event) -> dict[str, object]:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
             for side, limits in get_changed_limits(event).items():
                 fields[side] = {name: None if limit is None else str(limit) for name, limit in limits.items()}
-            fields |= get_changed_controls(event, str)
+            fields |= get_changed_controls(event, str) | ({"owner": event.owner} if event.owner else {})
         else:
             fields |= {
                 "id": id_text(event.id),

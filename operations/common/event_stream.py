@@ -17,6 +17,8 @@ from postingengine.subscriptions import TAKEN
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
+NAMES_SHOWN_MAX: Final = 100
+
 
 def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
     """Merge the groups' events in time order, up to each group's journal position in `end`.
@@ -119,11 +121,11 @@ def describe_missing_subscription(server: Server, name: str) -> str:
 
     Raises `EngineStopped`.
     """
-    response = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
+    response = server.call(server.admin.DescribeCluster, DescribeClusterRequest(private_suffix=""))
     names = sorted({cursor.subscription for group in response.groups for cursor in group.subscriptions})
     if name in names:
         return ""
-    return f"the cluster has no subscription {name}; it has {', '.join(names) or 'none'}"
+    return f"the cluster has no subscription {name}; it has {', '.join(names[:NAMES_SHOWN_MAX]) or 'none'}"
 
 
 def forget_subscription(server: Server, name: str) -> str:
@@ -196,13 +198,18 @@ def translate_stream_faults(server: Server) -> Iterator[None]:
         ) from fault
 
 
+def select_scope(filters: Wanted) -> Wanted:
+    """Return the filters that a limited caller needs for any stream, even if it only reads the end of the journal."""
+    return Wanted(
+        ledgers=filters.get("ledgers", ()), accounts=filters.get("accounts", ()), owners=filters.get("owners", ())
+    )
+
+
 def find_cursors(client: Client, cluster: ClusterReader, time_ns: int | None, filters: Wanted) -> dict[int, Place]:
     """Return each group's cursor at a time, or at the end of its journal. An unavailable group's has `was_away`."""
 
     def read(*groups: int) -> dict[int, Place]:
-        # The caller may be allowed to read only these ledgers and accounts.
-        ledgers, accounts = filters.get("ledgers", ()), filters.get("accounts", ())
-        with closing(client.event_batches(time_ns, groups=groups, ledgers=ledgers, accounts=accounts)) as batches:
+        with closing(client.event_batches(time_ns, **select_scope(filters) | Wanted(groups=groups))) as batches:
             return dict(next(batches).places)
 
     cursors, undescribed = read(), {group.group for group in cluster.undescribed_groups}

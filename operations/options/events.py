@@ -10,6 +10,7 @@ import click
 from operations.common.connection import Server
 from operations.common.values import parse_time
 from operations.options.common import ID, Command, ParsedParamType
+from operations.options.owners import event_owners_option
 from postingengine import EventKind
 from postingengine.events import places_of
 from postingengine.following import TRANSFER_EVENT_KINDS, Wanted
@@ -31,6 +32,7 @@ class EventFilterOptions(TypedDict):
 
     begin: str | int | None
     accounts: tuple[bytes, ...]
+    owners: tuple[str, ...]
     ledgers: tuple[str, ...]
     kinds: tuple[str, ...]
     refusals: bool
@@ -53,6 +55,7 @@ def with_event_filter(from_help: str) -> Callable[[Command], Command]:
             multiple=True,
             help="Include only events of this account. May be repeated.",
         ),
+        event_owners_option,
         click.option(
             "--ledger",
             "ledgers",
@@ -95,6 +98,7 @@ def build_event_filter(server: Server, chosen: EventFilterOptions, subscription:
         ledgers=[server.ledger(ledger).number for ledger in chosen["ledgers"]],
         kinds=[EventKind[kind.upper().replace("-", "_")] for kind in chosen["kinds"]],
         accounts=chosen["accounts"],
+        owners=chosen["owners"],
         refusals=chosen["refusals"],
         balances=chosen["balances"],
         entries=chosen["entries"],

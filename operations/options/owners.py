@@ -20,3 +20,10 @@ OWNER: Final = _OwnerType()
 owners_option = click.option(
     "--owner", "owners", type=OWNER, multiple=True, help="Only the accounts of this owner. May be repeated."
 )
+event_owners_option = click.option(
+    "--owner",
+    "owners",
+    type=OWNER,
+    multiple=True,
+    help="Include only events of this owner's accounts. May be repeated. A tenant gets its own by default.",
+)

@@ -1,8 +1,11 @@
 """The router's AdminService: cluster-wide status and settings, and leadership and membership changes of a group."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
+
+import grpc
 
 from engine.config import LimitsConfig
 from engine.rpc import faults
@@ -13,6 +16,7 @@ from engine.rpc.process.process import installed_version
 from engine.rpc.security.callers import get_caller_identity
 from postingengine.v1 import admin_service_pb2 as messages
 from router.admin.cluster_status import ClusterStatusReader
+from router.admin.replicas import add_private_cursors, now_s
 from router.admin.settings import ClusterSettingsHandlers
 from router.directory import ClusterDirectory
 from router.reading.fan_out import ADMIN_METHOD_PREFIX, CallerContext
@@ -68,6 +72,11 @@ class AdminHandlers:
         self, request: messages.DescribeClusterRequest, caller: CallerContext
     ) -> messages.DescribeClusterResponse:
         description = await self._status_reader.describe(request, caller)
+        for group in description.groups if request.HasField("private_suffix") else ():
+            if group.omits_subscriptions:
+                client, timeout_s = self._directory.client(group.group), max(0.0, caller.deadline_s - now_s()) / 2
+                with suppress(grpc.aio.AioRpcError):  # The description then says that it omits subscriptions.
+                    await add_private_cursors(description, client, client.leader, request.private_suffix, timeout_s)
         description.router_version = VERSION
         description.router_capacities.extend(build_capacity_messages(self._list_capacities()))
         return description

@@ -197,6 +197,7 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
     if reports := [report for status in ranked_statuses if (report := find_group(status.description, status.group))]:
         merged_group.accounts, merged_group.open_reservations = reports[0].accounts, reports[0].open_reservations
         merged_group.subscriptions.extend(reports[0].subscriptions)
+        merged_group.omits_subscriptions = reports[0].omits_subscriptions
         merged_group.leader = next((report.leader for report in reports if report.leader), "")
     # An isolated replica underestimates its lag.
     commit_index = max((member.commit_index for member in merged_group.replicas), default=0)

@@ -10,8 +10,9 @@ import msgspec
 from engine.core.roles import Roles, decode_roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
-from engine.rpc.groups.group_client import GroupClient
+from engine.rpc.groups.group_client import DESCRIBE_CLUSTER, GroupClient
 from postingengine.v1.admin_service_pb2 import (
+    DescribeClusterRequest,
     DescribeClusterResponse,
     GroupDescription,
     ReplicaDescription,
@@ -145,6 +146,22 @@ def read_roles(description: DescribeClusterResponse, *, with_grants: bool = True
         return decode_roles(summary or description.roles_with_owners or description.roles)
     except msgspec.DecodeError:
         return None
+
+
+async def add_private_cursors(
+    description: DescribeClusterResponse, client: GroupClient, address: str, suffix: str, timeout_s: float
+) -> None:
+    """Add the private subscriptions with a suffix that a description omits for one group, as a replica reports them.
+
+    Raises `grpc.aio.AioRpcError`.
+    """
+    if (group := find_group(description, client.group)) is not None and group.omits_subscriptions:
+        request = DescribeClusterRequest(private_suffix=suffix, known_roles_version=GroupClient.known_roles_version)
+        data = await client.call_replica(address, DESCRIBE_CLUSTER, request.SerializeToString(), timeout_s)
+        if (complete := find_group(DescribeClusterResponse.FromString(data), client.group)) is not None:
+            del group.subscriptions[:]
+            group.subscriptions.extend(complete.subscriptions)
+            group.omits_subscriptions = False
 
 
 def find_group(description: DescribeClusterResponse | None, group: int) -> GroupDescription | None:

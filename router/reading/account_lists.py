@@ -46,6 +46,9 @@ class GeneralSearch(Protocol):
     ) -> ListTransfersResponse:
         """Merge the pages of all relevant groups into one page of transfers."""
 
+    async def list_by_owner(self, request: ListTransfersRequest, caller: CallerContext) -> ListTransfersResponse:
+        """Return a page of a search with a filter by owner."""
+
     async def apply_coordinator_records(
         self, transfers: list[StoredTransfer], query: ListTransfersRequest, caller: CallerContext, snapshot_ns: int
     ) -> tuple[list[StoredTransfer], set[int]]:
@@ -74,9 +77,11 @@ class AccountListRouter:
         """Request the pages of a batch from the accounts' home groups."""
         requests = list[tuple[bytes, GroupRequest]]()
         for read, query in zip(reads, queries, strict=True):
-            request = None if self._reading.is_in_split_map(query.account) else build_home_request(query, read.request)
+            is_general = query.owners or self._reading.is_in_split_map(query.account)
+            request = None if is_general else build_home_request(query, read.request)
             if request is None:
-                self._batches.continue_alone(read, partial(self._search.list_transfers, query))
+                search = self._search.list_by_owner if query.owners else self._search.list_transfers
+                self._batches.continue_alone(read, partial(search, query))
             else:
                 requests.append((query.account, (read, request, query)))
         self._batches.send_to_homes("ListTransfers", requests, self._receive_page)

@@ -24,6 +24,7 @@ from engine.rpc.reads.home_records import CLOCK_SKEW_NS_MAX, has_passed, is_know
 from engine.rpc.reads.queue import PAGES
 from engine.rpc.reads.read_checks import require_search_filter
 from engine.rpc.reads.state_filter import parse_state_filter
+from engine.rpc.security.owner_directory import OwnerDirectory
 from postingengine.amounts import uint128, unsigned
 from postingengine.finding import is_audit_search, keep_filtered
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
@@ -38,6 +39,7 @@ from router.admin.merge_responses import (
     to_group_record,
 )
 from router.directory import ClusterDirectory
+from router.owner_filter.search import OwnerSearch
 from router.reading.account_lists import AccountListRouter, rewind_reservation
 from router.reading.audit_search import replace_recovery_callers
 from router.reading.chains import get_chain, order_refused_legs
@@ -141,6 +143,9 @@ _MISSED: Final = b"?"
 class SearchHandlers:
     """Serves the searches that can span groups, and presents their results as one list."""
 
+    owners: OwnerDirectory
+    """The owners of accounts, for filters by owner. The server sets them after it has created the read handlers."""
+
     def __init__(self, directory: ClusterDirectory, limits: LimitsConfig, reading: ReadHandlers) -> None:
         """Create the handlers for the groups in `directory`."""
         self._directory, self._limits, self._reading = directory, limits, reading
@@ -160,6 +165,13 @@ class SearchHandlers:
         }
 
     # ---- Transfers ----
+
+    async def list_by_owner(
+        self, request: finding_pb2.ListTransfersRequest, caller: CallerContext
+    ) -> finding_pb2.ListTransfersResponse:
+        """Return a page of a search with a filter by owner."""
+        list_page = partial(self.list_transfers, caller=caller)
+        return await OwnerSearch(request, self.owners, list_page, _remove_transfer_ids).read_page(caller.deadline_s)
 
     async def list_transfers(
         self, request: finding_pb2.ListTransfersRequest, caller: CallerContext, *, is_split: bool = False
@@ -760,6 +772,19 @@ def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _Tra
         return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in cursors}
     short_cursors = split_token_state(state, tuple[TokenCursorKey, str, Literal[0], bool])
     return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in short_cursors}
+
+
+def _remove_transfer_ids(request: finding_pb2.ListTransfersRequest) -> str:
+    """Return a request's page token without any transfer's id. The next page may then repeat transfers."""
+    query = deepcopy(request)
+    query.with_refusals |= query.only_refusals
+    resolve_search_reference(query)
+    arguments = token_arguments(query)
+    cursors = {
+        group: cursor if cursor.last_id == _MISSED else cursor._replace(last_id=b"")
+        for group, cursor in _decode_cursors(query.page_token, arguments).items()
+    }
+    return make_token(arguments, _pack_cursors(cursors))
 
 
 def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:

@@ -7,6 +7,7 @@ from typing import Final
 import grpc
 
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
+from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import CreateAccountsResponse, ListEntriesResponse, UpdateAccountsResponse
 from postingengine.v1.totals_pb2 import GetTotalsResponse
@@ -17,7 +18,8 @@ NEWER_RESPONSE_FIELDS: Final = {
     "CreateAccounts": (CreateAccountsResponse, ["knows_controls", "knows_owners"]),
     "UpdateAccounts": (UpdateAccountsResponse, ["knows_controls", "knows_owners"]),
     "ListAccounts": (ListAccountsResponse, ["is_filtered_by_state"]),
-    "ListTransfers": (ListTransfersResponse, ["has_only_refusals", "is_audit_search"]),
+    "ListTransfers": (ListTransfersResponse, ["has_only_refusals", "is_audit_search", "is_filtered_by_owner"]),
+    "Subscribe": (SubscribeResponse, ["is_filtered_by_owner"]),
     "ListEntries": (ListEntriesResponse, ["is_newest_first"]),
     "GetTotals": (GetTotalsResponse, ["knows_lines", "codes", "levels"]),
 }

@@ -118,14 +118,15 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
     """
     if query.side is not None and query.account is None:
         raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
-    is_scan = query.code or query.flag or query.caller or query.from_time or query.to_time
+    is_scan = query.code or query.flag or query.caller or query.owner or query.from_time or query.to_time
     if not (query.account or query.reference or query.metadata or query.annotation or is_scan):
-        message = "or reference, metadata, annotation, code, flag, caller, from or to is required"
+        message = "or reference, metadata, annotation, code, flag, caller, owner, from or to is required"
         raise invalid_field("account", message, "FIELD_MISSING")
     dates = await RequestDates.load(call.session, query.calendar)
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,
+        "owners": query.owner,
         "from_time": dates.parse_bound(query.from_time, "from"),
         "to_time": dates.parse_bound(query.to_time, "to"),
         "refusals": query.refusals,

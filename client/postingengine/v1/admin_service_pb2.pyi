@@ -134,7 +134,7 @@ class StandbyPlace(_message.Message):
     def __init__(self, has_until: _Optional[int] = ..., behind_ms: _Optional[int] = ..., stays: _Optional[str] = ...) -> None: ...
 
 class GroupDescription(_message.Message):
-    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions", "source_group", "pinned_accounts")
+    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions", "omits_subscriptions", "source_group", "pinned_accounts")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -142,6 +142,7 @@ class GroupDescription(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     OPEN_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    OMITS_SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_GROUP_FIELD_NUMBER: _ClassVar[int]
     PINNED_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     group: int
@@ -151,21 +152,24 @@ class GroupDescription(_message.Message):
     accounts: int
     open_reservations: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionPlace]
+    omits_subscriptions: bool
     source_group: int
     pinned_accounts: bytes
-    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ..., source_group: _Optional[int] = ..., pinned_accounts: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ..., omits_subscriptions: _Optional[bool] = ..., source_group: _Optional[int] = ..., pinned_accounts: _Optional[bytes] = ...) -> None: ...
 
 class SubscriptionPlace(_message.Message):
-    __slots__ = ("subscription", "position", "behind", "time")
+    __slots__ = ("subscription", "position", "behind", "time", "caller")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     position: int
     behind: int
     time: int
-    def __init__(self, subscription: _Optional[str] = ..., position: _Optional[int] = ..., behind: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+    caller: str
+    def __init__(self, subscription: _Optional[str] = ..., position: _Optional[int] = ..., behind: _Optional[int] = ..., time: _Optional[int] = ..., caller: _Optional[str] = ...) -> None: ...
 
 class UnreachableGroup(_message.Message):
     __slots__ = ("group", "fault", "last_heard_ms", "last_accounts", "last_open_reservations", "last_applied_index")
@@ -184,16 +188,18 @@ class UnreachableGroup(_message.Message):
     def __init__(self, group: _Optional[int] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., last_accounts: _Optional[int] = ..., last_open_reservations: _Optional[int] = ..., last_applied_index: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterRequest(_message.Message):
-    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch", "known_roles_version")
+    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch", "known_roles_version", "private_suffix")
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     KNOWN_ROLES_VERSION_FIELD_NUMBER: _ClassVar[int]
+    PRIVATE_SUFFIX_FIELD_NUMBER: _ClassVar[int]
     return_partial_success: bool
     patience_ms: int
     known_placement_epoch: int
     known_roles_version: int
-    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ..., known_roles_version: _Optional[int] = ...) -> None: ...
+    private_suffix: str
+    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ..., known_roles_version: _Optional[int] = ..., private_suffix: _Optional[str] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
     __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "roles_with_owners", "roles_summary", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
@@ -248,8 +254,15 @@ class ListOpenRequest(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[int]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenReservation(_message.Message):
-    __slots__ = ("id", "debit_account", "credit_account", "ledger", "amount", "remaining", "timestamp", "deadline", "age_ns", "group", "position", "decider", "code", "reference", "reference_text", "description", "metadata")
+    __slots__ = ("id", "debit_account", "credit_account", "ledger", "amount", "remaining", "timestamp", "deadline", "age_ns", "group", "position", "decider", "code", "reference", "reference_text", "description", "metadata", "annotations")
     class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class AnnotationsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -273,6 +286,7 @@ class OpenReservation(_message.Message):
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    ANNOTATIONS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     debit_account: bytes
     credit_account: bytes
@@ -290,7 +304,8 @@ class OpenReservation(_message.Message):
     reference_text: str
     description: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., timestamp: _Optional[int] = ..., deadline: _Optional[int] = ..., age_ns: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., decider: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    annotations: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., timestamp: _Optional[int] = ..., deadline: _Optional[int] = ..., age_ns: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., decider: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., annotations: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class OpenLeg(_message.Message):
     __slots__ = ("id", "kind", "debit_account", "credit_account", "ledger", "amount", "debit_group", "credit_group", "code", "reference", "reference_text", "description", "metadata")

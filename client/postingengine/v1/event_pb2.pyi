@@ -63,7 +63,7 @@ class GroupPosition(_message.Message):
     def __init__(self, group: _Optional[int] = ..., position: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries")
+    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries", "owners")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class SubscribeRequest(_message.Message):
     CODES_FIELD_NUMBER: _ClassVar[int]
     WITH_REFUSALS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     begin: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     from_time: int
@@ -82,27 +83,32 @@ class SubscribeRequest(_message.Message):
     codes: _containers.RepeatedScalarFieldContainer[int]
     with_refusals: bool
     entries: bool
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ...) -> None: ...
+    owners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class KeepPlaceRequest(_message.Message):
-    __slots__ = ("subscription", "action", "instance", "places", "ledgers")
+    __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     PLACES_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    PRIVATE_NAME_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     action: SubscriptionAction
     instance: bytes
     places: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     ledgers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
+    private_name: str
+    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ..., private_name: _Optional[str] = ...) -> None: ...
 
 class KeepPlaceResponse(_message.Message):
-    __slots__ = ("places",)
+    __slots__ = ("places", "stored_name")
     PLACES_FIELD_NUMBER: _ClassVar[int]
+    STORED_NAME_FIELD_NUMBER: _ClassVar[int]
     places: _containers.RepeatedCompositeFieldContainer[GroupPosition]
-    def __init__(self, places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ...) -> None: ...
+    stored_name: str
+    def __init__(self, places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., stored_name: _Optional[str] = ...) -> None: ...
 
 class RequestedAmount(_message.Message):
     __slots__ = ("event", "amount")
@@ -171,6 +177,14 @@ class EventControls(_message.Message):
     changes: _account_pb2.ControlChanges
     def __init__(self, event: _Optional[int] = ..., changes: _Optional[_Union[_account_pb2.ControlChanges, _Mapping]] = ...) -> None: ...
 
+class EventOwner(_message.Message):
+    __slots__ = ("event", "owner")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    owner: str
+    def __init__(self, event: _Optional[int] = ..., owner: _Optional[str] = ...) -> None: ...
+
 class EventOrigin(_message.Message):
     __slots__ = ("position", "cluster_id")
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -188,7 +202,7 @@ class EventAnnotation(_message.Message):
     def __init__(self, event: _Optional[int] = ..., change: _Optional[_Union[_annotation_pb2.AnnotationRevision, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "annotations", "origins")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "annotations", "origins", "owners", "is_filtered_by_owner", "owner_sides")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -207,6 +221,9 @@ class SubscribeResponse(_message.Message):
     SIDES_FIELD_NUMBER: _ClassVar[int]
     ANNOTATIONS_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
+    IS_FILTERED_BY_OWNER_FIELD_NUMBER: _ClassVar[int]
+    OWNER_SIDES_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -225,4 +242,7 @@ class SubscribeResponse(_message.Message):
     sides: bytes
     annotations: _containers.RepeatedCompositeFieldContainer[EventAnnotation]
     origins: _containers.RepeatedCompositeFieldContainer[EventOrigin]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., annotations: _Optional[_Iterable[_Union[EventAnnotation, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ...) -> None: ...
+    owners: _containers.RepeatedCompositeFieldContainer[EventOwner]
+    is_filtered_by_owner: bool
+    owner_sides: bytes
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., annotations: _Optional[_Iterable[_Union[EventAnnotation, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ..., owners: _Optional[_Iterable[_Union[EventOwner, _Mapping]]] = ..., is_filtered_by_owner: _Optional[bool] = ..., owner_sides: _Optional[bytes] = ...) -> None: ...

@@ -27,7 +27,7 @@ ACCOUNT_STATUS_DEBITS_BLOCKED: AccountStatus
 ACCOUNT_STATUS_CREDITS_BLOCKED: AccountStatus
 
 class ListTransfersRequest(_message.Message):
-    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers", "only_refusals", "annotations", "flags", "caller")
+    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers", "only_refusals", "annotations", "flags", "caller", "owners")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,7 @@ class ListTransfersRequest(_message.Message):
     ANNOTATIONS_FIELD_NUMBER: _ClassVar[int]
     FLAGS_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     reference: bytes
     ledger: int
@@ -92,10 +93,11 @@ class ListTransfersRequest(_message.Message):
     annotations: _containers.ScalarMap[str, str]
     flags: _containers.RepeatedScalarFieldContainer[_transfer_pb2.TransferFlag]
     caller: str
-    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_refusals: _Optional[bool] = ..., annotations: _Optional[_Mapping[str, str]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., caller: _Optional[str] = ...) -> None: ...
+    owners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_refusals: _Optional[bool] = ..., annotations: _Optional[_Mapping[str, str]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., caller: _Optional[str] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListTransfersResponse(_message.Message):
-    __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided", "is_split", "has_only_refusals", "is_audit_search")
+    __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided", "is_split", "has_only_refusals", "is_audit_search", "is_filtered_by_owner")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +106,7 @@ class ListTransfersResponse(_message.Message):
     IS_SPLIT_FIELD_NUMBER: _ClassVar[int]
     HAS_ONLY_REFUSALS_FIELD_NUMBER: _ClassVar[int]
     IS_AUDIT_SEARCH_FIELD_NUMBER: _ClassVar[int]
+    IS_FILTERED_BY_OWNER_FIELD_NUMBER: _ClassVar[int]
     transfers: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.StoredTransfer]
     next_page_token: str
     read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
@@ -112,7 +115,8 @@ class ListTransfersResponse(_message.Message):
     is_split: bool
     has_only_refusals: bool
     is_audit_search: bool
-    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ..., is_split: _Optional[bool] = ..., has_only_refusals: _Optional[bool] = ..., is_audit_search: _Optional[bool] = ...) -> None: ...
+    is_filtered_by_owner: bool
+    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ..., is_split: _Optional[bool] = ..., has_only_refusals: _Optional[bool] = ..., is_audit_search: _Optional[bool] = ..., is_filtered_by_owner: _Optional[bool] = ...) -> None: ...
 
 class ListAccountsRequest(_message.Message):
     __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers", "statuses", "overdrawn", "balance_min", "balance_max", "owners")

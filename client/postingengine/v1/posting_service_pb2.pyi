@@ -278,9 +278,11 @@ class ListLedgersRequest(_message.Message):
     def __init__(self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListLedgersResponse(_message.Message):
-    __slots__ = ("ledgers", "next_page_token")
+    __slots__ = ("ledgers", "next_page_token", "caller_owners")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CALLER_OWNERS_FIELD_NUMBER: _ClassVar[int]
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     next_page_token: str
-    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    caller_owners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., caller_owners: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -123,6 +123,7 @@ interface TransfersPage extends Page {
   transfers: FoundMessage[];
   hasOnlyRefusals: boolean;
   isAuditSearch: boolean;
+  isFilteredByOwner: boolean;
   readAt: ReadPointMessage[];
 }
 
@@ -521,6 +522,7 @@ export class PostingClient {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(search), ...pageMessage(start) })) {
       requireApplied("onlyRefusals", search.onlyRefusals, page.hasOnlyRefusals);
       requireApplied("the filters by flag and caller", isAuditSearch(search), page.isAuditSearch);
+      requireApplied("owners", (search.owners ?? []).length > 0, page.isFilteredByOwner);
       const hasAnnotations = page.transfers.every(({ annotationsVersion }) => annotationsVersion > 0);
       requireApplied("annotations", Object.keys(search.annotations ?? {}).length > 0, hasAnnotations);
       yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken, ...markUnordered(...page.readAt) };

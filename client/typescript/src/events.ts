@@ -3,7 +3,7 @@
 import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
 import { type Halves, signed, unsigned } from "./amounts.js";
 import { type AnnotationRevision, type AnnotationRevisionMessage, decodeAnnotationRevision } from "./annotations.js";
-import { line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
+import { line, oneOf, ownersMessage, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { nameOf, tookEffect } from "./contract.js";
 import { type ControlChanges, type ControlChangesMessage, controlsOf } from "./controls.js";
 import { bytesOf, idIfAny, idOf } from "./ids.js";
@@ -32,6 +32,11 @@ export interface Following<Kind extends string = EventKind> {
   ledgers?: readonly number[];
   /** Only events with one of these accounts on either side. */
   accounts?: readonly string[];
+  /**
+   * Only events with an account of one of these owners, including accounts that are created later. A caller whose role
+   * covers only some owners gets those by default, unless it names `accounts`.
+   */
+  owners?: readonly string[];
   kinds?: readonly Kind[];
   codes?: readonly number[];
   /** Whether to include refused requests. */
@@ -62,6 +67,8 @@ export interface Event<Kind extends string = EventKind> extends Texts {
   redacted?: boolean;
   /** For ANNOTATE, the change of the annotations of the transfer `followed`. */
   annotation?: AnnotationRevision;
+  /** The owner that an account event gives its account. */
+  owner?: string;
   /** The id of the transfer or of the created account. For EXPIRE, the id of the reservation. */
   id: string;
   /** The cursor that resumes after this event. Store it with the result of your work. */
@@ -134,12 +141,15 @@ export interface SubscribeMessage {
   limits: ({ event: number } & SidesMessage)[];
   controls: { event: number; changes: ControlChangesMessage }[];
   annotations: { event: number; change: AnnotationRevisionMessage }[];
+  owners: { event: number; owner: string }[];
+  isFilteredByOwner: boolean;
+  ownerSides: Buffer;
   origins: { position: string; clusterId: string }[];
 }
 
 /** Encodes a SubscribeRequest. Throws an error that names any invalid field. */
 export function followingMessage(following: Following): object {
-  const { from, ledgers, accounts, kinds, codes, refusals, ...options } = following;
+  const { from, ledgers, accounts, owners, kinds, codes, refusals, ...options } = following;
   const { balances, subscription, waitMs, ...unknown } = options;
   refuse(unknown, "a request for events");
   line(subscription, "subscription", 256); // The engine checks the remaining rules.
@@ -149,6 +159,7 @@ export function followingMessage(following: Following): object {
     accounts: (accounts ?? []).map((account) => bytesOf(account, "accounts")),
     kinds: (kinds ?? []).map((kind) => `EVENT_KIND_${oneOf([...EVENT_KINDS, ...ANNOTATION_EVENT_KINDS], kind, "kinds")}`),
     codes: (codes ?? []).map((code) => whole(code, "codes", 65535)),
+    owners: ownersMessage(owners),
     withRefusals: refusals ?? false,
   };
   return typeof from === "string"
@@ -169,6 +180,12 @@ export function bookingTimesOf(answer: SubscribeMessage): BookingTimes {
   return new Map(answer.booked.map(({ event, time }) => [answer.positions.readBigUInt64LE(event * 8), time]));
 }
 
+/** Returns the debit and credit accounts of a response's events that its filter by owner does not match. */
+export function otherOwnersAccountsOf({ packed, ownerSides }: SubscribeMessage): ReadonlySet<string> {
+  const offsets = [...ownerSides].flatMap((sides, index) => [0, 1].filter((bit) => !((sides >> bit) & 1)).map((bit) => index * RECORD_BYTES + 16 + 16 * bit));
+  return new Set(offsets.map((offset) => idOf(packed.subarray(offset, offset + 16))));
+}
+
 /** Decodes the events of a response. `before` holds each group's position before this response. */
 export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<Event, void, undefined> {
   const texts = new Map(answer.texts.map(({ event, ...eventTexts }) => [event, eventTexts]));
@@ -178,6 +195,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
   const controls = new Map(answer.controls.map(({ event, changes }) => [event, controlsOf(changes)]));
   const bookingTimes = bookingTimesOf(answer);
   const annotations = new Map(answer.annotations.map(({ event, change }) => [event, decodeAnnotationRevision(change)]));
+  const owners = new Map(answer.owners.map(({ event, owner }) => [event, owner]));
   const callers = ["", ...answer.callers];
   let placeBefore = before.get(answer.group);
   for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
@@ -200,6 +218,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...(answer.entries && { entrySource }),
       ...(eventTexts?.redacted && { redacted: true }),
       ...(annotations.has(index) && { annotation: annotations.get(index)! }),
+      ...(owners.has(index) && { owner: owners.get(index)! }),
       ...limits.get(index),
       ...(controls.has(index) && { controls: controls.get(index)! }),
       cursor: cursorOf(new Map(before).set(answer.group, place)),

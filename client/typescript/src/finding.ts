@@ -14,8 +14,8 @@ const STATUSES = ["ACTIVE", "FROZEN", "CLOSED", "DEBITS_BLOCKED", "CREDITS_BLOCK
 export type AccountStatus = (typeof STATUSES)[number];
 
 /**
- * The criteria of `findTransfers`, which all apply. An account, a reference, metadata, annotations, codes, flags, a caller
- * or a time is required.
+ * The criteria of `findTransfers`, which all apply. An account, a reference, metadata, annotations, codes, flags, a caller,
+ * owners or a time is required.
  */
 export interface Search {
   /** Only transfers with this account on either side. */
@@ -32,6 +32,8 @@ export interface Search {
   flags?: readonly TransferFlag[];
   /** Only transfers that this caller sent, such as "client/shop", or may have sent if they have no `askedBy`. */
   caller?: string;
+  /** Only transfers with an account of one of these owners. A tenant that names no account gets its own by default. */
+  owners?: readonly string[];
   /** The ledger's number. */
   ledger?: number;
   /** Only transfers that debit, or only transfers that credit, `account`. */
@@ -169,7 +171,7 @@ export interface FoundMessage {
 /** Encodes a ListTransfersRequest. Throws an error that names any invalid field. */
 export function searchMessage(search: Search): object {
   const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, annotations, flags, caller, ...rest } = search;
-  const { refusals, onlyRefusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = rest;
+  const { refusals, onlyRefusals, openHolds, newestFirst, stale, referenceText, metadata, owners, ...unknown } = rest;
   refuse(unknown, "a search");
   return {
     account: account === undefined ? undefined : bytesOf(account, "account"),
@@ -183,6 +185,7 @@ export function searchMessage(search: Search): object {
     annotations: metadataMessage(annotations, "annotations"),
     flags: (flags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
     caller: caller === undefined ? undefined : requireName(caller, "caller", CALLER_BYTES_MAX),
+    owners: ownersMessage(owners),
     // Without a time, an older server would claim that a search by flag or caller has no filter.
     fromTime: from === undefined && isAuditSearch(search) ? "1" : nanoseconds(from, "from"),
     toTime: nanoseconds(to, "to"),

@@ -3,7 +3,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 
 import { type Connection, pauseAfter } from "./connection.js";
-import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, type SubscribeMessage } from "./events.js";
+import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, otherOwnersAccountsOf, type SubscribeMessage } from "./events.js";
 import { Fault, requireApplied } from "./faults.js";
 import { withBalances } from "./holdings.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
@@ -63,7 +63,7 @@ async function* subscriptionEvents(connection: Connection, following: Following,
 
 function eventsIn({ answer, before }: Batch, connection: Connection, following: Following): Events | Iterable<Event> {
   const events = eventsOf(answer, before);
-  return following.balances ? withBalances(connection, events, bookingTimesOf(answer), following.waitMs) : events;
+  return following.balances ? withBalances(connection, events, bookingTimesOf(answer), otherOwnersAccountsOf(answer), following.waitMs) : events;
 }
 
 /**
@@ -113,6 +113,7 @@ async function* streamBatches(
       const nextRequest = places.size > 0 ? goingOn(request, places) : request;
       for await (const answer of connection.hear<SubscribeMessage>("Subscribe", nextRequest)) {
         requireApplied("requests for entries", (request as { entries?: boolean }).entries, answer.entries);
+        requireApplied("owners", ((request as { owners?: string[] }).owners ?? []).length > 0, answer.isFilteredByOwner);
         const before = places;
         places = placesAfter(answer.next, before);
         yield { answer, before, places };

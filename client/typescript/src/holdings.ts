@@ -22,27 +22,29 @@ export async function* withBalances(
   connection: Connection,
   events: Iterable<Event>,
   bookingTimes: BookingTimes,
+  skippedAccounts: ReadonlySet<string>,
   waitMs?: number,
 ): AsyncGenerator<Event, void, undefined> {
   let chunk: Event[] = [];
   for (const event of events) {
     chunk.push(event);
     if (chunk.length === EVENTS_PER_CHUNK) {
-      yield* await addBalances(connection, chunk, bookingTimes, waitMs);
+      yield* await addBalances(connection, chunk, bookingTimes, skippedAccounts, waitMs);
       chunk = [];
     }
   }
-  yield* await addBalances(connection, chunk, bookingTimes, waitMs);
+  yield* await addBalances(connection, chunk, bookingTimes, skippedAccounts, waitMs);
 }
 
 async function addBalances(
   connection: Connection,
   events: readonly Event[],
   bookingTimes: BookingTimes,
+  skippedAccounts: ReadonlySet<string>,
   waitMs = Infinity,
 ): Promise<Event[]> {
   const untilMs = performance.now() + waitMs;
-  const lookups = events.flatMap((event) => balanceLookups(event, bookingTimes));
+  const lookups = events.flatMap((event) => balanceLookups(event, bookingTimes)).filter(([account]) => !skippedAccounts.has(account));
   const waiting = [...new Map(lookups.map((lookup) => [String(lookup), lookup])).values()];
   const balances = new Map<string, bigint | undefined>();
   const read = async (): Promise<void> => {

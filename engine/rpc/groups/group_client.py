@@ -990,6 +990,8 @@ IDS_CLAIMED: Final = ("ids-claimed", "yes")
 """The metadata entry by which a router states that it has claimed a request's ids
 (`engine.core.cross_group.id_claims`).
 """
+LIMITED_CALLER: Final = ("limited-caller", "yes")
+"""Marks an event stream that a router opens for a caller who may not read all accounts."""
 SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
 """The metadata entry by which a router states that it knows of chain routing (`router.cross_group.original_search`)."""
 ROW_CALLERS_KEY: Final = "postingengine-row-callers"

@@ -555,11 +555,11 @@ def _subscribe_ledgers(request: bytes) -> Iterable[int]:
 def _keep_place_ledgers(request: bytes) -> Iterable[int]:
     """Return the ledgers in which a caller needs a role to change a subscription's saved cursor (KeepPlace).
 
-    Deleting a subscription requires all ledgers, because the subscription may cover ledgers that the request omits.
+    Any ledger allows a deletion, because a limited caller can delete only its private subscriptions.
     """
     parsed_message = _parse_or_empty(KeepPlaceRequest, request)
     is_deletion = parsed_message.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
-    return (ALL_LEDGERS,) if is_deletion else parsed_message.ledgers or (ALL_LEDGERS,)
+    return () if is_deletion else parsed_message.ledgers or (ALL_LEDGERS,)
 
 
 def _changes_format_pin(request: bytes) -> bool:

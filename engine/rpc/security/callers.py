@@ -17,15 +17,16 @@ import grpc
 from engine.core.formats.records import Words
 from engine.core.roles import Policy, Role
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
-from engine.rpc.groups.group_client import CALLER_KEY
+from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER
 from engine.rpc.grpc.server import Context, Handlers, Server, deadline_s
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.certificates import Security
 from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
-from engine.rpc.security.owner_rules import OWNER_RULES, OwnerCheck
+from engine.rpc.security.owner_rules import OWNER_RULES, OwnerCheck, add_caller_owners
 from engine.rpc.security.owner_scope import OwnerScope
+from engine.rpc.security.private_subscriptions import PRIVATE_METHODS
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.read_frames import STREAM_READS
@@ -162,6 +163,8 @@ def encode_caller_name(name: str, *, is_uri: bool) -> str:
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 _CHECKED_BY_HANDLERS: Final = (f"/{POSTING_SERVICE}/GetTransferBalances", f"/{POSTING_SERVICE}/AnnotateTransfers")
 """The RPCs whose handlers check the ledger of each transfer."""
+_CALLER_SPECIFIC: Final = {**PRIVATE_METHODS, f"/{POSTING_SERVICE}/ListLedgers": add_caller_owners}
+"""The wrappers of the RPCs whose result depends on who calls, by method path."""
 CALLER_METADATA_KEYS: Final = frozenset({AUTHORIZATION, TRACEPARENT})
 """The only metadata keys that handlers receive from a caller that is not a node or router.
 
@@ -173,6 +176,7 @@ STREAM_RECHECK_INTERVAL_S: Final = 5.0
 OWNER_LOOKUP_S: Final = 5.0
 """Timeout for looking up owners, if a call has no deadline."""
 _TOKEN_EXPIRED: Final = unavailable(Reason.TOKEN_INVALID, "the token has expired: call again with a new one")
+_ROLES_CHANGED: Final = unavailable(Reason.NOT_READY, "your roles no longer cover this stream: open it again")
 _NOT_A_MEMBER: Final = Fault(
     PERMISSION_DENIED,
     Reason.NOT_A_MEMBER,
@@ -264,6 +268,16 @@ def may_read_all_ledgers(context: object) -> bool:
     return not isinstance(context, _AuthenticatedContext) or context.may_read_all_ledgers()
 
 
+def find_limited_caller(context: object) -> str | None:
+    """Return the name of a caller that may not read all accounts, also if a router has forwarded its call."""
+    if not isinstance(context, _AuthenticatedContext):
+        return None
+    metadata = context.invocation_metadata()
+    if context.may_read_all_ledgers() and LIMITED_CALLER not in metadata:
+        return None
+    return next(str(value) for key, value in metadata if key == CALLER_KEY)
+
+
 def check_reader(context: object) -> bool:
     """Check a stream's credentials again, and return whether its caller may read every ledger. Raises `CallFailed`."""
     return not isinstance(context, _AuthenticatedContext) or context.check_reader()
@@ -350,6 +364,8 @@ class _AuthenticatedContext:
 
     is_read_checked = False
     """Whether an `OwnerCheck` covers everything that this call reads, so that its handler need not check ledgers."""
+    checked_request: Any = None
+    """The request as an `OwnerCheck` has narrowed it. A stream must end if the caller may no longer send that."""
 
     def __init__(self, context: Context, authenticator: CallerAuthenticator, rules: CallerRules) -> None:
         self._authenticator, identity = authenticator, authenticator.authenticate(context)
@@ -419,6 +435,7 @@ class _SecuredMethod:
         self._behaviour: Any = handler.unary_unary or handler.unary_stream or handler.stream_stream
         self._requirement = RoleRequirement((Role.READ,)) if path == STREAM_READS else ROLE_REQUIREMENTS.get(path)
         self._authenticator, self._rules = authenticator, rules
+        self._serve_for_caller = _CALLER_SPECIFIC.get(path)
 
     def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
         """Return a gRPC handler that checks the caller before it runs the method."""
@@ -467,10 +484,11 @@ class _SecuredMethod:
                 name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
                 self._require_router(trusted_context)
                 if access.policy is Policy.ENFORCED and (scope := access.get_scope(name, requirement)) is not None:
-                    if (check := self._start_owner_check(requirement, request, trusted_context)) is None:
-                        scope.check_request(request)
-                    else:
-                        await check.check_request()
+                    served = trusted_context.checked_request or request
+                    if (check := self._start_owner_check(requirement, served, trusted_context)) is None:
+                        scope.check_request(served)
+                    elif await check.check_request() != served and isinstance(served, bytes):
+                        raise CallFailed(_ROLES_CHANGED)
             stream_task.result()
         finally:
             stream_task.cancel()
@@ -481,16 +499,19 @@ class _SecuredMethod:
         """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
         requirement = requirement.for_request(request)
         scope = self._rules.access.get_scope(trusted_context.identity.name, requirement)
+        behaviour = self._behaviour
+        if self._serve_for_caller is not None:
+            behaviour = partial(self._serve_for_caller, self._rules.access, trusted_context.identity.name, behaviour)
         if scope is None:
-            return await self._behaviour(request, trusted_context)
+            return await behaviour(request, trusted_context)
         if (check := self._start_owner_check(requirement, request, trusted_context)) is not None:
-            request = await check.check_request()
+            request = trusted_context.checked_request = await check.check_request()
             trusted_context.is_read_checked = self._path in _CHECKED_BY_HANDLERS
-            return await check.check_response(await self._behaviour(request, trusted_context))
+            return await check.check_response(await behaviour(request, trusted_context))
         request = scope.check_request(request)
         if (lookup := scope.check_account(request)) is not None:
             scope.check_looked_up_account(await self._get_accounts(lookup, trusted_context))
-        return scope.check_response(await self._behaviour(request, trusted_context))
+        return scope.check_response(await behaviour(request, trusted_context))
 
     def _start_owner_check(
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext

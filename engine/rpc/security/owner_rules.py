@@ -3,8 +3,7 @@
 A grant for an owner allows no RPC that `OWNER_RULES` omits. `engine.rpc.security.owner_scope` explains the design.
 """
 
-import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, MutableSequence, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError, Message
@@ -12,7 +11,6 @@ from google.protobuf.message import DecodeError, Message
 from engine.core.annotations import BOTH_SIDES, CREDIT_SIDE, DEBIT_SIDE
 from engine.core.outcomes import is_conflict, took_effect
 from engine.core.roles import ALL_LEDGERS, Role
-from engine.core.settings_change import NAME_CHARACTERS_MAX
 from engine.rpc.faults import (
     NOT_FOUND,
     PERMISSION_DENIED,
@@ -21,21 +19,20 @@ from engine.rpc.faults import (
     Reason,
     fault_from_status,
     fault_to_status,
-    invalid,
     unreadable,
     with_item_index,
 )
 from engine.rpc.messages.annotations import require_valid_changes
-from engine.rpc.security.access import ADMIN_PREFIX, POSTING_PREFIX
+from engine.rpc.security.access import ADMIN_PREFIX, POSTING_PREFIX, AccessControl
 from engine.rpc.security.ledger_filters import retain
 from engine.rpc.security.managed_accounts import check_managed_creations, check_managed_updates
 from engine.rpc.security.owner_scope import HIDDEN_CONFLICT, OwnerScope
+from engine.rpc.security.private_subscriptions import Serve
 from postingengine.read_frames import STREAM_READS
-from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
-from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest
+from postingengine.v1.event_pb2 import SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import (
     GetTransferHistoryRequest,
@@ -53,8 +50,6 @@ _ID_TAKEN: Final = Fault(
     field="id",
 )
 _ASK_THE_BANK: Final = "ask a caller that has this role for all accounts"
-_SUFFIX_DIGEST_BYTES: Final = 8
-PRIVATE_NAME_CHARACTERS_MAX: Final = NAME_CHARACTERS_MAX - 1 - 2 * _SUFFIX_DIGEST_BYTES
 
 
 class OwnerRule(NamedTuple):
@@ -68,8 +63,6 @@ class OwnerRule(NamedTuple):
     """Receives the request and the response."""
     is_for_ledgers: Callable[[OwnerScope, Any], bool] = lambda _scope, _request: False
     """Selects the requests that only the caller's grants for whole ledgers decide, if it has any."""
-    changes_trial_requests: bool = False
-    """Whether the changed request is also served under the policy `trial`."""
 
 
 class OwnerCheck:
@@ -97,7 +90,7 @@ class OwnerCheck:
         if rule.check_request is None or self._request is None:
             return self._data
         await self._run(rule.check_request(scope, self._request))
-        return self._request.SerializeToString() if scope.is_enforced or rule.changes_trial_requests else self._data
+        return self._request.SerializeToString() if scope.is_enforced else self._data
 
     async def check_response(self, data: Any) -> Any:
         """Return the response without the data of other owners."""
@@ -196,19 +189,26 @@ def _deny_items(scope: OwnerScope, results: Sequence[Any], is_visible: Sequence[
         results[item].fault.CopyFrom(fault_to_status(with_item_index(scope.deny(), item)))
 
 
-async def _narrow_to_owners(scope: OwnerScope, search: ListAccountsRequest | GetTotalsRequest) -> None:
+async def _narrow_to_owners(
+    scope: OwnerScope, search: ListAccountsRequest | ListTransfersRequest | GetTotalsRequest
+) -> None:
     """Confine a search to the granted owners before it runs, so that no other account can change its pages."""
-    rights, ledger = scope.rights, search.ledger
-    if not search.owners:
-        search.owners.extend(owner for owner in rights.owners if not ledger or rights.covers_owner(owner, ledger))
-    ledgers_by_owner = {owner: rights.list_ledgers(owner) for owner in search.owners}
-    _require(scope, [search.owners, *ledgers_by_owner.values()], "these owners")
-    if ledger:
-        _require(scope, (rights.covers_owner(owner, ledger) for owner in search.owners), "these owners")
-        return
-    ledgers, *others = set(ledgers_by_owner.values())
-    _require(scope, [not others], "these owners in the same ledgers", "name one owner or one ledger")
-    search.visible_ledgers[:] = sorted(ledgers - {ALL_LEDGERS})
+    search.visible_ledgers[:] = _select_owners(scope, search.owners, [search.ledger] if search.ledger else [])
+
+
+def _select_owners(scope: OwnerScope, owners: MutableSequence[str], ledgers: Sequence[int]) -> list[int]:
+    """Fill an empty filter with the granted owners, and return the ledgers to read, or none for all ledgers."""
+    rights = scope.rights
+    if not owners:
+        owners.extend(owner for owner in rights.owners if all(rights.covers_owner(owner, ledger) for ledger in ledgers))
+    granted_ledgers = {rights.list_ledgers(owner) for owner in owners}
+    _require(scope, [owners, *granted_ledgers], "these owners")
+    if ledgers:
+        is_covered = (ALL_LEDGERS in granted or granted.issuperset(ledgers) for granted in granted_ledgers)
+        _require(scope, is_covered, "these owners")
+        return list(ledgers)
+    _require(scope, [len(granted_ledgers) == 1], "these owners in the same ledgers", "name one owner or one ledger")
+    return sorted(granted_ledgers.pop() - {ALL_LEDGERS})
 
 
 # Transfers.
@@ -321,52 +321,42 @@ async def hide_balances(scope: OwnerScope, request: bytes, response: bytes) -> b
 
 
 async def _check_transfer_search(scope: OwnerScope, search: ListTransfersRequest) -> None:
-    _require(scope, [search.account], "a search of all accounts", "name an account")
-    await _check_account(scope, search)
-    search.visible_ledgers[:] = sorted(scope.rights.list_ledgers() - {ALL_LEDGERS})
+    if search.account:
+        await _check_account(scope, search)
+        search.visible_ledgers[:] = sorted(scope.rights.list_ledgers() - {ALL_LEDGERS})
+    if search.owners or not search.account:
+        await _narrow_to_owners(scope, search)
 
 
 # Events.
 
 
 async def _check_subscription(scope: OwnerScope, request: SubscribeRequest) -> None:
-    _require(scope, [request.accounts], "the events of all accounts", "name the accounts")
     _require(scope, await scope.covers_accounts(request.accounts))
-    if ALL_LEDGERS not in (ledgers := scope.rights.list_ledgers()):
+    if request.owners or not request.accounts:
+        request.ledgers[:] = _select_owners(scope, request.owners, request.ledgers)
+    elif ALL_LEDGERS not in (ledgers := scope.rights.list_ledgers()):
         _require(scope, [ledgers.issuperset(request.ledgers)], "these ledgers")
         request.ledgers[:] = request.ledgers[:] or sorted(ledgers)
 
 
-def _names_covered_ledgers(scope: OwnerScope, request: SubscribeRequest | KeepPlaceRequest) -> bool:
+def _names_covered_ledgers(scope: OwnerScope, request: SubscribeRequest) -> bool:
     return bool(request.ledgers) and scope.rights.ledgers.issuperset(request.ledgers)
-
-
-def _build_private_suffix(scope: OwnerScope) -> str:
-    """Return the ending of the stored names of a caller's subscriptions. Names are logged, so never change it."""
-    return "~" + hashlib.blake2b(scope.short_name.encode(), digest_size=_SUFFIX_DIGEST_BYTES).hexdigest()
-
-
-async def _make_subscription_private(scope: OwnerScope, request: KeepPlaceRequest) -> None:
-    if not 1 <= len(name := request.subscription) <= PRIVATE_NAME_CHARACTERS_MAX:
-        message = f"a private subscription's name must have 1 to {PRIVATE_NAME_CHARACTERS_MAX} characters"
-        scope.deny("this subscription", "shorten its name")
-        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"{message}; got {name[:80]!r}", field="subscription"))
-    request.subscription += _build_private_suffix(scope)
-
-
-async def _filter_subscriptions(scope: OwnerScope, _: Message, description: admin.DescribeClusterResponse) -> None:
-    suffix = _build_private_suffix(scope)
-    for group in description.groups:
-        retain(group.subscriptions, lambda cursor: cursor.subscription.endswith(suffix))
-        for cursor in group.subscriptions:
-            cursor.subscription = cursor.subscription.removesuffix(suffix)
 
 
 def _names_no_owner(_: OwnerScope, search: ListAccountsRequest | GetTotalsRequest) -> bool:
     return not search.owners
 
 
+async def add_caller_owners(access: AccessControl, caller: str, serve: Serve, data: bytes, context: Any) -> bytes:
+    """Serve ListLedgers with the caller's owners. It does so under the policy `trial` too, which counts denials."""
+    owners = access.get_owner_rights(caller, Role.READ).owners if access.find_owner_role(caller, (Role.READ,)) else {}
+    return await serve(data, context) + posting.ListLedgersResponse(caller_owners=sorted(owners)).SerializeToString()
+
+
 _SHOWS_NO_ACCOUNT: Final = OwnerRule()
+_PRIVATE: Final = OwnerRule()
+"""`engine.rpc.security.private_subscriptions` confines the call to its caller's subscriptions."""
 _CHECKED_PER_ITEM: Final = OwnerRule()
 """Each batch or read passes a check of its own, which denies a limited caller unless it has an `OwnerScope`."""
 
@@ -398,20 +388,17 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
     POSTING_PREFIX + "ListAccounts": OwnerRule(ListAccountsRequest, _narrow_to_owners, is_for_ledgers=_names_no_owner),
     POSTING_PREFIX + "GetTotals": OwnerRule(GetTotalsRequest, _narrow_to_owners, is_for_ledgers=_names_no_owner),
     POSTING_PREFIX + "ListTransfers": OwnerRule(
-        ListTransfersRequest, _check_transfer_search, is_for_ledgers=lambda _, search: not search.account
+        ListTransfersRequest,
+        _check_transfer_search,
+        is_for_ledgers=lambda _, search: not (search.account or search.owners),
     ),
     POSTING_PREFIX + "Subscribe": OwnerRule(
         SubscribeRequest, _check_subscription, is_for_ledgers=_names_covered_ledgers
     ),
-    # A subscription must keep its cursor when the policy changes.
-    POSTING_PREFIX + "KeepPlace": OwnerRule(
-        KeepPlaceRequest, _make_subscription_private, is_for_ledgers=_names_covered_ledgers, changes_trial_requests=True
-    ),
+    POSTING_PREFIX + "KeepPlace": _PRIVATE,
     POSTING_PREFIX + "ListLedgers": _SHOWS_NO_ACCOUNT,
     POSTING_PREFIX + "MakeIds": _SHOWS_NO_ACCOUNT,
     ADMIN_PREFIX + "ReadDays": _SHOWS_NO_ACCOUNT,
-    ADMIN_PREFIX + "DescribeCluster": OwnerRule(
-        None, None, admin.DescribeClusterResponse, _filter_subscriptions, lambda _scope, _request: True
-    ),
+    ADMIN_PREFIX + "DescribeCluster": _PRIVATE,
 }
 """The rule of each RPC, by method path."""

@@ -102,11 +102,6 @@ class OwnerScope:
         """Whether `deny` was called."""
         return self._denial is not None
 
-    @property
-    def short_name(self) -> str:
-        """The caller's name without the cluster's id, which a restore changes."""
-        return self._access.shorten_name(self.name)
-
     async def covers_accounts(self, accounts: Sequence[bytes]) -> list[bool]:
         """Return whether the role covers each account. An invalid id is not covered. Raises `CallFailed`."""
         valid = [account for account in accounts if len(account) == _ID_BYTES and any(account)]

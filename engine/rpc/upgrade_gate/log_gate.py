@@ -7,10 +7,11 @@ rolled back.
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, Protocol
 
-from engine.core.format_pin import NamedCursor, find_pinned_level
+from engine.core.format_pin import find_pinned_level
+from engine.core.settings_change import SubscriptionCursor, list_shared_cursors
 from engine.rpc.faults import CallFailed, Fault, Reason, refused
 from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL, is_too_old
 
@@ -46,12 +47,12 @@ class UpgradeGate:
         group: int,
         log: ReplicaLevels,
         now_s: Callable[[], float],
-        read_cursors: Callable[[], Sequence[NamedCursor]] = tuple,
+        read_cursors: Callable[[], tuple[SubscriptionCursor, ...]] = tuple,
     ) -> None:
         """Read the replicas' levels from `log` and the pin from `read_cursors`. `now_s` times the backups' reports."""
         self._group, self._log, self._now_s = group, log, now_s
         self._read_cursors = read_cursors
-        self._scanned_cursors: Sequence[NamedCursor] = ()
+        self._scanned_cursors: tuple[SubscriptionCursor, ...] = ()
         self._pinned_level: int | None = None
         self._backup_reports_s: dict[int, float] = {}
         """The time of the latest report by a backup of an earlier release, by that release's level."""
@@ -69,7 +70,7 @@ class UpgradeGate:
     def is_pinned_below(self, level: int) -> bool:
         """Return whether a reversible upgrade keeps this group from using `level`."""
         if (cursors := self._read_cursors()) is not self._scanned_cursors:  # Each change makes a new tuple.
-            self._scanned_cursors, self._pinned_level = cursors, find_pinned_level(cursors)
+            self._scanned_cursors, self._pinned_level = cursors, find_pinned_level(list_shared_cursors(cursors))
         return self._pinned_level is not None and self._pinned_level < level
 
     def find_fault(self, feature: str, level: int) -> Fault | None:

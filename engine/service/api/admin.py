@@ -42,6 +42,7 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.resharding.placement_reports import add_pinned_accounts
 from engine.service.split.hot_accounts.statistics import ActivityWindow, SplitAdvice
+from engine.service.subscriptions.cursors import select_listed_cursors
 from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import (
@@ -90,7 +91,6 @@ from postingengine.v1.admin_service_pb2 import (
     ServedAt,
     SlotRange,
     StandbyPlace,
-    SubscriptionPlace,
     TransferLeadershipRequest,
     TransferLeadershipResponse,
 )
@@ -227,6 +227,9 @@ class AdminServicer:
             ],
             has_certificates=isinstance(config.security, SecurityConfig),
         )
+        for group in description.groups:
+            if group.group == self._replica.identity.group:
+                self._add_subscriptions(group, request)
         if settings is not None and principal is not None and principal.is_member:
             _add_roles(description, request, settings.roles)
         if settings is not None:
@@ -414,16 +417,21 @@ class AdminServicer:
             ],
             accounts=0 if ledger_state.is_source_copy else self._account_counter.count,
             open_reservations=0 if ledger_state.is_source_copy else ledger_state.open_reservation_count,
-            subscriptions=[
-                SubscriptionPlace(
-                    subscription=cursor.subscription,
-                    position=cursor.position,
-                    behind=max(0, ledger_state.next_position - cursor.position),
-                    time=cursor.before_ns,
-                )
-                for cursor in ledger_state.cursors
-            ],
         )
+
+    def _add_subscriptions(self, group: GroupDescription, request: DescribeClusterRequest) -> None:
+        ledger_state = self._replica.machine.ledger_state
+        cursors, suffix = ledger_state.cursors, request.private_suffix if request.HasField("private_suffix") else None
+        listed = select_listed_cursors(cursors, suffix)
+        group.omits_subscriptions = suffix is None and len(listed) < len(cursors)
+        for cursor in listed:
+            group.subscriptions.add(
+                subscription=cursor.subscription,
+                position=cursor.position,
+                behind=max(0, ledger_state.next_position - cursor.position),
+                time=cursor.before_ns,
+                caller=cursor.caller,
+            )
 
     def _describe_self(self) -> ReplicaDescription:
         replica = self._replica

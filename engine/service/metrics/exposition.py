@@ -34,6 +34,7 @@ from engine.service.reading.audit import are_transit
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.split.hot_accounts.statistics import ActivityWindow
+from engine.service.subscriptions.cursors import select_listed_cursors
 
 # Timing of the log's disk syncs.
 
@@ -390,7 +391,7 @@ class NodeMetrics:
             "Age of the last journal row that a named subscription has processed; 0 if no row is waiting.",
             labels=("subscription",),
         )
-        for cursor in filterfalse(is_pin, self._replica.machine.ledger_state.cursors):
+        for cursor in filterfalse(is_pin, select_listed_cursors(self._replica.machine.ledger_state.cursors)):
             lag_rows = max(0, ledger_values.next_position - cursor.position)
             age_s = _age_s(cursor.before_ns) if cursor.before_ns else self._replica.uptime_ms() / 1000
             subscription_lag.add_metric((cursor.subscription,), lag_rows)

@@ -33,14 +33,16 @@ def add_annotations(messages: list[bytes], items: npt.NDArray[np.int64], rows: W
             messages[item] = extend_record(messages[item], fields.SerializeToString())
 
 
-def clear_redacted(items: Sequence[OpenReservation | OpenLeg], store: AnnotationStore) -> None:
-    """Remove the description and the metadata of the redacted transfers among open items, in place."""
+def update_open_items(items: Sequence[OpenReservation | OpenLeg], store: AnnotationStore) -> None:
+    """Remove the texts of the redacted transfers among open items, and add the reservations' annotations, in place."""
     keys = [item.id + item.debit_account + item.credit_account for item in items]
     states = store.read_states(keys)
     for item, key in zip(items, keys, strict=True):
         if key in states and states[key].is_redacted:
             item.ClearField("description")
             item.ClearField("metadata")
+        if key in states and isinstance(item, OpenReservation):
+            item.annotations.update(decode_pairs(states[key].pairs))
 
 
 def list_revisions(stored: StoredTransfer, store: AnnotationStore) -> list[AnnotationRevision]:

@@ -25,7 +25,7 @@ from engine.rpc.messages.page_tokens import (
     resolve_page_size,
 )
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
-from engine.service.reading.annotations import clear_redacted
+from engine.service.reading.annotations import update_open_items
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
@@ -106,7 +106,9 @@ async def list_open(
     items: list[OpenReservation | OpenLeg] = [*response.reservations, *legs]
     await fill_in_texts(replica, items, deadline_s)
     if replica.machine.store.annotations.has_redactions:
-        await replica.read(CURRENT_STATE, deadline_s, lambda: clear_redacted(items, replica.machine.store.annotations))
+        await replica.read(
+            CURRENT_STATE, deadline_s, lambda: update_open_items(items, replica.machine.store.annotations)
+        )
     return response
 
 

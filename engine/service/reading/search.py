@@ -57,6 +57,9 @@ def parse_page_request(request: ListTransfersRequest, arguments: tuple[object, .
 
 def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuery:
     """Validate a ListTransfers request and return its search criteria. Raises `CallFailed` (INVALID_ARGUMENT)."""
+    if request.owners:
+        message = "a node cannot search for transfers by owner: send the request to a router"
+        raise CallFailed(unavailable(Reason.ROUTER_REQUIRED, message))
     require_search_filter(request)
     fault = _find_request_fault(request)
     if fault is not None:

@@ -19,6 +19,7 @@ from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
 from engine.formatting import format_amount
 from engine.service.replica import Replica
+from engine.service.subscriptions.cursors import select_listed_cursors
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.events import JournalEvents
 from engine.storage.sums.settings_changes import read_settings_changes
@@ -41,7 +42,7 @@ async def read_settings(replica: Replica, deadline_s: float, *, with_history: bo
     )
     values = describe_settings(settings) | {
         f"subscription {cursor.subscription}": f"at position {cursor.position} of group {replica.identity.group}"
-        for cursor in cursors
+        for cursor in select_listed_cursors(cursors)
     }
     response = ReadSettingsResponse(
         read_at=read_at, settings=[Setting(name=name, value=value) for name, value in values.items()]

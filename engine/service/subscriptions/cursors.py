@@ -7,16 +7,24 @@ previous holder time to return first. If two instances briefly overlap, events a
 
 import asyncio
 import math
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
+from engine.core.format_pin import is_pin
+from engine.core.formats.log_record import FORMAT_VERSION, TENANT_RULES
+from engine.core.roles import Policy
 from engine.core.settings_change import (
     NAME_CHARACTERS_MAX,
+    PRIVATE_SUBSCRIPTIONS_MAX,
+    PRIVATE_SUFFIX,
     SUBSCRIPTIONS_MAX,
     DeleteCursor,
     SaveCursor,
     SettingsChange,
     SubscriptionCursor,
     encode_change,
+    find_cursor_index,
+    list_shared_cursors,
 )
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
@@ -28,6 +36,7 @@ from engine.rpc.faults import (
     overloaded,
 )
 from engine.rpc.messages.message_codec import ID_BYTES
+from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica import Replica
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 from postingengine.v1.types_pb2 import Consistency
@@ -38,6 +47,16 @@ LOG_INTERVAL_S_MIN: Final = 1.0
 TAKE, KEEP = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE, SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 LEAVE, FORGET = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
 _ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET)
+
+
+def select_listed_cursors(
+    cursors: tuple[SubscriptionCursor, ...], private_suffix: str | None = None
+) -> tuple[SubscriptionCursor, ...]:
+    """Return the shared cursors, and the private cursors with a suffix. Without one, return those only if few exist."""
+    shared = list_shared_cursors(cursors)
+    if private_suffix is None:
+        return cursors if len(cursors) <= SUBSCRIPTIONS_MAX else shared
+    return (*shared, *(cursor for cursor in cursors[len(shared) :] if cursor.subscription.endswith(private_suffix)))
 
 
 class _Lease(NamedTuple):
@@ -71,16 +90,21 @@ class SubscriptionCursors:
 
         Raises `CallFailed`.
         """
-        replica, name = self._replica, request.subscription
+        replica = self._replica
         fault = _find_request_fault(request, replica.identity.group)
         if fault is not None:
             raise CallFailed(fault)
         if not replica.is_leader:
             raise CallFailed(replica.not_leader_fault())
+        caller, stored_name = self._name_caller(request, identity), ""
+        if request.private_name and caller:
+            await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged a cursor.
+            request.subscription = stored_name = self._choose_name(request, caller)
+        name = request.subscription
         if request.action != FORGET and replica.identity.group == min(
             slot_range.group for slot_range in replica.settings().slots
         ):
-            self._update_lease(request)
+            self._update_lease(request, caller)
         try:
             async with asyncio.timeout_at(deadline_s):
                 if request.action == FORGET:
@@ -90,7 +114,8 @@ class SubscriptionCursors:
                         await self._log_change(DeleteCursor(name), identity)
                 elif request.places:
                     await self._require_reached(request.places[0], deadline_s)
-                    await self._log_cursor(name, request.places[0], identity, immediately=request.action == LEAVE)
+                    cursor = self._build_cursor(name, request.places[0], caller)
+                    await self._log_cursor(cursor, identity, immediately=request.action == LEAVE)
                 elif request.action == TAKE:
                     await replica.read(Consistency(), deadline_s, lambda: None)
         except TimeoutError:
@@ -99,15 +124,51 @@ class SubscriptionCursors:
             ) from None
         stored_cursor = self._stored_cursor(name)
         if stored_cursor is None:
-            return KeepPlaceResponse()
-        cursor = GroupPosition(
+            return KeepPlaceResponse(stored_name=stored_name)
+        place = GroupPosition(
             group=replica.identity.group, position=stored_cursor.position, time=stored_cursor.before_ns
         )
-        return KeepPlaceResponse(places=[cursor])
+        return KeepPlaceResponse(places=[place], stored_name=stored_name)
 
     # Internal helpers.
 
-    def _update_lease(self, request: KeepPlaceRequest) -> None:
+    def _name_caller(self, request: KeepPlaceRequest, identity: str) -> str:
+        """Return the caller to store with a cursor, or "" if roles are off or a replica could not read that name."""
+        replica = self._replica
+        if replica.settings().roles.policy is Policy.OFF or is_pin(request) or not replica.gate.allows(LEVEL_11):
+            return ""
+        return identity.removeprefix(f"spiffe://{replica.identity.config.cluster_id}/")
+
+    def _choose_name(self, request: KeepPlaceRequest, caller: str) -> str:
+        """Return the private name, unless the caller has kept a shared subscription from an earlier release."""
+        shared = self._stored_cursor(request.subscription)
+        is_kept = shared is not None and shared.caller in ("", caller)
+        return (
+            request.subscription if is_kept and not self._stored_cursor(request.private_name) else request.private_name
+        )
+
+    def _build_cursor(self, name: str, target: GroupPosition, caller: str) -> SubscriptionCursor:
+        """Return the cursor to store. A private subscription keeps its caller if an operator moves it."""
+        if caller and (stored := self._stored_cursor(name)) is not None and stored.sort_key[0]:
+            caller = stored.caller
+        return SubscriptionCursor(name, target.position, target.time, caller)
+
+    def _require_room(self, name: str, caller: str, leased_names: Collection[str] = ()) -> None:
+        """Raise `CallFailed` unless a new subscription fits next to the stored subscriptions and `leased_names`."""
+        cursors = self._replica.machine.ledger_state.cursors
+        shared = list_shared_cursors(cursors)
+        if caller and (suffix := PRIVATE_SUFFIX.search(name)):
+            if len(cursors) - len(shared) >= PRIVATE_SUBSCRIPTIONS_MAX:
+                raise CallFailed(_too_many_subscriptions_fault(PRIVATE_SUBSCRIPTIONS_MAX))
+            all_names = (*leased_names, *(cursor.subscription for cursor in cursors))
+            names = {other for other in all_names if other.endswith(suffix[0])}
+        else:
+            names = {other for other in leased_names if not (caller and PRIVATE_SUFFIX.search(other))}
+            names.update(cursor.subscription for cursor in shared)
+        if len(names) >= SUBSCRIPTIONS_MAX:
+            raise CallFailed(_too_many_subscriptions_fault(SUBSCRIPTIONS_MAX))
+
+    def _update_lease(self, request: KeepPlaceRequest, caller: str) -> None:
         """Grant, renew or release an instance's lease. Raises `CallFailed` while another instance holds it."""
         now_s = asyncio.get_running_loop().time()
         if self._leads_since_s != self._replica.role_since_s:
@@ -131,8 +192,7 @@ class SubscriptionCursors:
                 self._leases = {
                     subscription: lease for subscription, lease in self._leases.items() if lease.until_s > now_s
                 }
-            if len(self._leases.keys() | self._stored_names()) >= SUBSCRIPTIONS_MAX:
-                raise CallFailed(_too_many_subscriptions_fault())
+            self._require_room(name, caller, self._leases)
         lease_s = 0.0 if request.action == LEAVE else LEASE_S
         self._leases[name] = _Lease(request.instance, now_s + lease_s)
 
@@ -153,10 +213,13 @@ class SubscriptionCursors:
             )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="places"))
 
-    async def _log_cursor(self, name: str, target: GroupPosition, identity: str, *, immediately: bool) -> None:
+    async def _log_cursor(self, cursor: SubscriptionCursor, identity: str, *, immediately: bool) -> None:
         """Log a subscription's cursor after the rate limit allows it, using any newer cursor that arrives meanwhile."""
+        name = cursor.subscription
+        if self._stored_cursor(name) is None:
+            self._require_room(name, cursor.caller)
         update = self._get_update(name)
-        update.newest_cursor = SubscriptionCursor(name, target.position, target.time)
+        update.newest_cursor = cursor
         loop = asyncio.get_running_loop()
         async with update.lock:
             wait_s = update.logged_s + LOG_INTERVAL_S_MIN - loop.time()
@@ -168,40 +231,33 @@ class SubscriptionCursors:
             await self._log_change(SaveCursor(cursor_to_log), identity)
             update.logged_s = loop.time()
         if self._stored_cursor(name) is None:
-            raise CallFailed(_too_many_subscriptions_fault())
+            raise CallFailed(_too_many_subscriptions_fault(SUBSCRIPTIONS_MAX))
 
     def _get_update(self, name: str) -> _CursorUpdate:
-        """Return the pending-update state of a subscription.
-
-        Raises `CallFailed` if there is no room for a new subscription.
-        """
-        stored_names = self._stored_names()
-        if name not in stored_names and len(stored_names) >= SUBSCRIPTIONS_MAX:
-            raise CallFailed(_too_many_subscriptions_fault())
+        """Return the pending-update state of a subscription."""
         if name not in self._updates:
+            oldest_s = asyncio.get_running_loop().time() - LOG_INTERVAL_S_MIN
             self._updates = {
                 subscription: update
                 for subscription, update in self._updates.items()
-                if subscription in stored_names or update.lock.locked()
+                if update.logged_s > oldest_s or update.lock.locked()
             }
             self._updates[name] = _CursorUpdate()
         return self._updates[name]
 
     async def _log_change(self, change: SettingsChange, identity: str) -> None:
-        await self._replica.batcher.log_change(encode_change(change), identity)
-
-    def _stored_names(self) -> set[str]:
-        return {cursor.subscription for cursor in self._replica.machine.ledger_state.cursors}
+        version = TENANT_RULES if isinstance(change, SaveCursor) and change.place.caller else FORMAT_VERSION
+        await self._replica.batcher.log_change(encode_change(change), identity, version=version)
 
     def _stored_cursor(self, name: str) -> SubscriptionCursor | None:
         cursors = self._replica.machine.ledger_state.cursors
-        return next((cursor for cursor in cursors if cursor.subscription == name), None)
+        index = find_cursor_index(cursors, name)
+        return None if index is None else cursors[index]
 
 
-def _too_many_subscriptions_fault() -> Fault:
+def _too_many_subscriptions_fault(limit: int) -> Fault:
     return overloaded(
-        f"the limit of {SUBSCRIPTIONS_MAX} named subscriptions is reached: delete one with `posting-engine events "
-        "--forget`"
+        f"the limit of {limit} named subscriptions is reached: delete one with `posting-engine events --forget`"
     )
 
 
@@ -214,7 +270,15 @@ def _lease_taken_fault(name: str, remaining_s: float) -> Fault:
 
 def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:
     name = request.subscription
-    if not 1 <= len(name) <= NAME_CHARACTERS_MAX or not name.isprintable() or name != name.strip():
+    if request.private_name and PRIVATE_SUFFIX.sub("", request.private_name) != name:
+        return invalid(
+            Reason.REQUEST_INVALID, "private_name is set by the server: leave it empty", field="private_name"
+        )
+    if (
+        not 1 <= len(PRIVATE_SUFFIX.sub("", name) or name) <= NAME_CHARACTERS_MAX
+        or not name.isprintable()
+        or name != name.strip()
+    ):
         message = f"a subscription's name must have 1 to {NAME_CHARACTERS_MAX} printable characters; got {name[:40]!r}"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="subscription")
     if request.action not in _ACTIONS:

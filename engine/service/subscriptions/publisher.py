@@ -26,6 +26,7 @@ from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.messages.redacted_texts import hide_account_texts
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.wire.journal import encode_events
+from engine.service.api.callers import build_router_fault
 from engine.service.reading.annotations import build_revision
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
@@ -49,6 +50,7 @@ from postingengine.v1.event_pb2 import (
     EventControls,
     EventLimits,
     EventOrigin,
+    EventOwner,
     EventTexts,
     GroupPosition,
     RequestedAmount,
@@ -208,6 +210,8 @@ class EventPublisher:
 
     async def publish(self, request: SubscribeRequest, context: Context) -> None:
         """Serve one subscription until it is cancelled. Raises `CallFailed`."""
+        if request.owners:
+            raise CallFailed(build_router_fault(self._replica))
         subscription = self._convert_start_time(request, _parse_request(request, self._replica.identity.group))
         if self._replica.machine.ledger_state.is_source_copy:  # the journal still holds only the source group's events
             self._replica.settings()  # raises
@@ -384,6 +388,7 @@ class EventPublisher:
             annotations=[
                 EventAnnotation(event=index, change=build_revision(revision)) for index, revision in events.annotations
             ],
+            owners=[EventOwner(event=index, owner=owner) for index, owner in events.owners],
             entries=sides is not None,
             sides=sides,
             origins=[EventOrigin(position=position, cluster_id=cluster_id) for position, cluster_id in origins],

@@ -1,6 +1,6 @@
 """Applies the tagged settings of account commands (`engine.core.formats.tagged_settings`), and reads them back."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
@@ -71,3 +71,11 @@ def read_tagged_settings(block: Block, row_indexes: Iterable[int]) -> dict[int, 
     return {
         block.rows.item(row, TIMESTAMP): decode_tagged_settings(by_row[row]) for row in row_indexes if row in by_row
     }
+
+
+def read_owners(block: Block, row_indexes: Sequence[int]) -> list[str]:
+    """Return the owner that each of some rows of a block names, or ""."""
+    if OWNER.encode() not in bytes(block.extra) or read_record_kind(block.preamble) != RecordKind.EVENTS:
+        return [""] * len(row_indexes)
+    by_row = decode_settings_payload(block.extra).by_row
+    return [str(decode_tagged_settings(by_row.get(row)).get(OWNER, "")) for row in row_indexes]

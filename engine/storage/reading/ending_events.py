@@ -117,4 +117,5 @@ def complete_ending_events(
         limit_commands=tuple((int(new_indexes[index]), command) for index, command in events.limit_commands),
         adjusted=tuple((int(new_indexes[index]), change) for index, change in events.adjusted),
         booked=tuple((int(new_indexes[index]), time_ns) for index, time_ns in events.booked),
+        owners=tuple((int(new_indexes[index]), owner) for index, owner in events.owners),
     )

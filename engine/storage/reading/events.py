@@ -54,7 +54,7 @@ from engine.core.formats.tagged_settings import AccountSettings
 from engine.core.formats.texts import ResolvedReference, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
-from engine.storage.apply.tagged_settings import read_tagged_settings
+from engine.storage.apply.tagged_settings import read_owners, read_tagged_settings
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan
 from engine.storage.journal.journal import Journal, Spans
 from engine.storage.journal.row_reader import BOOKED_NS
@@ -86,6 +86,7 @@ EVENT_KINDS: Final = frozenset(
 """The kinds of journal row that are published as events to a subscriber that names no kinds."""
 PUBLISHED_KINDS: Final = EVENT_KINDS | ANNOTATION_KINDS
 
+_ACCOUNT_KINDS: Final = (Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT)
 _EFFECT_MAX: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 ID_BYTES: Final = 16
 PYTHON_LOOP_ROWS_MAX: Final = 256
@@ -163,6 +164,8 @@ class JournalEvents(NamedTuple):
     """(event index, change) for each ANNOTATE event."""
     redacted: frozenset[int] = frozenset()
     """The indexes of the events whose description or metadata a transfer's redaction hides. All are in `texts`."""
+    owners: tuple[tuple[int, str], ...] = ()
+    """(event index, owner) for each account command that took effect and names an owner."""
 
 
 class EventReader:
@@ -330,6 +333,7 @@ class _EventCollector:
         self._tagged_settings: dict[int, AccountSettings] = {}
         self._adjusted: list[tuple[int, int]] = []
         self._booked: list[tuple[int, int]] = []
+        self._owners: list[tuple[int, str]] = []
 
     def add(self, span: BlockSpan, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
         """Add the selected rows of a span to the response as events.
@@ -377,6 +381,7 @@ class _EventCollector:
             limit_commands=tuple(self._limit_commands),
             adjusted=tuple(self._adjusted),
             booked=tuple(self._booked),
+            owners=tuple(self._owners),
         )
 
     def _append_rows(
@@ -398,6 +403,8 @@ class _EventCollector:
             )
             self._append_tagged_settings(span, row_indexes[limit_rows])
             rows = without_limits(rows)
+        if not self._kinds.isdisjoint(_ACCOUNT_KINDS):
+            self._append_owners(span, rows, row_indexes)
         if Kind.ADJUST in self._kinds:
             self._append_adjustments(rows)
         if span.requested_counts.any():
@@ -431,6 +438,19 @@ class _EventCollector:
         indexes = np.flatnonzero(differs & ~is_adjustment)
         self._requested += zip((self._count + indexes).tolist(), *amounts[indexes].T.tolist(), strict=True)
         return rows
+
+    def _append_owners(self, span: BlockSpan, rows: Words, row_indexes: npt.NDArray[np.int64]) -> None:
+        """Record the owners that the accepted account commands among the selected `rows` name."""
+        last_words = rows[:, LAST_WORD]
+        is_command = np.isin(extract_kinds(last_words), _ACCOUNT_KINDS) & (extract_outcomes(last_words) <= _EFFECT_MAX)
+        (events,) = is_command.nonzero()
+        blocks = find_blocks(span, row_indexes[events])
+        for index in np.unique(blocks[span.extra_sizes[blocks] != 0]).tolist():
+            block_events = events[blocks == index]
+            owners = read_owners(span.block(index), (row_indexes[block_events] - span.row_starts[index]).tolist())
+            self._owners += (
+                pair for pair in zip((self._count + block_events).tolist(), owners, strict=True) if pair[1]
+            )
 
     def _append_tagged_settings(self, span: BlockSpan, row_indexes: npt.NDArray[np.int64]) -> None:
         blocks = find_blocks(span, row_indexes)

@@ -340,7 +340,7 @@ def test_relay_with_a_ledger_filter_retries_until_the_engine_is_reachable(
     assert str(ended.exception) == "nobody answers"
     away *= 2
     chosen = EventFilterOptions(
-        begin=None, accounts=(), ledgers=("EUR",), kinds=(), refusals=False, balances=False, entries=False
+        begin=None, accounts=(), owners=(), ledgers=("EUR",), kinds=(), refusals=False, balances=False, entries=False
     )
     with Server(hook.command[4], WAIT_S_MAX) as server:
         assert relay_command._resolve_event_filter(server, chosen, None, once=False)["ledgers"] == [1]

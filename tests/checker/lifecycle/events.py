@@ -61,10 +61,12 @@ class _Subscriber(Context):
         self.batches.append(EventBatch(*read_answer(data), self.batches[-1].places if self.batches else {}))
 
 
-async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False, kinds=()) -> list[EventBatch]:
+async def read_events(
+    cluster: Deployment, cursors=(), *, entries: bool = False, kinds=(), owners=()
+) -> list[EventBatch]:
     """Return an idle cluster's events with refusals, or its entries, from the beginning or from `cursors`."""
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
-    handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits)
+    handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits, router.owners)
 
     def open_stream(_client, address, _method, request, _metadata):
         return _ReplicaStream(cluster, address, request)
@@ -78,6 +80,7 @@ async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False,
                     with_refusals=not entries,
                     entries=entries,
                     kinds=kinds,
+                    owners=owners,
                 ),
                 subscriber,
             )

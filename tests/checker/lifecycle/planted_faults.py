@@ -66,7 +66,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
         "router.reading.search.Reason": mock.Mock(),
         "router.reading.search._list_with_successors": lambda _, group: [group],
     },
-    "new-group-overtakes-its-source": {"router.subscriptions._GroupEventStream._must_wait_for": lambda *_: False},
+    "new-group-overtakes-its-source": {"router.group_events.GroupEventStream._must_wait_for": lambda *_: False},
     "promotion-ignores-cold-history": {"engine.service.backups.restore.StoreLimits": lambda **_: DEFAULT_LIMITS},
     "restore-keeps-dependent-closing": {"engine.storage.archive.facts.read_encoded_marks": lambda _: b""},
     "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},

@@ -27,6 +27,7 @@ from tests.checker.lifecycle.reports import ReportChecker
 from tests.checker.lifecycle.subscriptions import Consumer
 from tests.checker.lifecycle.writes import WriteChecker
 from tests.checker.model import Item
+from tests.checker.owners.books import check_owners_books
 from tests.checker.patches import serve_short_calls
 from tests.checker.scenario import Import, RouteChains, Scenario
 from tests.checker.violations import Violation, require_equal
@@ -102,6 +103,7 @@ class _Run:
         check_entries(await read_events(self._cluster, entries=True), batches)
         check_mirror(batches, self._writes.model)
         await self._annotations.check_events()
+        await check_owners_books(self._cluster, batches)
         for consumer in self._consumers.values():
             await consumer.consume(self._choose_router())
             consumer.compare(batches)

@@ -8,6 +8,8 @@
    transfers have the scenario's ids with another code, so a stored outcome or claim gives the scenario a conflict.
 4. After an account command, the intruder tries to read the statement of another owner's account.
 5. After a transfer, the intruder tries to reverse or commit it, and to pay a fee and take it back in one chain.
+6. After a freeze or a block, the caller `TENANT`, which has the role `manage` for every owner, tries to lift it.
+   It also tries to remove each new annotation, which is the bank's, because the service may annotate all transfers.
 """
 
 import random
@@ -32,7 +34,12 @@ from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import CallerIdentity, _SecuredMethod
 from engine.rpc.security.owner_directory import OwnerDirectory
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
+from postingengine.v1.annotation_pb2 import (
+    ANNOTATION_OUTCOME_APPLIED,
+    AnnotateTransfersRequest,
+    AnnotateTransfersResponse,
+)
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse, ListTransfersResponse
 from tests.checker.violations import Violation, require_equal
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.groups.node import RouterNode
@@ -40,14 +47,17 @@ from tests.simulation.groups.wire import CLIENTS, Wire
 
 FIRST_OWNER_SEED: Final = 50_001
 """The first seed with owners. Lower seeds have none, because tests rely on their timing."""
-SERVICE, INTRUDER = CLIENTS, "intruder"
+SERVICE, INTRUDER, TENANT = CLIENTS, "intruder", "tenant"
 """The service has the name that the journal records for the other requests."""
 OWN, CREDITED, FOREIGN = OWNERS = "cards", "fees", "bank"
 """The owners for which the intruder has every role, may only credit, and has no role."""
 OWNER_DRAWS: Final = (OWN, *OWNERS)
-ROLES: Final = Roles(1, Policy.ENFORCED, (Grant("operator", Role.ADMIN),)).with_owner_grants(
+ROLES: Final = Roles(
+    1, Policy.ENFORCED, (Grant("operator", Role.ADMIN), Grant(SERVICE, Role.ANNOTATE))
+).with_owner_grants(
     [
         *(OwnerGrant(SERVICE, role, 0, owner) for role in PER_OWNER_ROLES for owner in OWNERS),
+        *(OwnerGrant(TENANT, role, 0, owner) for role in (Role.MANAGE, Role.ANNOTATE) for owner in OWNERS),
         *(OwnerGrant(INTRUDER, role, 0, OWN) for role in PER_OWNER_ROLES),
         *(OwnerGrant(INTRUDER, role, 0, CREDITED, credit_only=True) for role in CREDIT_ROLES),
     ]
@@ -105,7 +115,7 @@ def _add_limited_handlers(router: RouterNode) -> None:
     owners = OwnerDirectory(router.posting.add_balances.__self__.read, access.owner_numbers)
     rules = CallerRules(access, CallerLimits(router.config.limits, router.wire.loop.time), owners)
     for rpc in handlers.keys() & _METHODS.keys():
-        for caller in (SERVICE, INTRUDER):
+        for caller in (SERVICE, INTRUDER, TENANT):
             handler = grpc.unary_unary_rpc_method_handler(handlers[rpc])
             method = _SecuredMethod(POSTING_PREFIX + rpc, handler, None, _FixedAuthenticator(caller), rules)
             handlers[f"{caller} {rpc}"] = method.handler().unary_unary
@@ -138,9 +148,12 @@ class _LimitedClient:
                 statement = api.ListEntriesRequest(account=account).SerializeToString()
                 await self._intrude(partial(self._send, router, "ListEntries", deadline_s), statement)
             return response
-        accounts = [request.account] if rpc in ACCOUNT_READS else list(request.ids) if rpc == "GetAccounts" else []
+        accounts = [request.account] if rpc in ACCOUNT_READS and request.account else []
+        accounts += request.ids if rpc == "GetAccounts" else []
         ids = [request.id] if rpc in TRANSFER_READS else list(request.ids) if rpc == "GetTransfers" else []
         ids += [change.transfer for change in request.changes] if rpc == "AnnotateTransfers" else []
+        if rpc == "ListTransfers" and not (request.account or request.page_token or request.owners):
+            await self._find_as_intruder(send, data)
         if rpc == "ListAccounts" and not request.page_token:
             await self._search_as_intruder(send, request)
         is_known = all(id in self._accounts_by_transfer for id in ids)
@@ -149,6 +162,8 @@ class _LimitedClient:
             await self._intrude(send, data)
         is_allowed = is_known and self._owned.issuperset((*accounts, *sides)) and rpc != "GetChain"
         response = await send(SERVICE if (accounts or ids) and is_allowed and not _is_stale(request) else "", data)
+        if rpc == "AnnotateTransfers" and len(request.changes) == 1 and request.changes[0].set:
+            await self._remove_as_tenant(send, request.changes[0], AnnotateTransfersResponse.FromString(response))
         if rpc == "GetAccounts" and not (request.only_balances or request.return_partial_success):
             for account in (result.state.account for result in api.GetAccountsResponse.FromString(response).accounts):
                 if account.id in self._created_with_owner or account.owner:
@@ -172,7 +187,7 @@ class _LimitedClient:
     async def _send(self, router: str, rpc: str, deadline_s: float, caller: str, data: bytes) -> bytes:
         """Send a request as a limited caller, or without access control if `caller` is empty."""
         timeout_s = max(0.0, deadline_s - self.wire.loop.time())
-        timeout_s = min(timeout_s / 4, INTRUSION_S_MAX) if caller == INTRUDER else timeout_s
+        timeout_s = min(timeout_s / 4, INTRUSION_S_MAX) if caller in (INTRUDER, TENANT) else timeout_s
         COUNTS[caller, rpc] += 1
         try:
             response = await self._deliver(router, f"{caller} {rpc}".strip(), data, timeout_s, ())
@@ -205,6 +220,41 @@ class _LimitedClient:
                 if result.HasField("state") and self._choose_owner(result.state.account.id) != OWN:
                     raise Violation("forbidden request is served", "ListAccounts")
 
+    async def _find_as_intruder(self, send: Any, data: bytes) -> None:
+        with suppress(grpc.aio.AioRpcError):
+            for stored in ListTransfersResponse.FromString(await send(INTRUDER, data)).transfers:
+                if OWN not in map(self._choose_owner, (stored.transfer.debit_account, stored.transfer.credit_account)):
+                    raise Violation("forbidden request is served", "ListTransfers")
+
+    async def _relax_as_tenant(self, send: Any, update: Any) -> None:
+        """Try to undo each restriction of an update that has just taken effect."""
+        blocks = [{block: ""} for block in ("debit_block", "credit_block") if getattr(update, block)]
+        for fields in [*blocks, *[{"frozen": False}] * update.frozen]:
+            request = api.UpdateAccountsRequest()
+            kept = {"account": update.account, "ledger": update.ledger, "overdraft_limit": update.overdraft_limit}
+            id = random.Random(f"{update.id.hex()} {fields}").randbytes(16)
+            request.updates.add(
+                id=id, expected_version=update.expected_version + 1, **kept, **{"frozen": update.frozen} | fields
+            )
+            with suppress(grpc.aio.AioRpcError):
+                (result,) = api.UpdateAccountsResponse.FromString(
+                    await send(TENANT, request.SerializeToString())
+                ).results
+                if took_effect(result.outcome):
+                    raise Violation("forbidden request is served", "UpdateAccounts")
+
+    async def _remove_as_tenant(self, send: Any, change: Any, response: AnnotateTransfersResponse) -> None:
+        """Try to remove the pairs of a change that has just taken effect, unless a later change has followed it."""
+        (result,) = response.results
+        if result.outcome != ANNOTATION_OUTCOME_APPLIED or result.replayed:
+            return
+        request, id = AnnotateTransfersRequest(), random.Random(change.id.hex()).randbytes(16)
+        request.changes.add(id=id, transfer=change.transfer, remove=change.set, expected_version=result.version)
+        with suppress(grpc.aio.AioRpcError):
+            (result,) = AnnotateTransfersResponse.FromString(await send(TENANT, request.SerializeToString())).results
+            if result.outcome == ANNOTATION_OUTCOME_APPLIED:
+                raise Violation("forbidden request is served", "AnnotateTransfers")
+
     async def _post(self, send: Any, data: bytes) -> bytes:
         try:
             legs = list(unpack(read_batch(data).words.tobytes()))
@@ -233,7 +283,8 @@ class _LimitedClient:
         kind = Kind.COMMIT if original.kind == Kind.RESERVE else Kind.REVERSE
         dependent = original._replace(id=b"intruder" * 2, kind=kind, followed=original.id, amount=1, flags=0)
         dependent = dependent._replace(timeout_or_version=0)
-        attempts = [dependent] if self._is_forbidden(dependent) else []
+        is_banks_reservation = kind == Kind.COMMIT and self._choose_owner(original.credit) == CREDITED
+        attempts = [dependent] if self._is_forbidden(dependent) or is_banks_reservation else []
         own_accounts = tuple(self._list_owned(OWN)[:2])
         if len(own_accounts) == 2 and own_accounts not in self._attempted_accounts[original.id]:
             attempts.append(dependent._replace(id=b"INTRUDER" * 2, debit=own_accounts[0], credit=own_accounts[1]))
@@ -271,6 +322,8 @@ class _LimitedClient:
             await send(SERVICE if not is_creation and self._owned.issuperset(accounts) else "", data)
         )
         for account, command, result in zip(accounts, commands, response.results, strict=True):
+            if not is_creation and took_effect(result.outcome) and not result.replayed:
+                await self._relax_as_tenant(send, command)
             if command.owner and took_effect(result.outcome):
                 self._owned.add(account)
                 self._created_with_owner |= {account} if is_creation else set()

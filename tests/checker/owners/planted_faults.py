@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from engine.core.formats.records import Kind
+from engine.core.formats.records import DEBIT, Kind
 
 
 async def _confirm_all(_lanes, _placement, transfers, _deadline_s):
@@ -24,3 +24,9 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "request-is-not-checked": {"engine.rpc.security.owner_rules.OwnerCheck.check_request": _accept_request},
 }
 """The replacements that plant each fault, by the dotted name of their target."""
+
+PLANTED_FAULTS_IN_BOOKS: Mapping[str, tuple[str, object]] = {
+    "stream-omits-new-accounts": ("router.owner_filter.event_pages.ID", DEBIT),
+    "search-repeats-a-transfer": ("router.owner_filter.search.OwnerSearch._drop_received", lambda _, found, __: found),
+}
+"""The dotted name of the target and its replacement, for each fault in a filter by owner."""

@@ -1,13 +1,15 @@
 """Runs existing modes on seeds with owners and limited callers, and checks that seeds alone find each planted fault."""
 
 import re
+from unittest import mock
 
 import pytest
 
 from tests.checker.__main__ import main
 from tests.checker.modes import MODES, plant
+from tests.checker.owners import books
 from tests.checker.owners.callers import COUNTS, FIRST_OWNER_SEED, INTRUDER, SERVICE
-from tests.checker.owners.planted_faults import PLANTED_FAULTS
+from tests.checker.owners.planted_faults import PLANTED_FAULTS, PLANTED_FAULTS_IN_BOOKS
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.long
@@ -20,8 +22,10 @@ EXTRA_MODES = ("shared", "routes", "pins", "generated-contention", "stray-lifecy
 )
 def test_limited_callers_get_the_models_responses_and_an_intruder_gets_only_denials(mode):
     COUNTS.clear()
+    books.COUNTS.clear()
     assert main([mode, "--seed", str(FIRST_OWNER_SEED)]) == 0
     assert COUNTS[SERVICE, "PostTransfers"] and COUNTS[INTRUDER, "PostTransfers"]
+    assert mode != "lifecycle" or all(books.COUNTS[kind] for kind in ("events", "entries", "transfers"))
 
 
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
@@ -32,3 +36,11 @@ def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name, seed):
         history = mode.check(mode.generate(seed), seed)
     # If the intruder's call times out, only the money that it has moved shows the fault.
     assert re.search("forbidden request is served|fits no serial order", str(history.violation))
+
+
+@pytest.mark.parametrize("name", PLANTED_FAULTS_IN_BOOKS)
+def test_a_seed_finds_a_planted_fault_in_an_owners_books(name):
+    mode, (target, replacement) = MODES["lifecycle"], PLANTED_FAULTS_IN_BOOKS[name]
+    with mock.patch(target, replacement):
+        history = mode.check(mode.generate(FIRST_OWNER_SEED), FIRST_OWNER_SEED)
+    assert "of the owners" in str(history.violation)

@@ -12,6 +12,19 @@
     - {find_accounts: {owners: [""]}, expect: {error: invalid}}
     - {create_account: {id: $new, owner: two words}, expect: {error: invalid}}
 
+- name: events and searches for transfers select by owner
+  steps:
+    - create_account: {id: $card, owner: cards-$code}
+    - create_account: {id: $loan, owner: loans-$code}
+    - post: {transfer: [$lent, $bank, $loan, 3.00]}
+    - post: {transfer: [$loaded, $bank, $card, 2.00]}
+    - {search: {owners: [cards-$code]}, expect: {transfers: [{id: $loaded}]}}
+    - {search: {account: $bank, owners: [loans-$code]}, expect: {transfers: [{id: $lent}]}}
+    - {events: {owners: [cards-$code], count: 1}, expect: {events: [{id: $loaded, owner: ""}]}}
+    - events: {owners: [loans-$code], kind: CREATE_ACCOUNT, count: 1}
+      expect: {events: [{id: $loan, owner: loans-$code}]}
+    - {events: {owners: [two words], count: 1}, expect: {error: invalid}}
+
 - name: an account gets an owner once
   steps:
     - update_account: {account: $shop, owner: cards-$code}

@@ -50,6 +50,8 @@
     - {update_account: {account: $alice, owner: cards}, expect: *ignored}
     - {search: {account: $shop, flags: [FORCE]}, expect: *ignored}
     - {search: {account: $shop, caller: client/shop}, expect: *ignored}
+    - {search: {account: $shop, owners: [cards]}, expect: *ignored}
+    - {events: {owners: [cards], count: 1}, expect: {error: "~", message: ~upgrade}}
     - {find_accounts: {overdrawn: true}, expect: *ignored}
     - {search: {account: $shop, only_refusals: true}, expect: *ignored}
     - {statement: {account: $shop, newest_first: true}, expect: *ignored}

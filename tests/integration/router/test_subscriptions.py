@@ -23,7 +23,8 @@ from engine.service.subscriptions import publisher
 from postingengine import AsyncClient, Fault, Unavailable, events
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
-from router.subscriptions import START_WAIT_S_MAX, SubscribeHandler, _GroupEventStream, _placeholder_time
+from router.group_events import GroupEventStream, compute_placeholder_time
+from router.subscriptions import START_WAIT_S_MAX, SubscribeHandler
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import VirtualLoop, virtually
@@ -163,7 +164,7 @@ def test_event_stream_tolerates_slow_events_after_a_fast_initial_position_respon
     async def follow() -> list[bytes]:
         client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), next_address=str, stream=stream)
         client.describe, client.probe_timeout_s = lambda *_: asyncio.sleep(0), lambda _, least_s: least_s
-        source = _GroupEventStream(client, SubscribeRequest(), ())
+        source = GroupEventStream(client, SubscribeRequest(), ())
         return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
 
     assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
@@ -191,7 +192,9 @@ def test_stored_cursor_is_resolved_from_an_up_to_date_replica() -> None:
         read_fresh,
     )
     virtually(
-        _GroupEventStream(client, SubscribeRequest(begin=[GroupPosition(time=_placeholder_time("books"))]), ()).next()
+        GroupEventStream(
+            client, SubscribeRequest(begin=[GroupPosition(time=compute_placeholder_time("books"))]), ()
+        ).next()
     )
     assert asked == [GroupPosition(position=7, time=9)]
 
@@ -288,7 +291,7 @@ async def test_event_stream_ignores_a_different_cluster_at_the_same_address(tmp_
     own = one_group(tmp_path)
     async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):
         client = create_group_client(own, own.groups[0])
-        source = _GroupEventStream(client, SubscribeRequest(), ())
+        source = GroupEventStream(client, SubscribeRequest(), ())
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(source.begin(), START_WAIT_S_MAX)
         source.close()

@@ -23,6 +23,7 @@ from engine.rpc.grpc.server import (
 )
 from engine.rpc.reads.queue import await_read
 from engine.rpc.security.caller_limits import CallerLimits
+from engine.rpc.security.owner_directory import OwnerDirectory, OwnerNumbers
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
@@ -262,11 +263,13 @@ class RouterNode:
         self.calls = CallLimiter(self.config.limits.calls_max)
         reading = ReadHandlers(directory, self.config.limits, buckets)
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
-        finding = SearchHandlers(directory, self.config.limits, reading).handlers()
+        searches = SearchHandlers(directory, self.config.limits, reading)
+        finding = searches.handlers()
         served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
         served |= build_handlers({"KeepPlace": partial(keep_place, directory, reading)}, self.config.limits, directory)
         served["AnnotateTransfers"] = AnnotationRouter(directory, self.config.limits, reading).serve
         derived_reads = DerivedReads(served, directory, self.config.limits)
+        searches.owners = self.owners = OwnerDirectory(derived_reads.read, OwnerNumbers())
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances
         handlers: dict[str, Handler] = {

@@ -99,6 +99,7 @@ var (
 	}
 	flagsByName = map[string]pe.TransferFlags{"FORCE": pe.Force, "LATE": pe.Late, "LIMIT_EXEMPT": pe.LimitExempt}
 	eventKinds  = map[string]pe.Kind{
+		"CREATE_ACCOUNT": pe.KindCreateAccount,
 		"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust, "ANNOTATE": pe.KindAnnotate, "REDACT": pe.KindRedact,
 	}
 )
@@ -417,6 +418,7 @@ func (c command) read(ctx context.Context) (object, error) {
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
 		query.Metadata, query.OnlyRefusals = c.metadata(), c.OnlyRefusals
 		query.Annotations, query.Flags, query.Caller = c.Annotations, parseFlags(c.Flags), c.Caller
+		query.Owners = c.Owners
 		if c.Code != 0 {
 			query.Codes, query.From = []uint16{c.Code}, c.Since
 		}
@@ -495,7 +497,9 @@ func (c command) events(ctx context.Context) (object, error) {
 	if kind, isListed := eventKinds[c.Kind]; isListed {
 		query.Kinds = []pe.Kind{kind}
 	}
-	query.Subscription = c.Subscription
+	if query.Subscription = c.Subscription; c.Owners != nil {
+		query.Accounts, query.Owners = nil, c.Owners
+	}
 	var events []object
 	err := client.Events(ctx, query, func(event pe.Event) error {
 		events = append(events, object{
@@ -505,6 +509,7 @@ func (c command) events(ctx context.Context) (object, error) {
 			"metadata": event.Metadata, "new_description": event.NewDescription, "adjusted_by": event.AdjustedBy,
 			"controls": formatControls(event.Controls), "event_id": event.EventID, "flags": formatFlags(event.Flags),
 			"caller": event.Caller, "redacted": event.Redacted, "original": event.Original, "annotation": nil,
+			"owner": event.Owner,
 		})
 		if event.Annotation != nil {
 			events[len(events)-1]["annotation"] = formatChange(*event.Annotation)

@@ -87,6 +87,7 @@ def parse_events(stream: HTTPResponse) -> Iterator[Json]:
         if "data" in fields:
             event = json.loads(fields["data"])
             event |= {"flags": [flag.upper() for flag in event["flags"]], "description": event["description"] or ""}
+            event["owner"] = event["owner"] or ""
             yield event | {"kind": event["kind"].upper(), "cursor": fields["id"], "controls": format_controls(event)}
         fields = {}
 
@@ -267,6 +268,7 @@ class Commands:
     def search(self, since: str = "", **criteria: Any) -> Json:
         criteria["annotation"] = ["=".join(pair) for pair in criteria.pop("annotations", {}).items()]
         criteria["flag"] = [flag.lower() for flag in criteria.pop("flags", ())]
+        criteria["owner"] = criteria.pop("owners", ())
         criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
 
@@ -293,9 +295,10 @@ class Commands:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", options)
         return {"entries": [format_entry(entry) for entry in entries]}
 
-    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST") -> Json:
+    def events(self, count: int, cursor: str | None = None, kind: str = "POST", **filters: Any) -> Json:
+        filters["owner"] = filters.pop("owners", ())
         # A browser resumes by repeating the original request with this header.
-        query = urlencode({"account": account, "kind": kind.lower(), "from": START_OF_JOURNAL})
+        query = urlencode(filters | {"kind": kind.lower(), "from": START_OF_JOURNAL}, doseq=True)
         with self._open(f"/v1/events?{query}", headers={"Last-Event-ID": cursor} if cursor else None) as stream:
             return {"events": list(islice(parse_events(stream), count))}
 

@@ -423,6 +423,7 @@ public class Driver {
       query = ledger == null ? query : query.ledger(ledger);
       query = caller == null ? query : query.caller(caller);
       query = query.annotations(annotations);
+      owners.forEach(query::owner);
       for (String flag : flags) {
         query.flag(TransferFlag.valueOf("TRANSFER_FLAG_" + flag));
       }
@@ -455,7 +456,9 @@ public class Driver {
     }
 
     Map<String, Object> events() {
-      EventQuery query = new EventQuery().account(Ids.parse(account)).kind(EventKind.valueOf("EVENT_KIND_" + kind));
+      EventQuery query = new EventQuery().kind(EventKind.valueOf("EVENT_KIND_" + kind));
+      query = account == null ? query : query.account(Ids.parse(account));
+      owners.forEach(query::owner);
       query = subscription == null ? query : query.subscription(subscription);
       try (EventStream stream = client.events(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
         return object("events",
@@ -586,7 +589,7 @@ public class Driver {
         "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription(),
         "adjusted_by", event.adjustedBy(), "controls", formatControls(event.controls()), "event_id", delivery.eventId(),
         "flags", delivery.flags().stream().map(flag -> flag.name().replace("TRANSFER_FLAG_", "")).sorted().toList(),
-        "caller", delivery.caller(), "redacted", delivery.redacted(), "original", event.original(),
+        "owner", delivery.owner().orElse(""), "caller", delivery.caller(), "redacted", delivery.redacted(), "original", event.original(),
         "annotation", delivery.annotation().map(Driver::formatChange).orElse(null));
   }
 

@@ -411,10 +411,11 @@ class Commands:
         ]
         return {"entries": entries}
 
-    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST", **options: str) -> Json:
-        with closing(
-            self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind[kind]], **options)
-        ) as stream:
+    def events(
+        self, count: int, account: str = "", cursor: str | None = None, kind: str = "POST", **options: Any
+    ) -> Json:
+        options |= {"accounts": [parse_id(account)]} if account else {}
+        with closing(self.client.events(cursor or 0, kinds=[EventKind[kind]], **options)) as stream:
             events = [
                 {
                     "id": str(event.id),
@@ -429,6 +430,7 @@ class Commands:
                     "description": event.description,
                     "flags": [flag.name for flag in Flag(event.flags)] if kind == "POST" else [],
                     "caller": event.asked_by,
+                    "owner": event.owner,
                     "redacted": event.redacted,
                     "original": str(event.followed),
                     "annotation": event.annotation and format_change(event.annotation),

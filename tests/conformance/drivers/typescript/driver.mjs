@@ -216,10 +216,10 @@ const commandsFor = (client) => ({
     return { transfers: legs && legs.map(formatStored) };
   },
   amounts_moved: async ({ id }) => ({ amounts: [...amountsMoved(await client.chain(parseId(id))).values()].map(format) }),
-  async search({ account, reference, metadata, code, since, only_refusals, annotations, flags, caller }) {
+  async search({ account, reference, metadata, code, since, only_refusals, annotations, flags, caller, owners }) {
     const byKey = account ? { account: parseId(account), onlyRefusals: only_refusals } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
-    return { transfers: await collect(client.findTransfers({ ...criteria, annotations, flags, caller }), formatStored) };
+    return { transfers: await collect(client.findTransfers({ ...criteria, annotations, flags, caller, owners }), formatStored) };
   },
   async find_accounts({ name, metadata, ledger, statuses, overdrawn, balance_min, balance_max, owners }) {
     const formatAccount = ([id, , { name = "", description, metadata = {}, debitBlock = "", creditBlock = "", balanceMax, redacted, owner = "" }]) => {
@@ -241,11 +241,11 @@ const commandsFor = (client) => ({
   async statement({ account, newest_first, omit_zero }) {
     return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first, omitZero: omit_zero }), formatEntry) };
   },
-  async events({ account, count, cursor, kind = "POST", subscription }) {
-    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind], subscription });
+  async events({ account, owners, count, cursor, kind = "POST", subscription }) {
+    const events = client.events({ from: cursor ?? new Date(0), accounts: account && [parseId(account)], owners, kinds: [kind], subscription });
     const formatEvent = ({ id, kind, amount, metadata = kind === "POST" ? {} : null, newDescription = null, adjustedBy, controls, cursor, ...rest }) => {
-      const { eventId, description = "", flags, askedBy, redacted = false, followed, annotation } = rest;
-      const details = { event_id: eventId, description, flags, caller: askedBy, redacted, original: followed, annotation: annotation ? formatChange(annotation) : null };
+      const { eventId, description = "", flags, askedBy, redacted = false, followed, annotation, owner = "" } = rest;
+      const details = { event_id: eventId, description, owner, flags, caller: askedBy, redacted, original: followed, annotation: annotation ? formatChange(annotation) : null };
       return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, controls: formatControls(controls), cursor, ...details };
     };
     return { events: await collect(events, formatEvent, count) };

@@ -4,6 +4,7 @@ import asyncio
 import time
 from functools import partial
 from pathlib import Path
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
 from tests.support.clients.builds import build_go, java_command, run_tool
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.ports import free_address
+from tests.support.security.owned_cluster import FEES, FOREIGN, grant_tenant, make_id, owned_cluster, pay
 from tests.support.security.secure_cluster import secured, shop
 from tests.support.security.tokens import token, write_keys
 
@@ -96,3 +98,33 @@ async def test_go_and_java_clients_authenticate_with_a_certificate_or_a_token(dr
         assert await create_account(router.tokens, "b", token=token()) == "invalid_request"
         # The caller's own certificate is not the authority of the router's certificate.
         assert await create_account(router.tokens, "c", 1000, ca=cert, token=token()) == "unavailable"
+
+
+async def test_go_and_java_clients_serve_a_tenant(driver: Driver, tmp_path: Path) -> None:
+    ca, cert, key = (
+        str(tmp_path / "certificates" / name) for name in ("ca.pem", "client-north.pem", "client-north.key")
+    )
+    wallet, fees, foreign = str(id_of_name("wallet")), str(UUID(bytes=FEES)), str(UUID(bytes=FOREIGN.account))
+    deposit, fee = (
+        make_id("deposit"),
+        {"id": "name:fee", "debit": wallet, "credit": fees, "amount": "1", "ledger": "EUR"},
+    )
+    async with owned_cluster(tmp_path) as cluster:
+        await grant_tenant(cluster, "north", "north")
+        send = partial(call, driver)
+        await send("connect", servers=[cluster.node.address], timeout_ms=CALL_TIMEOUT_MS, ca=ca, cert=cert, key=key)
+        account = {"id": wallet, "ledger": "EUR", "owner": "north"}
+        assert (await send("create_account", **account))["class"] == "not_allowed"
+        assert (await send("create_account", **account, no_overdraft=True))["class"] == "success"
+        await cluster.post(pay(deposit, FEES, id_of_name("wallet").bytes, 500))
+        assert (await send("post", transfer=fee))["class"] == "success"
+        assert (await send("post", transfer=fee | {"id": "name:theft", "debit": foreign}))["class"] == "not_allowed"
+        assert (await send("lookup", id=str(UUID(bytes=FOREIGN.payment))))["class"] == "not_allowed"
+        for number, is_frozen in enumerate((True, False)):
+            update = await send("update_account", id=f"name:update-{number}", account=wallet, frozen=is_frozen)
+            assert update["class"] == "success"
+        assert [item["id"] for item in (await send("find_accounts"))["accounts"]] == [wallet]
+        expected = {str(UUID(bytes=deposit)), str(id_of_name("fee"))}
+        assert {item["id"] for item in (await send("search"))["transfers"]} == expected
+        events = (await send("events", owners=[], count=2, subscription="payments"))["events"]
+        assert {event["id"] for event in events} == expected

@@ -165,14 +165,21 @@ async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Runnin
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_single_ledger_reader_cannot_delete_a_subscription(cluster: Running) -> None:
-    address, forget = cluster.config.routers[0].grpc, event_pb2.SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
-    request = event_pb2.KeepPlaceRequest(subscription="relay", instance=NEW, action=forget, ledgers=[HERE])
-    told = [
-        await reason(cluster.config, address, who, "PostingService/KeepPlace", request)
-        for who in (here(Role.READ), str(Role.READ))
-    ]
-    assert told == [Reason.ROLE_MISSING, ""]
+async def test_single_ledger_reader_cannot_delete_a_shared_subscription(cluster: Running) -> None:
+    address, actions = cluster.config.routers[0].grpc, event_pb2.SubscriptionAction
+
+    async def ask(who: str, action: Any, *places: event_pb2.GroupPosition) -> bool:
+        """Send a request for the subscription, and return whether a group stores a shared cursor afterwards."""
+        request = event_pb2.KeepPlaceRequest(
+            subscription="relay", instance=NEW, action=action, ledgers=[HERE], places=places
+        )
+        assert await reason(cluster.config, address, who, "PostingService/KeepPlace", request) == ""
+        groups = (await cluster.node.admin.DescribeCluster(admin.DescribeClusterRequest())).groups
+        return any(cursor.subscription == "relay" for group in groups for cursor in group.subscriptions)
+
+    assert await ask(str(Role.READ), actions.SUBSCRIPTION_ACTION_LEAVE, event_pb2.GroupPosition())
+    assert await ask(here(Role.READ), actions.SUBSCRIPTION_ACTION_FORGET)
+    assert not await ask(str(Role.READ), actions.SUBSCRIPTION_ACTION_FORGET)
 
 
 @pytest.mark.parametrize("kind", [posting.ListEntriesRequest, posting.GetBalanceAtRequest])

@@ -123,17 +123,14 @@ def list_denied_requests(target):
     yield "GetTransferHistory", history_pb2.GetTransferHistoryRequest(id=target.payment)
     yield "GetChain", posting.GetChainRequest(id=target.payment)
     yield "GetTransferBalances", posting.GetTransferBalancesRequest(ids=[target.payment])
-    yield "ListTransfers", finding_pb2.ListTransfersRequest(reference_text=target.text)
-    yield "ListTransfers", finding_pb2.ListTransfersRequest(metadata={"tag": target.text}, ledger=1)
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(owners=["cards", owner])
     yield "ListAccounts", finding_pb2.ListAccountsRequest(owners=["cards", owner])
     yield "GetTotals", totals_pb2.GetTotalsRequest(owners=[owner], ledger=1)
-    for accounts in ([], [account], [CARD, account]):
-        yield "Subscribe", event_pb2.SubscribeRequest(accounts=accounts, from_time=0, ledgers=[1])
+    for filters in ({"owners": ["cards", owner]}, {"accounts": [account]}, {"accounts": [CARD, account]}):
+        yield "Subscribe", event_pb2.SubscribeRequest(from_time=0, ledgers=[1], **filters)
     for change in ({"set": {"dispute": "open"}}, {"redact": True}):
         yield "AnnotateTransfers", AnnotateTransfersRequest(changes=[{"id": NEW, "transfer": target.payment, **change}])
     yield "AnnotateTransfers", AnnotateTransfersRequest(changes=[{"id": NEW, "transfer": INCOMING, "redact": True}])
-    yield "ListTransfers", finding_pb2.ListTransfersRequest(annotations={"tag": target.text})
-    yield "ListTransfers", finding_pb2.ListTransfersRequest(flags=["TRANSFER_FLAG_FORCE"])
     yield "SplitAccount", admin.SplitAccountRequest(account=account, buckets=2)
     yield "MergeAccount", admin.MergeAccountRequest(account=target.partner)
     yield "ChangeRoles", admin.ChangeRolesRequest(grant_for_owners=[admin.OwnerGrant(role="read", owner=owner)])
@@ -150,6 +147,10 @@ def list_served_requests(target):
     for with_accounts in (False, True):
         yield "GetTotals", totals_pb2.GetTotalsRequest(name=f"wallet:{text}", with_accounts=with_accounts)
     yield "ListTransfers", finding_pb2.ListTransfersRequest(account=CARD, reference_text=text, with_refusals=True)
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(reference_text=text)
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(metadata={"tag": text}, ledger=1)
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(annotations={"tag": text})
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(flags=["TRANSFER_FLAG_FORCE"])
     yield "GetAccounts", posting.GetAccountsRequest(ids=[CARD, target.account])
     yield "GetTransfers", posting.GetTransfersRequest(ids=[OWN_PAYMENT, target.payment])
     yield "GetTransferHistory", history_pb2.GetTransferHistoryRequest(id=OWN_PAYMENT)
@@ -299,13 +300,13 @@ def list_http_requests(target):
             "",
             {"id": new, "debit": account, "amount": "1", "ledger": "EUR", "parts": [{"credit": card, "share": "1"}]},
         ),
-        "GET /v1/transfers": ("", {"account": account}, {"reference": target.text}),
+        "GET /v1/transfers": ("", {"account": account}, {"reference": target.text}, {"owner": owner}),
         "GET /v1/transfers/{transfer}": (payment, {}),
         "GET /v1/transfers/{transfer}/history": (payment, {}),
         "GET /v1/transfers/{transfer}/chain": (payment, {}),
         "GET /v1/holds": ("", {"account": account}),
         "GET /v1/holds/{hold}": (hold, {}),
-        "GET /v1/events": ("", {}, {"account": account, "from": "2020-01-01T00:00:00Z"}),
+        "GET /v1/events": ("", {"owner": owner}, {"account": account, "from": "2020-01-01T00:00:00Z"}),
     }
 
 
@@ -344,7 +345,8 @@ async def test_every_http_route_gives_the_same_response_for_another_owners_data_
                     texts.append((route, response.status_code, re.sub(r'"at":"[^"]*"', "", response.text)))
                     served |= {route} if response.is_success else set()
     assert responses[FOREIGN] == responses[MISSING]
-    assert served - {"POST /v1/batches"} == {"GET /v1/accounts", "GET /v1/ledgers", "GET /v1/totals", "GET /v1/days"}
+    lists = ("accounts", "transfers", "ledgers", "totals", "days")
+    assert served - {"POST /v1/batches"} == {f"GET /v1/{name}" for name in lists}
 
 
 async def test_a_limited_caller_opens_an_account_pays_a_fee_and_refunds_a_payment_over_http(cluster):

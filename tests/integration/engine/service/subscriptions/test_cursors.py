@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from engine.core.roles import Policy
 from engine.core.settings_change import (
     SUBSCRIPTIONS_MAX,
     DeleteCursor,
@@ -39,7 +40,8 @@ from postingengine.v1.admin_service_pb2 import (
     SubscriptionPlace,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
-from router.subscriptions import keep_place, resolve_placeholder
+from router.group_events import resolve_placeholder
+from router.subscriptions import keep_place
 from tests.simulation.virtual_loop import virtually
 from tests.support.clusters.running_cluster import Running, running, two_groups, until
 from tests.support.clusters.running_node import identity
@@ -249,9 +251,9 @@ async def test_second_subscriber_waits_until_the_first_subscribers_lease_expires
 ) -> None:
     hold = cursors.SubscriptionCursors._update_lease
 
-    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest, caller: str) -> None:
         try:
-            hold(self, request)
+            hold(self, request, caller)
         except CallFailed:  # its time is up once the other one was refused thrice
             refused.append(request)
             if len(refused) == 3:
@@ -284,10 +286,10 @@ async def test_subscriber_gets_a_fault_after_another_instance_takes_its_lease(
         endpoints = client._get_loop_state().endpoints
         async with subscriptions.Subscription(endpoints, "books") as first:
 
-            def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
+            def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest, caller: str) -> None:
                 if request.instance != first._instance:  # no sooner: the first one would hold on for ever
                     monkeypatch.setattr(cursors, "LEASE_S", 3600.0)
-                hold(self, request)
+                hold(self, request, caller)
 
             monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
             async with subscriptions.Subscription(endpoints, "books"):
@@ -306,11 +308,11 @@ async def test_subscriber_that_lost_its_lease_waits_and_then_resumes(
     monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 0.05)
     hold, instances, lost = cursors.SubscriptionCursors._update_lease, list[bytes](), list[bytes]()
 
-    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest, caller: str) -> None:
         instances.append(request.instance)
         if request.instance in lost:
             raise CallFailed(cursors._lease_taken_fault(request.subscription, 0.0))
-        hold(self, request)
+        hold(self, request, caller)
 
     monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
     sent = await paid(cluster, 6)
@@ -387,11 +389,9 @@ async def test_frequent_cursor_saves_are_coalesced_into_few_log_records(
         logged.append(change.place)
         await self._replica.batcher.log_change(encode_change(change), identity)
 
-    async def moved(
-        self: cursors.SubscriptionCursors, name: str, to: GroupPosition, *more: Any, **options: Any
-    ) -> None:
+    async def moved(self: cursors.SubscriptionCursors, to: SubscriptionCursor, *more: Any, **options: Any) -> None:
         came.append(to.position)
-        await move(self, name, to, *more, **options)
+        await move(self, to, *more, **options)
 
     async def until_due(_: float) -> None:
         await until(lambda: len(came) == 31, "all have come")
@@ -469,9 +469,9 @@ async def test_subscriptions_beyond_the_limit_are_refused_and_leave_no_state(
     made = list[cursors.SubscriptionCursors]()
     hold = cursors.SubscriptionCursors._update_lease
 
-    def seen(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
+    def seen(self: cursors.SubscriptionCursors, request: KeepPlaceRequest, caller: str) -> None:
         made.append(self)
-        hold(self, request)
+        hold(self, request, caller)
 
     monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", seen)
 
@@ -508,12 +508,13 @@ async def test_new_leader_catches_up_before_deleting_a_subscription() -> None:
     async def read(*_: object) -> None:
         ledger_state.cursors = (BOOKS,)
 
-    async def change(data: bytes, _: str) -> None:
+    async def change(data: bytes, _: str, version: int) -> None:
         logged.append(data)
 
     ledger_state, place = SimpleNamespace(cursors=()), SimpleNamespace(group=0)
     machine, batcher = SimpleNamespace(ledger_state=ledger_state), SimpleNamespace(log_change=change)
     leader: Any = SimpleNamespace(machine=machine, batcher=batcher, identity=place, is_leader=True, read=read)
+    leader.settings = lambda: SimpleNamespace(roles=SimpleNamespace(policy=Policy.OFF))
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
     await cursors.SubscriptionCursors(leader).handle_request(
         request, "alice", asyncio.get_running_loop().time() + WAIT_S

@@ -3,12 +3,13 @@
 from unittest.mock import Mock
 
 from engine.core.format_pin import PIN_PREFIX
+from engine.core.settings_change import SubscriptionCursor
 from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 
 
 def test_reversible_upgrade_allows_the_pinned_formats_and_refuses_newer_ones_until_finalized() -> None:
-    read_cursors = Mock(return_value=(Mock(subscription=f"{PIN_PREFIX}{PREVIOUS_LEVEL}"),))
+    read_cursors = Mock(return_value=(SubscriptionCursor(f"{PIN_PREFIX}{PREVIOUS_LEVEL}", 0, 0),))
     gate = UpgradeGate(0, Mock(read_peer_levels=dict), lambda: 0.0, read_cursors)
     assert (gate.allows(PREVIOUS_LEVEL), gate.allows(FORMAT_LEVEL)) == (True, False)
     read_cursors.return_value = ()

@@ -51,6 +51,11 @@ public final class Delivery<T> {
     return Optional.ofNullable(details.annotation());
   }
 
+  /** Returns the owner that an account event gives its account. */
+  public Optional<String> owner() {
+    return Optional.ofNullable(details.owner());
+  }
+
   static <T> Iterator<T> values(Iterator<Delivery<T>> deliveries) {
     return new Iterator<>() {
       @Override

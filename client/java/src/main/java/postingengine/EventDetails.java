@@ -21,11 +21,12 @@ import postingengine.v1.TransferFlag;
  *
  * @param idSuffix names the cluster that logged the event, as EventOrigin in event.proto defines
  * @param annotation null unless the event reports an annotation
+ * @param owner null unless the event gives an account its owner
  * @param sides has a bit for each of the event's entries in a stream of entries
  * @param cursorBefore delivers the event again. Its time lets the engine detect a restore.
  */
 record EventDetails(String idSuffix, Set<TransferFlag> flags, String caller, boolean redacted,
-    AnnotationRevision annotation, int sides, String cursorBefore) {
+    AnnotationRevision annotation, String owner, int sides, String cursorBefore) {
 
   private static final int CLUSTER_ID_PREFIX_LENGTH = 12;
   private static final int FLAGS_OFFSET = 123;
@@ -36,6 +37,8 @@ record EventDetails(String idSuffix, Set<TransferFlag> flags, String caller, boo
     response.getTextsList().stream().filter(EventTexts::getRedacted).forEach(texts -> redacted.add(texts.getEvent()));
     Map<Integer, AnnotationRevision> annotations = new HashMap<>();
     response.getAnnotationsList().forEach(item -> annotations.put(item.getEvent(), AnnotationRevision.decode(item.getChange())));
+    Map<Integer, String> owners = new HashMap<>();
+    response.getOwnersList().forEach(item -> owners.put(item.getEvent(), item.getOwner()));
     List<Delivery<Event>> deliveries = new ArrayList<>();
     for (int index = 0; index < events.size(); index++) {
       Event event = events.get(index);
@@ -45,6 +48,7 @@ record EventDetails(String idSuffix, Set<TransferFlag> flags, String caller, boo
           findCaller(response, index),
           redacted.contains(index),
           annotations.get(index),
+          owners.get(index),
           response.getSides().size() > index ? response.getSides().byteAt(index) : 0,
           index > 0 ? events.get(index - 1).cursor() : findStart(event, before));
       deliveries.add(new Delivery<>(event, event.group() + ":" + event.position(), details));

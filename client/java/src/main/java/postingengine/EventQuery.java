@@ -50,6 +50,15 @@ public final class EventQuery {
     return this;
   }
 
+  /**
+   * Adds an owner whose accounts the events may have on either side, including accounts that are created later. A caller
+   * whose role covers only some owners gets those by default, unless it adds accounts.
+   */
+  public EventQuery owner(String owner) {
+    request.addOwners(Fields.name("owners", owner));
+    return this;
+  }
+
   /** Adds a kind that the events may have. Annotations and redactions are delivered only if you add their kinds. */
   public EventQuery kind(EventKind kind) {
     request.addKinds(kind);

@@ -205,6 +205,7 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
     if (request.getEntries() && (!response.getEntries() || 8 * response.getSides().size() != response.getPositions().size())) {
       throw Fault.ofIgnoredOption("requests for entries");
     }
+    Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getIsFilteredByOwner());
     try {
       List<Event> decoded =
           Event.decodeAll(response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, calls.newDeadline()));

@@ -196,6 +196,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
           calls.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
       Fault.requireApplied("onlyRefusals", request.getOnlyRefusals(), page.getHasOnlyRefusals());
       Fault.requireApplied("the filters by flag and caller", isAuditSearch, page.getIsAuditSearch());
+      Fault.requireApplied("owners", request.getOwnersCount() > 0, page.getIsFilteredByOwner());
       Fault.requireApplied("annotations", request.getAnnotationsCount() > 0,
           page.getTransfersList().stream().allMatch(stored -> stored.getAnnotationsCount() > 0));
       reportUnordered(page.getReadAtList().stream().anyMatch(ReadPoint::getIsUnordered));

@@ -9,8 +9,8 @@ import postingengine.v1.TransferFlag;
 import postingengine.v1.TransferKind;
 
 /**
- * Selects transfers. It needs an account, a reference, metadata, annotations, a code, a flag, a caller or a time range,
- * and a transfer must pass every filter. A commit, release or reversal without a reference matches that of its original
+ * Selects transfers. It needs an account, a reference, metadata, annotations, a code, a flag, a caller, an owner or a
+ * time range, and a transfer must pass every filter. A commit, release or reversal without a reference matches that of its original
  * transfer. Each method changes the query and returns it.
  */
 public final class TransferQuery {
@@ -58,6 +58,15 @@ public final class TransferQuery {
   /** Selects the transfers that a caller such as "client/shop" sent, or may have sent if their caller is unknown. */
   public TransferQuery caller(String name) {
     request.setCaller(Fields.name("caller", name));
+    return this;
+  }
+
+  /**
+   * Adds an owner whose accounts the transfers may have on either side. A caller whose role covers only some owners gets
+   * those by default, unless it names an account.
+   */
+  public TransferQuery owner(String owner) {
+    request.addOwners(Fields.name("owners", owner));
     return this;
   }
 
