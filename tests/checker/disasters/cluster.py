@@ -359,6 +359,7 @@ class DisasterCluster(Cluster):
         self.traps.clear()
         self.cut_power((), 0)
         self.set_storm(0.0)
+        self.set_cold_outage(False)
         await self.repair(self.resolve("all"))
         await self.start_routers()
 
@@ -368,6 +369,12 @@ class DisasterCluster(Cluster):
             if not router.alive:
                 await router.start()
                 _start_background_work(router)
+
+    def set_cold_outage(self, is_down: bool) -> None:
+        """Hide or restore the folder of cold storage."""
+        old, new = ("cold", "cold-unmounted") if is_down else ("cold-unmounted", "cold")
+        if (self.folder / old).exists():
+            (self.folder / old).rename(self.folder / new)
 
     def set_storm(self, share: float) -> None:
         """Lose, reset and duplicate a share of all messages."""
@@ -438,7 +445,8 @@ class DisasterCluster(Cluster):
         await self.repair(self.list_replicas(number))
 
     async def stop(self) -> None:
-        """End all processes."""
+        """End all processes, and repair cold storage for the recovery."""
+        self.set_cold_outage(False)
         self.traps.clear()
         self.harm(self.nodes, Damage.KILL)
         for router in self.routers:

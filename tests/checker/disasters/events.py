@@ -18,8 +18,9 @@
     recover restore 3    # replaces the cluster by a `Recovery`, with three replicas per group
     probe                # repairs all machines, and requires that payments between all groups post
 
-A *target* is `all`, `router`, a group such as `1`, or a machine such as `1b`. `1-leader` is the group's leader,
+A *target* is `all`, a group such as `1`, or a machine such as `1b`. `1-leader` is the group's leader,
 `1-victim` is its machine that was last harmed alone, and `1-others` are its machines except for that victim.
+`harm router kill` ends a router, and `harm cold kill` makes cold storage unavailable until `repair all`.
 """
 
 from dataclasses import astuple, dataclass, fields

@@ -13,7 +13,19 @@ from typing import Final
 from chaos.generator.features import Feature, FeatureSet, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.limits import LIVE_BATCH_TRANSFERS_MAX
-from chaos.generator.operations import Batch, Expire, Grow, Leg, Opening, Reading, Split, Wait, build_request, legs_of
+from chaos.generator.operations import (
+    Batch,
+    Expire,
+    Grow,
+    Leg,
+    MoveHistory,
+    Opening,
+    Reading,
+    Split,
+    Wait,
+    build_request,
+    legs_of,
+)
 from chaos.generator.transfers import TransferGenerator, draw_accounts
 from postingengine import Kind
 from tests.checker.disasters.events import (
@@ -122,7 +134,20 @@ def generate_scenario(seed: int) -> Scenario:
     if Hazard.MEMBERSHIP in faults.hazards:
         limits += (("log_retained_bytes_min", 1), ("log_retained_bytes_max", rng.choice((1, 600, 2000))))
     scenario = Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)
-    return _vary_callers(scenario, additions_rng) if is_complete else scenario
+    if not is_complete:
+        return scenario
+    return _add_cold_outages(_vary_callers(scenario, additions_rng), additions_rng)
+
+
+def _add_cold_outages(scenario: Scenario, rng: random.Random) -> Scenario:
+    """After some moves to cold storage, make that storage unavailable and retry an earlier request."""
+    operations = list[Operation]()
+    for operation in scenario.operations:
+        operations.append(operation)
+        if isinstance(operation.command, MoveHistory) and rng.random() < 0.5:
+            retry = rng.choice([earlier.command for earlier in operations if isinstance(earlier.command, Batch)])
+            operations += map(Operation, (Harm("cold", Damage.KILL), retry))
+    return replace(scenario, operations=tuple(operations))
 
 
 def _vary_callers(scenario: Scenario, rng: random.Random) -> Scenario:

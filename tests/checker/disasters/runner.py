@@ -144,6 +144,8 @@ class _Run:
     async def _perform(self, command: Command) -> None:
         cluster = self._cluster
         match command:
+            case events.Harm("cold", _):
+                cluster.set_cold_outage(True)
             case events.Mishap(fault):
                 self._operator.mishaps.append(fault)
             case operations.Wait(seconds):

@@ -13,12 +13,13 @@ from tests.support.seeds import seeds
 
 GATE_SEEDS = (125, 32, 36, 68, 120, 12)
 """Seeds that together use every recovery and every family of faults."""
-COMPLETE_GATE_SEEDS = (3007, 3029, 3036, 3071, 3077, 3375)
+COMPLETE_GATE_SEEDS = (3007, 3029, 3034, 3071, 3375)
 """Seeds that together reach all of `COVERED_FUNCTIONS`. The last seed traps a leader with the largest batch."""
 COVERED_FUNCTIONS = (
     "engine.replication.raft.membership_change.VoterChanger._adopt",
     "engine.service.backups.standby.apply_journal_blocks",
     "engine.service.cold.mover.plan_drop",
+    "engine.service.cold.thawing.cold_history_unavailable",
     "engine.service.snapshots.StoreSnapshots.install",
     "engine.service.snapshots.StoreSnapshots.install_source",
     "tests.checker.disasters.cluster.make_replacement",
@@ -47,6 +48,7 @@ FINDINGS = {
     "promotion-keeps-all-of-standby": (3058, "promote fails"),
     "standby-skips-blocks": (3007, "standby stalls"),
     "mover-forgets-cold-ids": (3077, "outcome changes"),
+    "leader-ignores-cold-outage": (3034, "uncaught exception"),
     "router-repeats-cancelled-post": (3056, "account differs from its transfers"),
 }
 """The first seed to try for each planted fault, and the violation. A change of timing can move it to a later seed."""
