@@ -160,6 +160,7 @@ class Node:
 
     async def _run(self, process: Process) -> None:
         folder = open_folder(self.folder, FolderIdentity(self.place.config.cluster_id, self.group, self.name))
+        self._close = folder.close
         source = group_config(self.place.config, self.group).splits
         machine, _ = open_state_machine(folder, self.group, STORE, source)
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
