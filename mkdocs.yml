@@ -95,6 +95,7 @@ nav:
       - reference/import.md
       - reference/csv-files.md
       - reference/limits.md
+      - reference/books.md
       - reference/edge-cases.md
       - reference/cross-group-differences.md
       - reference/metrics.md

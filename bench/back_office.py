@@ -42,7 +42,7 @@ from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_ROUND, CALLS_IN_FLIG
 from engine.config import REPLICAS_MAX
 from engine.core.formats.records import AMOUNT
 from engine.rpc.sockets import open_channel
-from postingengine import Account
+from postingengine import Account, ChartCode
 from postingengine.amounts import int128
 from postingengine.v1 import posting_service_pb2_grpc
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -50,6 +50,7 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 
 SEED: Final = 1
 CODES: Final = 20
+TYPES: Final = ("asset", "liability", "equity", "income", "expense")
 REPORT_S_MAX: Final = 300.0
 NAME_STRIDE: Final = 7919
 """A prime by which the names are shuffled, so that their order differs from that of the account table."""
@@ -102,6 +103,8 @@ def _parse_options() -> argparse.Namespace:
         "--seconds", type=parse_positive_seconds, default=5.0, help="least duration of each measurement"
     )
     parser.add_argument("--rounds", type=at_least(1), default=3, help="measurements of each report")
+    parser.add_argument("--regions", type=at_least(0), default=0, help="values of the accounts' metadata key region")
+    parser.add_argument("--reports", nargs="+", default=[], help="measure only these reports, such as by_code")
     parser.add_argument("--folder", type=Path, help="keep the ledger here, and reuse it if it is already prepared")
     parser.add_argument("--prepare-only", action="store_true", help="stop after preparing the ledger in --folder")
     return parser.parse_args()
@@ -115,17 +118,28 @@ def _prepare(folder: Path, options: argparse.Namespace) -> Books:
             wait_for_replicas(cluster)
             divide_into_groups(cluster, options.groups)
     with running_cluster(folder, replicas=options.replicas, groups=options.groups) as cluster:
-        books = asyncio.run(_add_accounts_and_batches(cluster, options.accounts, options.transfers))
+        books = asyncio.run(_add_accounts_and_batches(cluster, options.accounts, options.transfers, options.regions))
     if history is None:
         return books
     transfers, wallet_accounts = books.transfers + history.transfers, len(build_wallet().accounts)
     return Books(books.accounts, transfers, history.opened_ns, OPENING_DEBITS, history.payments, wallet_accounts)
 
 
-async def _add_accounts_and_batches(cluster: BenchCluster, account_count: int, transfer_count: int) -> Books:
+async def _add_accounts_and_batches(
+    cluster: BenchCluster, account_count: int, transfer_count: int, regions: int
+) -> Books:
     ids, rng = account_ids(account_count, SEED), np.random.default_rng(SEED)
     names = (f"Customers:{number * NAME_STRIDE % account_count} Wallet" for number in range(account_count))
-    accounts = (Account(ids[number].tobytes(), LEDGER, number % CODES, name=name) for number, name in enumerate(names))
+    accounts = (
+        Account(
+            ids[number].tobytes(),
+            LEDGER,
+            number % CODES,
+            name=name,
+            metadata={"region": str(number % regions)} if regions else {},
+        )
+        for number, name in enumerate(names)
+    )
     async with connect(cluster) as client, open_channel(cluster.router) as channel:
         stub = posting_service_pb2_grpc.PostingServiceStub(channel)
         print_progress(f"creating {account_count:,} accounts")
@@ -156,12 +170,22 @@ async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namesp
         "by_code": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True)),
         "by_name": partial(_read_totals, stub, books, GetTotalsRequest(name="Customers:*", by_level=True)),
         "past": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True, time=books.past_ns)),
+        "statements": partial(_read_totals, stub, books, GetTotalsRequest(with_statements=True)),
+        "period": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True, from_time=books.past_ns)),
+        "period_statements": partial(
+            _read_totals, stub, books, GetTotalsRequest(with_statements=True, from_time=books.past_ns)
+        ),
+        "by_metadata": partial(_read_totals, stub, books, GetTotalsRequest(metadata_key="region")),
         "filter": partial(_list_richest, stub),
     }
+    if unknown := set(options.reports) - reports.keys():
+        raise RuntimeError(f"there is no report {min(unknown)}: choose from {', '.join(reports)}")
+    reports = {name: reports[name] for name in options.reports or reports}
     await wait_until_idle(cluster)
     gc.freeze()  # A full collection of the imported modules would count as latency of the payments.
     figures, rounds = {"memory_mb_at_start": _read_memory_mb(cluster)}, list[dict[str, float]]()
     async with channel, connect(cluster) as client:
+        await client.set_chart(ChartCode(code, f"Code {code}", TYPES[code % len(TYPES)]) for code in range(CODES))
 
         def pay() -> Awaitable[object]:
             debit, credit = rng.choice(len(ids), 2, replace=False)

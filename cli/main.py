@@ -50,6 +50,11 @@ COMMANDS_BY_TASK: Final = {
         "job": ("apps.jobs.commands.job", "job"),
         "match": ("apps.matching.commands.match", "match"),
     },
+    "Accounting": {
+        "report": ("cli.books.report", "report"),
+        "chart": ("cli.books.settings", "chart"),
+        "period": ("cli.books.settings", "period"),
+    },
     "Import and export": {
         "import": ("cli.import_ledger", "import_ledger"),
         "events": ("cli.ledger.events", "events"),

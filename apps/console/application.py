@@ -28,6 +28,7 @@ from starlette.staticfiles import StaticFiles
 from apps.console.account_lists import STATUS_CHOICES, AccountListQuery
 from apps.console.forms import PAIR_SEPARATOR
 from apps.console.live import LiveFeed, PollResult, ServerPool
+from apps.console.live_chart import LiveChart
 from apps.console.periods import Period, PeriodQuery
 from apps.console.queries import (
     SEARCH_RESULTS_MAX,
@@ -41,6 +42,7 @@ from apps.console.rendering import Renderer
 from apps.console.reports import (
     ACCOUNT_BROWSER,
     DISPLAYED_LINES_MAX,
+    FINANCIAL_STATEMENTS,
     TRIAL_BALANCE,
     Report,
     ReportPage,
@@ -52,9 +54,15 @@ from apps.console.views import ACCOUNT_FRAGMENTS, HEALTH_FRAGMENTS, balance_curv
 from apps.console.visitors import UNRESTRICTED_VISITOR, VISITOR_SCOPE_KEY, Visitor
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.chart import ChartOfAccounts
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import STALE
+from operations.common.financial_report import (
+    REPORT_NAMES,
+    UNCLASSIFIED_ADVICE,
+    has_unclassified,
+    list_rows,
+    render_financial_csv,
+)
 from operations.common.totals_report import render_totals_csv
 from operations.common.values import NS_PER_S, TIME_NS_MAX, format_timestamp, id_text, parse_id
 from operations.files.spreadsheet import render_entries_csv
@@ -73,6 +81,7 @@ PAGES: Final = (
     ("/open", "Open"),
     ("/books", "Books"),
     ("/trial-balance", "Trial balance"),
+    ("/financial-statements", "Financials"),
     ("/accounts", "Accounts"),
     ("/account-list", "By status"),
     ("/transfers", "Transfers"),
@@ -101,7 +110,7 @@ class Console:
         queries: PageQueries,
         *,
         only_health: bool,
-        chart: ChartOfAccounts,
+        chart: LiveChart,
     ) -> None:
         """Create the application. `reader` returns a new cluster reader for each audit."""
         self._live, self._reader, self._servers, self._only_health = live, reader, servers, only_health
@@ -113,6 +122,9 @@ class Console:
             found_max=SEARCH_RESULTS_MAX,
             lines_max=DISPLAYED_LINES_MAX,
             chart=chart,
+            list_rows=list_rows,
+            has_unclassified=has_unclassified,
+            unclassified_advice=UNCLASSIFIED_ADVICE,
         )
         self._fragment_names = HEALTH_FRAGMENTS if only_health else (*HEALTH_FRAGMENTS, *ACCOUNT_FRAGMENTS)
         self._audit_lock, self._cached_audit = asyncio.Lock(), cast(AuditReport | None, None)
@@ -146,7 +158,7 @@ class Console:
                 self._route("/account/{id}/history", self._account_history_page),
                 self._route("/account/{id}/statement.csv", self._statement_download),
             ]
-            for page in (TRIAL_BALANCE, ACCOUNT_BROWSER):
+            for page in (TRIAL_BALANCE, FINANCIAL_STATEMENTS, ACCOUNT_BROWSER):
                 routes.append(self._route(f"/{page.name}", partial(self._report_page, page)))
                 routes.append(self._route(f"/{page.name}.csv", partial(self._report_download, page)))
         not_found = self._with_error_pages(_raise_not_found)
@@ -274,23 +286,21 @@ class Console:
     async def _report_download(self, page: ReportPage, request: Request) -> Response:
         query = ReportQuery.from_parameters(page, request.query_params)
         # Links of earlier releases name no calendar, and programs that keep such a link must get the same figures.
-        report = await self._read_report(page, query._replace(calendar=query.calendar or "utc"), request)
+        calendar = query.calendar or ("" if page is FINANCIAL_STATEMENTS else "utc")
+        report = await self._read_report(page, query._replace(calendar=calendar), request)
         if report.has_more_lines:  # The sum of a column would be wrong.
             raise ValueError(
                 f"the report by level has more than {LEVELS_MAX:,} lines, which is too many for a CSV file: select "
                 "fewer accounts"
             )
-        text = await asyncio.to_thread(
-            render_totals_csv,
-            report.ledgers,
-            report.grouping,
-            report.period.from_ns,
-            report.at_ns,
-            report.basis,
-            query.calendar,
-        )
+        coverage = report.period.from_ns, report.at_ns, report.basis
+        if page is FINANCIAL_STATEMENTS:
+            render = partial(render_financial_csv, REPORT_NAMES, report.ledgers, report.statements, *coverage)
+        else:
+            render = partial(render_totals_csv, report.ledgers, report.grouping, *coverage, query.calendar)
+        text = await asyncio.to_thread(render)
         is_complete = report.at_ns + 1 == report.period.to_ns
-        last_day = date.fromisoformat(query.end) if is_complete else format_timestamp(report.at_ns)[:10]
+        last_day = date.fromisoformat(query.dates.end) if is_complete else format_timestamp(report.at_ns)[:10]
         name = f'attachment; filename="{page.name}-{last_day}.csv"'
         # The byte-order mark makes spreadsheets read the names as UTF-8.
         return Response(text.encode("utf-8-sig"), headers={"Content-Disposition": name}, media_type="text/csv")
@@ -309,6 +319,7 @@ class Console:
         search = SearchQuery.from_pairs(pairs) if pairs else SearchQuery.parse(query)
         result = await self._live.latest_result()
         server = self._servers.router(result and result.snapshot)
+        await self._chart.refresh(server)
         run_search, at_ns = partial(self._queries.search, _visitor(request), server), time.time_ns()
         results = await asyncio.to_thread(run_search, search, _choose_consistency(result))
         if results.single_result_path:
@@ -328,12 +339,13 @@ class Console:
 
     async def _account_page(self, request: Request) -> Response:
         requested_id, server, consistency = await self._resolve_request(request)
+        await self._chart.refresh(server)
         filters, until_ns = PeriodQuery.from_parameters(request.query_params), _parse_until(request)
         period, at_ns = await asyncio.to_thread(filters.resolve, server), time.time_ns()
         details = await asyncio.to_thread(
             self._queries.read_account, _visitor(request), server, requested_id, period.end_at(until_ns), consistency
         )
-        curve, query = balance_curve(details, self._renderer.ledgers, self._chart), id_text(requested_id)
+        curve, query = balance_curve(details, self._renderer.ledgers, self._chart.current), id_text(requested_id)
         context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
         return await self._render_page(
             request, "account", wanted=requested_id, query=query, filters=filters, period=period, **context
@@ -345,6 +357,7 @@ class Console:
         result, at_ns = await self._live.latest_result(), time.time_ns()
         self._update_ledgers(result)
         server, allowed = self._servers.router(result and result.snapshot), visitor.ledgers(Role.READ)
+        await self._chart.refresh(server)
         allowed = allowed if visitor.owner_rights is None else None  # Any role reveals the list of ledgers.
         ledgers = {
             number: ledger for number, ledger in self._renderer.ledgers.items() if allowed is None or number in allowed

@@ -83,6 +83,14 @@ def console(
         endpoint = console_server.ConsoleEndpoint(
             host, port, {*LOOPBACK_HOSTS, host.lower(), *(name.lower() for name in hosts)}
         )
-        await console_server.serve(target, endpoint, lifetime, print_address, only_health=only == HEALTH, chart=chart)
+        await console_server.serve(
+            target,
+            endpoint,
+            lifetime,
+            print_address,
+            only_health=only == HEALTH,
+            chart=chart,
+            prefers_file=chart_path is not None,
+        )
 
     asyncio.run(serve())

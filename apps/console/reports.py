@@ -1,21 +1,24 @@
 """The queries behind the trial balance and the account browser."""
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, cast
 from unicodedata import normalize
 
 from apps.console.forms import build_link, parse_choice, parse_number
+from apps.console.live_chart import LiveChart
 from apps.console.periods import Period, PeriodQuery
 from apps.console.visitors import Visitor
 from engine.core.roles import ALL_LEDGERS, Role
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.chart import CODE_MAX, ChartOfAccounts
+from operations.common.account_reads import is_statement_ledger
+from operations.common.chart import CODE_MAX
 from operations.common.connection import Server
-from operations.common.totals_report import LedgerReport, build_reports, read_totals, reporting_faults
-from postingengine import AsyncClient, Basis
-from postingengine.total_lines import LEVEL_SEPARATOR, Grouping
+from operations.common.totals_report import LedgerReport, ReportGrouping, build_reports, read_totals, reporting_faults
+from postingengine import AsyncClient, Basis, BookSettings, FinancialStatements
+from postingengine.periods import parse_period
+from postingengine.total_lines import LEVEL_SEPARATOR
 from postingengine.totals import WILDCARD
 
 REPORT_ACCOUNTS_MAX: Final = 20_000
@@ -35,11 +38,12 @@ class ReportPage(NamedTuple):
 
     name: str
     """The page's path without the slash, and the name of its template."""
-    grouping: Grouping
+    grouping: ReportGrouping
     """The lines that the page shows unless the visitor asks for single accounts."""
 
 
 TRIAL_BALANCE: Final = ReportPage("trial-balance", "code")
+FINANCIAL_STATEMENTS: Final = ReportPage("financial-statements", "code")
 ACCOUNT_BROWSER: Final = ReportPage("accounts", "level")
 
 
@@ -57,18 +61,32 @@ class ReportQuery(NamedTuple):
     """The start of the account names. Only the account browser uses it."""
     code: str = ""
     """The account code. Only the account browser uses it."""
+    period: str = ""
+    """A month, quarter or year, in place of `start` and `end`."""
+    key: str = ""
+    """A key of the accounts' metadata, whose values replace the lines that `by` selects."""
 
     @classmethod
     def from_parameters(cls, page: ReportPage, parameters: Mapping[str, str]) -> "ReportQuery":
         """Return the query of a URL, without validating it."""
         query = cls(*(parameters.get(name, "") for name in cls._fields))
-        if page is TRIAL_BALANCE:  # A trial balance of some accounts would not balance.
+        if page is FINANCIAL_STATEMENTS:
+            query = query._replace(by="", key="")
+        if page is not ACCOUNT_BROWSER:  # A trial balance of some accounts would not balance.
             return query._replace(prefix="", code="")
         return query._replace(prefix=normalize("NFC", query.prefix).removesuffix(WILDCARD))
 
     def link(self, path: str, **changes: object) -> str:
         """Return the URL of `path` with this query and the given changes."""
         return build_link(path, self._asdict(), **changes)
+
+    @property
+    def dates(self) -> PeriodQuery:
+        """The first and the last day. Raises ValueError if `period` is invalid."""
+        if self.period and (self.start or self.end):
+            raise ValueError("a period sets the start and the end: clear either the period or the dates")
+        start, end = map(str, parse_period(self.period)) if self.period else (self.start, self.end)
+        return PeriodQuery(start, end, self.calendar)
 
     @property
     def branches(self) -> list[tuple[str, str]]:
@@ -81,33 +99,38 @@ class Report(NamedTuple):
     """The totals that a visitor may see, with the period that they cover."""
 
     ledgers: list[LedgerReport]
-    grouping: Grouping
+    grouping: ReportGrouping
     period: Period
     at_ns: int
     basis: str
     has_more_lines: bool
     """Whether the engine has cut off the levels, so that the lines do not add up to the totals."""
+    statements: Sequence[FinancialStatements] = ()
+    settings: BookSettings | None = None
+    """The chart and the lock, or None if they could not be read."""
 
 
 class ReportReader:
     """Reads reports for visitors, a few at a time. Use it only on the event loop."""
 
-    def __init__(self, chart: ChartOfAccounts) -> None:
+    def __init__(self, chart: LiveChart) -> None:
         self._chart, self._turns = chart, asyncio.Semaphore(CONCURRENT_REPORTS_MAX)
 
     async def read(self, page: ReportPage, query: ReportQuery, visitor: Visitor, server: Server) -> Report:
         """Read a report. Raises ValueError for an invalid query, and `EngineStopped` for any other failure."""
-        grouping = cast(Grouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
+        grouping = cast(ReportGrouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
+        grouping = "metadata" if query.key else grouping
         basis = parse_choice(query.basis, "basis", ("booked", "value"))
         codes = [parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
         ledger = parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
         # Other accounts are not read at all, because the error for too many accounts would reveal their number.
         owners_by_ledger = _select_accounts(visitor, grouping, ledger)
-        period = await asyncio.to_thread(PeriodQuery(query.start, query.end, query.calendar).resolve, server, basis)
+        period = await asyncio.to_thread(query.dates.resolve, server, basis)
         at_ns = period.to_ns - 1 if period.to_ns else None
         from_ns = min(period.from_ns, at_ns or period.from_ns)  # A weekend starts and ends at the same time.
         reports, has_more_lines = list[LedgerReport](), False
-        reads_names = bool(query.prefix) or grouping == "level"
+        reads_names = bool(query.prefix) or grouping in ("level", "metadata")
+        statements, settings = list[FinancialStatements](), await self._chart.refresh(server, 0)
         is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
         try:
             with reporting_faults("or show one line per code or level"):
@@ -127,19 +150,26 @@ class ReportReader:
                             from_time=from_ns,
                             basis=Basis[basis.upper()],
                             accounts_max=REPORT_ACCOUNTS_MAX,
+                            metadata_key=query.key,
+                            with_statements=page is FINANCIAL_STATEMENTS,
                             timeout_s=REPORT_TIMEOUT_S if is_slow else None,
                         )
                         totals = await read_totals(select, grouping, REPORT_ACCOUNTS_MAX)
                         has_more_lines |= totals.has_more_levels
-                        reports += await asyncio.to_thread(build_reports, totals, grouping, self._chart, query.prefix)
+                        reports += await asyncio.to_thread(
+                            build_reports, totals, grouping, self._chart.current, query.prefix
+                        )
+                        statements += totals.statements
                         at_ns = max(totals.at, from_ns)  # All ledgers are reported at one point in time.
         except TimeoutError:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
-        return Report(reports, grouping, period, totals.at, basis, has_more_lines)
+        if page is FINANCIAL_STATEMENTS:
+            reports = [report for report in reports if not is_statement_ledger(report.summary.total.ledger.code)]
+        return Report(reports, grouping, period, totals.at, basis, has_more_lines, statements, settings)
 
 
-def _select_accounts(visitor: Visitor, grouping: Grouping, requested: int) -> dict[int, list[str]]:
+def _select_accounts(visitor: Visitor, grouping: ReportGrouping, requested: int) -> dict[int, list[str]]:
     """Return the ledgers to read, each with its visible owners. Raises `EngineStopped` if a report may show nothing.
 
     Ledger 0 stands for all ledgers, and an empty list for all accounts.
@@ -160,7 +190,7 @@ def _select_accounts(visitor: Visitor, grouping: Grouping, requested: int) -> di
     return {ledger: [] for ledger in ([requested] if requested or allowed is None else sorted(allowed))}
 
 
-def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) -> Collection[int] | None:
+def _find_allowed_ledgers(visitor: Visitor, grouping: ReportGrouping, requested: int) -> Collection[int] | None:
     """Return the ledgers that a report may show, or None for all. Raises `EngineStopped` if it may show nothing.
 
     The audit role is enough for sums per code, because the day report shows the same sums. Names need the read role.

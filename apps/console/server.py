@@ -15,6 +15,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from apps.console.application import Console
 from apps.console.live import LiveFeed, ServerPool
+from apps.console.live_chart import LiveChart
 from apps.console.queries import PageQueries
 from apps.console.visitors import VISITOR_SCOPE_KEY, VisitorAuthenticator
 from engine.config import ClusterConfig, SecurityConfig
@@ -151,10 +152,11 @@ async def serve(
     *,
     only_health: bool,
     chart: ChartOfAccounts,
+    prefers_file: bool = False,
 ) -> None:
     """Serve the console until `lifetime` ends. Raises `EngineStopped`.
 
-    `on_ready` is called as soon as browsers can connect.
+    `on_ready` is called as soon as browsers can connect. The cluster's chart replaces `chart` unless `prefers_file`.
     """
     identity, secure = target.load_identity(), secure_config(target)
     security = None if secure is None else load_security(secure, CONSOLE)
@@ -166,7 +168,8 @@ async def serve(
     with open_poller(target) as poller:
         servers, queries = ServerPool(target.server, identity), PageQueries()
         live = LiveFeed(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
-        console = Console(live, poller.reader, servers, queries, only_health=only_health, chart=chart)
+        live_chart = LiveChart(chart, prefers_file=prefers_file)
+        console = Console(live, poller.reader, servers, queries, only_health=only_health, chart=live_chart)
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:

@@ -24,7 +24,18 @@ from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
-from apps.gateway.resources import accounts, annotations, days, events, orders, payments, posting, totals, transfers
+from apps.gateway.resources import (
+    accounts,
+    annotations,
+    books,
+    days,
+    events,
+    orders,
+    payments,
+    posting,
+    totals,
+    transfers,
+)
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
 from apps.gateway.values import NAMED_PREFIXES, parse_id
 from postingengine import Fault, NotAllowed
@@ -40,6 +51,7 @@ OPERATIONS: Final = (
     *accounts.OPERATIONS,
     *totals.OPERATIONS,
     *days.OPERATIONS,
+    *books.OPERATIONS,
     *events.OPERATIONS,
 )
 """All operations. Routes are tried in this order, so the most frequent request comes first."""

@@ -10,7 +10,7 @@ from apps.gateway.schema_types import DATE_PATTERN, CalendarName
 from apps.gateway.sessions import Session
 from apps.gateway.values import format_time, parse_date, parse_time
 from operations.common.report_calendar import ReportCalendar
-from postingengine.periods import parse_period
+from postingengine import parse_period
 
 DATE_MIN: Final = date(1970, 1, 3)
 DATE_MAX: Final = date(2261, 12, 31)

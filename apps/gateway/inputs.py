@@ -571,6 +571,43 @@ class TotalsQuery(Input):
     """Whether the times refer to the booking time or the value date."""
     by: Literal["ledger", "code"] = "ledger"
     """With `code`, the response also has one total per account code. Without filters, that is a trial balance."""
+    with_statements: bool = False
+    """Whether to also return each ledger's balance sheet and income statement, by the cluster's chart of accounts."""
+    metadata_key: Text = ""
+    """If set, the response also has one total per current value of this key in the accounts' metadata."""
+
+
+class ChartCodeInput(Input):
+    """One account code in the chart of accounts."""
+
+    code: Code
+    """The account code."""
+    name: Text = ""
+    """The code's name in reports."""
+    type: Literal["asset", "liability", "equity", "income", "expense"] | None = None
+    """The section of the financial statements. The default is the parent's type, or none."""
+    normal: Literal["debit", "credit"] | None = None
+    """The side on which the accounts normally have their balance. The type sets the default."""
+    parent: Code | None = None
+    """The code under which reports list this code."""
+
+
+class ChartChange(Input):
+    """A request to replace the chart of accounts."""
+
+    chart: Annotated[list[ChartCodeInput], Meta(max_length=4096)]
+    """The complete new chart."""
+    changed_by: Reference | None = None
+    """The name to record as the author, as `posting-engine settings` shows it."""
+
+
+class LockChange(Input):
+    """A request to lock or unlock a period."""
+
+    date: Date
+    """The last day to lock, or the first day to unlock."""
+    changed_by: Reference | None = None
+    """The name to record as the author, as `posting-engine settings` shows it."""
 
 
 class DayClosing(Input):

@@ -35,6 +35,7 @@ TAGS: Final = (
     "events",
     "totals",
     "days",
+    "books",
     "ledgers",
 )
 INTRODUCTION: Final = """\
@@ -47,7 +48,7 @@ is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A qu
 In a commit or a reversal, a missing or `null` amount means the whole remaining amount. JavaScript writes `NaN` as \
 `null`, so check the amount before you send it.
 
-Every POST except the closing of a day needs an id that you choose, in the field `id` or in the header \
+Every POST outside `/v1/days` and `/v1/books` needs an id that you choose, in the field `id` or in the header \
 `Idempotency-Key`. After a timeout, a lost connection, or the status 429, 500, 503 or 504, resend the same request: it \
 takes effect once, and the response says `replayed` if it is the stored outcome. Ids never expire."""
 
@@ -61,6 +62,9 @@ _EXAMPLES: Final[dict[str, Json]] = {
         "accounts": [{"id": f"name:{name}", "ledger": "EUR"} for name in ("bakery", "bakery-fees", "dana-promo")]
     },
     "close_day": {"closed_by": "nightly job"},
+    "set_chart": {"chart": [{"code": 0, "name": "Customer funds", "type": "liability"}]},
+    "lock_period": {"date": "2026-01-31"},
+    "unlock_period": {"date": "2026-01-01"},
     "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True},
     "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
     "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},

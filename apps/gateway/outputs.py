@@ -305,6 +305,89 @@ class CodeTotal(LedgerTotal):
 
     code: int
     """The account code."""
+    name: str | None
+    """The code's name in the cluster's chart of accounts, or null."""
+
+
+class MetadataTotal(LedgerTotal):
+    """The sums over the selected accounts of one ledger that have the same account code and metadata value."""
+
+    code: int
+    """The account code."""
+    value: str
+    """The value of the metadata key. It is empty for the accounts without the key."""
+
+
+class FinancialLine(Struct):
+    """One account code in a statement. Assets and expenses are debits minus credits, and other types the opposite."""
+
+    type: str
+    """The code's type, or `unclassified` if the chart gives it none."""
+    code: int
+    """The account code."""
+    name: str
+    """The code's name in the chart."""
+    depth: int
+    """The number of the code's ancestors. A code follows its parent."""
+    amount: AmountSum
+    """The amount of the accounts with exactly this code."""
+    subtotal: AmountSum
+    """`amount` plus the amounts of all codes below this code."""
+
+
+class FinancialStatements(Struct):
+    """The balance sheet and the income statement of one ledger."""
+
+    ledger: LedgerCode
+    """The ledger."""
+    balance_sheet: list[FinancialLine]
+    """The closing balances of the assets, liabilities, equity and unclassified codes, without lines of zero."""
+    income_statement: list[FinancialLine]
+    """The income and expenses in the period, without lines of zero."""
+    assets: AmountSum
+    """The sum of the assets. Without filters, it equals the next four fields plus `result`."""
+    liabilities: AmountSum
+    """The sum of the liabilities."""
+    equity: AmountSum
+    """The sum of the equity accounts, without the two results."""
+    unclassified: AmountSum
+    """The sum of the codes without a type."""
+    earlier_result: AmountSum
+    """Income minus expenses before the period."""
+    income: AmountSum
+    """The income in the period."""
+    expenses: AmountSum
+    """The expenses in the period."""
+    result: AmountSum
+    """Income minus expenses in the period."""
+
+
+class ChartCode(Struct):
+    """One account code in the chart of accounts."""
+
+    code: int
+    """The account code."""
+    name: str
+    """The code's name in reports."""
+    type: str | None
+    """`asset`, `liability`, `equity`, `income`, `expense` or null."""
+    normal: str
+    """The side on which the accounts normally have their balance: `debit` or `credit`."""
+    parent: int | None
+    """The code under which reports list this code, or null."""
+
+
+class BookSettings(Struct):
+    """The chart of accounts and the locked period."""
+
+    chart: list[ChartCode]
+    """The chart, by ascending code."""
+    chart_version: int
+    """The number of times that the chart has changed."""
+    locked_through: Date | None
+    """The last locked day, or null."""
+    missing_groups: list[int]
+    """Groups that did not respond, or that do not have these settings yet."""
 
 
 class Totals(Struct):
@@ -320,6 +403,10 @@ class Totals(Struct):
     """With `calendar`, `through` or `period`, the start of each date that bounds the totals. Otherwise null."""
     is_unordered: bool
     """Whether the groups' times are too far apart to share a cutoff, so that a transfer may count on only one side."""
+    statements: list[FinancialStatements] | None
+    """With `with_statements`, the statements of each ledger. Otherwise null."""
+    metadata_values: list[MetadataTotal] | None
+    """With `metadata_key`, one total for each value, ledger and account code. Otherwise null."""
 
 
 class Day(Struct):

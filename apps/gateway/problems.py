@@ -78,6 +78,7 @@ _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "CODE": "code",
     "EFFECTIVE_AT": "effective_at",
     "DAY_CLOSED": "effective_at",
+    "PERIOD_LOCKED": "effective_at",
     "VERSION": "expected_version",
     "BELOW_USE": "overdraft_limit",
     "NOT_EMPTY": "closed",

@@ -242,6 +242,13 @@ class History:
 
 
 @dataclass(frozen=True)
+class Lock:
+    """Locks or unlocks days, so that the last locked day is this many days before the history. 0 removes the lock."""
+
+    days_ago: int
+
+
+@dataclass(frozen=True)
 class Close:
     """Closes the business day, after waiting for its cutoff in the first minute of the history."""
 
@@ -393,7 +400,7 @@ Reading: TypeAlias = (
 ClusterChange: TypeAlias = (
     Split | Merge | Grow | Close | Slow | Away | Back | Depose | Crash | MoveHistory | Backup | Restore | Promote
 )
-Act: TypeAlias = Write | Annotate | Reading | ClusterChange | Consume | Wait | Expire | Mark
+Act: TypeAlias = Write | Annotate | Lock | Reading | ClusterChange | Consume | Wait | Expire | Mark
 
 
 def build_request(*legs: Leg) -> Batch:

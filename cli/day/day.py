@@ -13,6 +13,7 @@ from engine.core.business_days import MIDNIGHT_MINUTES, WEEKDAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason
 from operations.common.account_reads import is_statement_ledger
+from operations.common.chart import ChartOfAccounts, choose_chart
 from operations.common.cluster_reader import ClusterReader, cluster_reader
 from operations.common.connection import (
     TRANSIENT_CODES,
@@ -152,6 +153,8 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
     The amounts of DATE never change. The report has balances by ledger and account code, counts of posted and refused
     transfers, late transfers, items not matched with bank statements, and each group's state hash at the cutoff.
 
+    If the cluster has a chart of accounts, each line also has the code's current name and type.
+
     The command takes longer the more has been posted since that day.
     """
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
@@ -167,16 +170,18 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
             unmatched = find_unmatched_at_cutoff(
                 server, client, statement_ledgers, parse_day(date), day_report.until - 1
             )
+    with target.connect() as server:
+        chart = choose_chart(server, ChartOfAccounts())
     if as_json:
-        print_json(report_to_json(day_report, unmatched))
+        print_json(report_to_json(day_report, unmatched, chart))
     elif form == "csv":
-        click.echo(format_report_csv(day_report), nl=False)
+        click.echo(format_report_csv(day_report, chart), nl=False)
     else:
         with target.connect():  # The connection resolves the account names of late transfers.
             if form == "html":
-                click.echo(render_report_html(day_report, unmatched), nl=False)
+                click.echo(render_report_html(day_report, unmatched, chart), nl=False)
             else:
-                print_report(day_report, unmatched)
+                print_report(day_report, unmatched, chart)
     if not day_report.is_balanced:
         cause = f", and {UNORDERED_NOTE}" if day_report.is_unordered else ""
         raise EngineStopped(

@@ -12,12 +12,16 @@ from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import format_unmatched_row, unmatched_to_json
 from engine.formatting import escape_for_terminal
 from operations.common.account_names import with_names
+from operations.common.chart import ChartOfAccounts, on_side
 from operations.common.output import print_line, print_table
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.spreadsheet import escape_cell
 from postingengine import DayReport, GroupCutoff, Kind, LateTransfer, Ledger, TrialBalanceLine
 
 COLUMNS: Final = ("ledger", "code", "opening", "debits", "credits", "closing")
+CHART_COLUMNS: Final = ("name", "type", "balance", "side")
+"""The trial balance's last columns if the cluster has a chart. `balance` is `closing` on the code's normal side."""
+NO_CHART: Final = ChartOfAccounts()
 LATE_TRANSFERS_SHOWN_MAX: Final = 20
 """Maximum number of backdated transfers listed in the text report of a business day.
 
@@ -28,11 +32,13 @@ UNORDERED_NOTE: Final = (
 )
 
 
-def print_report(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> None:
+def print_report(
+    report: DayReport, unmatched: Sequence[UnmatchedSummary] = (), chart: ChartOfAccounts = NO_CHART
+) -> None:
     """Print the report as text. `unmatched` has the items that were not matched with bank statements at the cutoff."""
     print_line(f"{report.date}, {format_period(report)}")
     print_line("")
-    print_table(COLUMNS, map(format_balance_row, report.lines), numbers=COLUMNS[1:])
+    print_table(*_build_trial_balance(report, chart), numbers=(*COLUMNS[1:], "balance"))
     print_line("")
     for line in format_summary_lines(report):
         print_line(line)
@@ -69,6 +75,18 @@ def format_balance_row(line: TrialBalanceLine) -> tuple[str, ...]:
     """Format a trial balance line as table cells, in major units."""
     scale = line.ledger.scale
     return line.ledger.code, str(line.code), *(format_amount(amount, scale) for amount in line[2:6])
+
+
+def _format_chart_cells(line: TrialBalanceLine, chart: ChartOfAccounts) -> tuple[str, ...]:
+    entry = chart.look_up(line.code)
+    balance = format_amount(on_side(line.closing, entry.normal), line.ledger.scale)
+    return (entry.name, entry.type, balance, str(entry.normal)) if chart.entries else ()
+
+
+def _build_trial_balance(report: DayReport, chart: ChartOfAccounts) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """Return the columns and the rows of the trial balance."""
+    rows = [format_balance_row(line) + _format_chart_cells(line, chart) for line in report.lines]
+    return COLUMNS + CHART_COLUMNS * bool(chart.entries), rows
 
 
 class SummaryLabels(NamedTuple):
@@ -164,7 +182,9 @@ def format_cutoff_row(group: GroupCutoff) -> tuple[str, ...]:
     return str(group.group), str(group.log_index), group.state_hash.hex()
 
 
-def report_to_json(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> dict[str, object]:
+def report_to_json(
+    report: DayReport, unmatched: Sequence[UnmatchedSummary] = (), chart: ChartOfAccounts = NO_CHART
+) -> dict[str, object]:
     """Convert the report to JSON output."""
     restatement = {
         "known_at": report.known_at,
@@ -175,11 +195,12 @@ def report_to_json(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()
     unmatched_fields: dict[str, object] = (
         {"unmatched": [unmatched_to_json(summary) for summary in unmatched]} if unmatched else {}
     )
+    columns, rows = _build_trial_balance(report, chart)
     fields: dict[str, object] = {
         "day": report.date,
         "from": format_timestamp(report.from_time) if report.from_time else None,
         "until": format_timestamp(report.until),
-        "trial_balance": [_line_to_json(line) for line in report.lines],
+        "trial_balance": [dict(zip(columns, row, strict=True)) for row in rows],
         "balanced": report.is_balanced,
         "took_effect": report.kinds,
         "refused": report.refused,
@@ -200,15 +221,11 @@ def report_to_json(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()
     return fields | unmatched_fields | ({"is_unordered": True} if report.is_unordered else {})
 
 
-def _line_to_json(line: TrialBalanceLine) -> dict[str, object]:
-    return dict(zip(COLUMNS, format_balance_row(line), strict=True))
-
-
 def _late_transfer_to_json(transfer: LateTransfer) -> dict[str, object]:
     return dict(zip(LATE_COLUMNS, format_late_row(transfer), strict=True))
 
 
-def format_report_csv(report: DayReport) -> str:
+def format_report_csv(report: DayReport, chart: ChartOfAccounts = NO_CHART) -> str:
     """Format the trial balance as CSV.
 
     The day's duplicate count appears only in the first row, so that the column's sum is correct.
@@ -216,13 +233,13 @@ def format_report_csv(report: DayReport) -> str:
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
     is_restated = report.known_at != report.date
-    writer.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
+    writer.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated, *CHART_COLUMNS * bool(chart.entries)))
     for index, line in enumerate(report.lines):
         restated_cells = [format_amount(line.closing + line.restatement, line.ledger.scale)] * is_restated
         ledger, *numbers = format_balance_row(line)
-        writer.writerow(
-            (report.date, escape_cell(ledger), *numbers, None if index else report.duplicates, *restated_cells)
-        )
+        chart_cells = _format_chart_cells(line, chart)
+        last_cells = (*restated_cells, *map(escape_cell, chart_cells[:1]), *chart_cells[1:])
+        writer.writerow((report.date, escape_cell(ledger), *numbers, None if index else report.duplicates, *last_cells))
     return buffer.getvalue()
 
 
@@ -235,7 +252,18 @@ svg { display: block; width: 100%; height: .7rem; }
 @media print { :root { font-size: 10px; } section { border: 0; padding: 0; } tr { break-inside: avoid; } }
 """
 NUMERIC_COLUMNS: Final = frozenset(
-    ["code", "opening", "debits", "credits", "closing", "amount", "restated", "difference", *UNMATCHED_COLUMNS[2:]]
+    [
+        "code",
+        "opening",
+        "debits",
+        "credits",
+        "closing",
+        "balance",
+        "amount",
+        "restated",
+        "difference",
+        *UNMATCHED_COLUMNS[2:],
+    ]
 )
 BAR_WIDTH_MAX: Final = 1000
 """Width of the longest bar, in SVG units."""
@@ -245,12 +273,14 @@ _BAR_TEMPLATE: Final = (
 )
 
 
-def render_report_html(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> str:
+def render_report_html(
+    report: DayReport, unmatched: Sequence[UnmatchedSummary] = (), chart: ChartOfAccounts = NO_CHART
+) -> str:
     """Render the report as a self-contained HTML page."""
     title = f"Business day {report.date}"
     blocks = [
         f"<h1>{_escape_html(title)} <small>{_escape_html(format_period(report))}</small></h1>",
-        _render_section("Trial balance", _render_table(COLUMNS, map(format_balance_row, report.lines))),
+        _render_section("Trial balance", _render_table(*_build_trial_balance(report, chart))),
         *(
             _render_section(f"Moved in {ledger.code}, by account code", _render_turnover_chart(report, ledger))
             for ledger in _find_active_ledgers(report)

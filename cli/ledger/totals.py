@@ -10,7 +10,7 @@ from unicodedata import normalize
 import click
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.chart import CODE_MAX, load_chart
+from operations.common.chart import CODE_MAX, choose_chart, load_chart
 from operations.common.connection import UNORDERED_WARNING
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
@@ -21,6 +21,7 @@ from operations.common.totals_report import (
     PERIOD_COLUMNS,
     SUM_FIELDS,
     LedgerReport,
+    ReportGrouping,
     ReportLine,
     build_reports,
     count_accounts,
@@ -57,6 +58,12 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
     help="Show one line per ledger, account code, next level of the names, or account.",
 )
 @click.option(
+    "--by-metadata",
+    "metadata_key",
+    metavar="KEY",
+    help="Show one line per current value of this key in the accounts' metadata, in place of --by.",
+)
+@click.option(
     "--accounts-max",
     type=click.IntRange(1),
     default=ACCOUNTS_MAX,
@@ -76,7 +83,8 @@ def totals(
     period: PeriodBounds,
     calendar: CalendarName | None,
     basis: str,
-    grouping: Grouping,
+    grouping: ReportGrouping,
+    metadata_key: str | None,
     accounts_max: int,
     chart_path: Path | None,
     as_csv: bool,
@@ -95,6 +103,10 @@ def totals(
     """
     if as_csv and as_json:
         raise click.UsageError("--csv and --json cannot be combined: choose one")
+    if metadata_key is not None:
+        if not metadata_key or grouping != "ledger":
+            raise click.UsageError("--by-metadata needs a key, and cannot be combined with --by")
+        grouping = "metadata"
     chart = load_chart(chart_path, target.folder)
     with target.connect() as server:
         server.verify_cluster()
@@ -114,12 +126,16 @@ def totals(
                 from_time=min(from_ns, at.last_ns) if at and from_ns == at.written_ns else from_ns,
                 basis=Basis[basis.upper()],
                 accounts_max=accounts_max,
+                metadata_key=metadata_key or "",
             )
             return await read_totals(select, grouping, accounts_max)
 
     with reporting_faults("or raise --accounts-max"):
         result = asyncio.run(read())
     _require_all_lines(result, accounts_max)
+    if chart_path is None:
+        with target.connect() as server:
+            chart = choose_chart(server, chart)
     reports = build_reports(result, grouping, chart, normalize("NFC", name).removesuffix(WILDCARD))
     if not reports:
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
@@ -132,11 +148,11 @@ def totals(
     elif as_json:
         bounds = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
         bounds["through"] = format_instant(result.at)
-        ledgers = [_report_to_json(report, grouping) for report in reports]
+        ledgers = [report_to_json(report, grouping) for report in reports]
         marks = {"is_unordered": True} if result.is_unordered else {}
         print_json(bounds | {"basis": basis, "calendar": dates.used, "ledgers": ledgers} | marks)
     elif reports:
-        _print_reports(reports, grouping, has_period=bool(from_ns))
+        print_reports(reports, grouping, has_period=bool(from_ns))
         print_line(describe_coverage(basis, from_ns, result.at))
     if not (as_csv or as_json):
         dates.print_calendar()
@@ -154,7 +170,8 @@ def _require_all_lines(result: Totals, accounts_max: int) -> None:
     raise EngineStopped(ExitCode.REFUSED, f"{problem} or raise --accounts-max")
 
 
-def _print_reports(reports: Sequence[LedgerReport], grouping: Grouping, *, has_period: bool) -> None:
+def print_reports(reports: Sequence[LedgerReport], grouping: ReportGrouping, *, has_period: bool) -> None:
+    """Print the lines of all ledgers as one table."""
     numbers = ("accounts", *(PERIOD_COLUMNS if has_period else ()), *BALANCE_COLUMNS)
     labels = LABEL_COLUMNS[grouping]
     rows = []
@@ -168,7 +185,8 @@ def _print_reports(reports: Sequence[LedgerReport], grouping: Grouping, *, has_p
     print_table(headings, [[row[column] for column in columns] for row in rows], numbers=numbers)
 
 
-def _report_to_json(report: LedgerReport, grouping: Grouping) -> dict[str, object]:
+def report_to_json(report: LedgerReport, grouping: ReportGrouping) -> dict[str, object]:
+    """Convert one ledger's lines to JSON output."""
     ledger = report.summary.total.ledger
     fields = {"ledger": ledger.ledger, "ledger_code": ledger.code, "scale": ledger.scale} | _sums_to_json(
         report.summary

@@ -24,6 +24,12 @@ type TotalsQuery struct {
 	ByCode bool
 	// Owners selects the accounts that have one of these owners.
 	Owners []string
+	// Period is a month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of From and At.
+	Period string
+	// WithStatements also returns each ledger's balance sheet and income statement, and implies ByCode.
+	WithStatements bool
+	// MetadataKey also returns a total per current value of this key in the accounts' metadata.
+	MetadataKey string
 }
 
 // Totals holds the posted amounts of the selected accounts at one point in time.
@@ -34,6 +40,16 @@ type Totals struct {
 	Ledgers map[string]Total
 	// Codes has one total per ledger and account code, in ascending order of both, if ByCode was set.
 	Codes []CodeTotal
+	// Statements has the statements of each ledger, if WithStatements was set.
+	Statements []FinancialStatements
+	// MetadataValues has one total per value, ledger and account code, if MetadataKey was set.
+	MetadataValues []MetadataTotal
+}
+
+// MetadataTotal is the part of a CodeTotal with one metadata value. Value is empty for the accounts without the key.
+type MetadataTotal struct {
+	Value string
+	CodeTotal
 }
 
 // CodeTotal holds the sums over the selected accounts of one ledger that have the same account code.
@@ -66,6 +82,10 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		FromTime: e.time("from_time", query.From),
 		ByCode:   query.ByCode,
 		Owners:   e.owners(query.Owners),
+
+		Period:         e.text("period", query.Period),
+		WithStatements: query.WithStatements,
+		MetadataKey:    e.text("metadata_key", query.MetadataKey),
 	}
 	if request.Time == 0 && !query.At.IsZero() {
 		e.fail(invalid("time", "time must be after the start of 1970, because the engine reads 0 as now"))
@@ -84,6 +104,9 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		}
 		if err == nil && len(query.Owners) > 0 && !response.KnowsOwners {
 			return optionIgnored("Owners")
+		}
+		if err == nil && (query.Period != "" || query.WithStatements || query.MetadataKey != "") && !response.KnowsBooks {
+			return optionIgnored("Period, WithStatements or MetadataKey")
 		}
 		if err == nil {
 			reportUnordered(ctx, response)
@@ -110,6 +133,21 @@ func decodeTotals(response *pb.GetTotalsResponse) (totals *Totals, err error) {
 			return nil, err
 		}
 		totals.Codes = append(totals.Codes, CodeTotal{line.Total.GetLedger().GetCode(), uint16(line.Code), total})
+	}
+	for _, line := range response.MetadataValues {
+		total, err := decodeTotal(line.Total)
+		if err != nil {
+			return nil, err
+		}
+		part := CodeTotal{line.Total.GetLedger().GetCode(), uint16(line.Code), total}
+		totals.MetadataValues = append(totals.MetadataValues, MetadataTotal{line.Name, part})
+	}
+	for _, message := range response.Statements {
+		statements, err := decodeFinancialStatements(message)
+		if err != nil {
+			return nil, err
+		}
+		totals.Statements = append(totals.Statements, statements)
 	}
 	return totals, nil
 }

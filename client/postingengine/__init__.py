@@ -32,6 +32,7 @@ from postingengine.aio import AsyncClient, original_of
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.annotations import AnnotationChange, AnnotationOutcome, AnnotationResult, AnnotationRevision
 from postingengine.balances import TransferBalances
+from postingengine.books import BookSettings, ChartCode, FinancialLine, FinancialStatements
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.chain_amounts import amounts_moved
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
@@ -52,6 +53,7 @@ from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_named_id
 from postingengine.ledger_codes import LedgerCodes
 from postingengine.metadata import Metadata
+from postingengine.periods import parse_period
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
@@ -103,9 +105,11 @@ __all__ = [
     "Balance",
     "Basis",
     "BatchResults",
+    "BookSettings",
     "BusinessDay",
     "BusinessDays",
     "ChainState",
+    "ChartCode",
     "Client",
     "Consistency",
     "ControlChanges",
@@ -118,6 +122,8 @@ __all__ = [
     "EventEntry",
     "EventKind",
     "Fault",
+    "FinancialLine",
+    "FinancialStatements",
     "Flag",
     "GroupCutoff",
     "Id",
@@ -173,6 +179,7 @@ __all__ = [
     "new_id",
     "original_of",
     "parse_named_id",
+    "parse_period",
     "read_hold",
     "read_key",
     "read_pem",

@@ -376,6 +376,10 @@ class Client:
     days = _run_on_loop(AsyncClient.days)
     close_day = _run_on_loop(AsyncClient.close_day)
     day_report = _run_on_loop(AsyncClient.day_report)
+    book_settings = _run_on_loop(AsyncClient.book_settings)
+    set_chart = _run_on_loop(AsyncClient.set_chart)
+    lock_period = _run_on_loop(AsyncClient.lock_period)
+    unlock_period = _run_on_loop(AsyncClient.unlock_period)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
     @documented_as(AsyncClient.events)

@@ -10,6 +10,7 @@ from typing import Final, Literal, TypeAlias
 from unicodedata import normalize
 
 from postingengine.accounts import Ledger
+from postingengine.books import decode_statements
 from postingengine.ids import IdBytes
 from postingengine.totals import WILDCARD, AccountTotal, Total, TotalLine, Totals
 from postingengine.v1 import totals_pb2
@@ -33,6 +34,8 @@ def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:
         levels=[_decode_line(line) for line in response.levels],
         has_more_levels=response.has_more_levels,
         is_unordered=response.is_unordered,
+        statements=tuple(map(decode_statements, response.statements)),
+        metadata_values=tuple(map(_decode_line, response.metadata_values)),
     )
 
 

@@ -35,6 +35,7 @@ import grpc
 from postingengine import real_time, wire
 from postingengine.accounts import Ledger
 from postingengine.amounts import unsigned, whole_units
+from postingengine.books import FinancialStatements
 from postingengine.faults import ErrorStatus, InvalidRequest, Unavailable, invalid
 from postingengine.ids import IdBytes, as_id, new_id
 from postingengine.reading import Consistency, Reader
@@ -168,6 +169,10 @@ class Totals:
     """Whether `levels` was cut off. `ledgers` and `codes` still cover all matching accounts."""
     is_unordered: bool = False
     """Whether the groups' times are too far apart to share a cutoff, so that a transfer may count on only one side."""
+    statements: Sequence[FinancialStatements] = ()
+    """With `with_statements`, the balance sheet and the income statement of each ledger."""
+    metadata_values: Sequence[TotalLine] = ()
+    """With `metadata_key`, a line per value, ledger and code. The value is the line's `name`, or "" without the key."""
 
 
 class _Sums(NamedTuple):

@@ -96,6 +96,7 @@ from engine.core.kernel.arrays import (
     ISOLATION_RULES,
     LAST_TIMESTAMP,
     LOCK_COLUMNS,
+    LOCKED_THROUGH,
     NEXT_POSITION,
     NOW,
     PLACEMENT_HASH,
@@ -717,6 +718,7 @@ class LedgerState:
         self.tables.counters[HASH_SEED] = settings.hash_seed
         self.tables.counters[CHAIN_ROUTING] = settings.chain_routing
         self.tables.counters[CLOSED_THROUGH : CLOSED_THROUGH + 2] = settings.days.last_closed.bounds
+        self.tables.counters[LOCKED_THROUGH : LOCKED_THROUGH + 2] = settings.books.lock.through.bounds
         self.tables.counters[PLACEMENT_HASH] = 0 if (owners == self.group).all() else settings.placement_hash
         # This must follow the update of the slots, because a thread that reads old rows checks afterwards whether the
         # account is still in this group.

@@ -52,6 +52,7 @@ class Outcome(IntEnum):
     ACCOUNT_IN_ANOTHER_GROUP = 41
     """The account belongs to another group. From log record version 21 on, only a step can get this refusal."""
     DAY_CLOSED = 42
+    PERIOD_LOCKED = 43
 
     DEBIT_ACCOUNT_UNKNOWN = 60
     CREDIT_ACCOUNT_UNKNOWN = 61
@@ -170,6 +171,7 @@ def is_conflict(outcome: int) -> bool:
 
 
 PRECEDENCE: Final = (
+    Outcome.PERIOD_LOCKED,
     Outcome.DAY_CLOSED,
     Outcome.LEDGER_UNKNOWN,
     Outcome.FOLLOWED_MISSING,

@@ -49,10 +49,14 @@ class Role(StrEnum):
 
     Granting it needs format level 11.
     """
+    UNLOCK = "unlock"
+    """Unlock a locked period. Granting it needs format level 11."""
 
 
-PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role is not Role.ADMIN)
-"""The roles that can be limited to one ledger. The admin role always applies to the whole cluster."""
+PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role not in (Role.ADMIN, Role.UNLOCK))
+"""The roles that can be limited to one ledger. The others always apply to the whole cluster."""
+LEVEL_11_ROLES: Final = (Role.MANAGE, Role.UNLOCK)
+"""The roles that a process of format level 10 cannot decode."""
 PER_OWNER_ROLES: Final = PER_LEDGER_ROLES - {Role.OPERATE, Role.AUDIT}
 """The roles that can be limited to the accounts of one owner."""
 CREDIT_ROLES: Final = frozenset({Role.POST, Role.FORCE})
@@ -124,12 +128,14 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def needs_level_11(self) -> bool:
         """Whether a replica of format level 10 would reject these roles."""
-        return self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(Role.MANAGE).grant_count < self.grant_count
+        return (
+            self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(*LEVEL_11_ROLES).grant_count < self.grant_count
+        )
 
-    def without_role(self, role: Role) -> "Roles":
-        """Return a copy without the grants of one role."""
-        grants = tuple(grant for grant in self.grants if grant.role is not role)
-        owner_grants = tuple(grant for grant in self.owner_grants if grant.role is not role)
+    def without_role(self, *roles: Role) -> "Roles":
+        """Return a copy without the grants of these roles."""
+        grants = tuple(grant for grant in self.grants if grant.role not in roles)
+        owner_grants = tuple(grant for grant in self.owner_grants if grant.role not in roles)
         return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
     def select_callers(self, names: Iterable[str]) -> "Roles":
@@ -258,8 +264,9 @@ def check_roles(roles: Roles) -> str | None:
         return f"more than {GRANTS_MAX} roles are granted"
     if roles.policy is not Policy.OFF and not roles.administrators():
         return "no caller would have the admin role, so roles could no longer be granted"
-    if any(grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES for grant in roles.grants):
-        return "the admin role cannot be limited to one ledger"
+    for grant in roles.grants:
+        if grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES:
+            return f"the {grant.role} role cannot be limited to one ledger"
     return next(filter(None, map(check_owner_grant, roles.owner_grants)), None)
 
 

@@ -5,6 +5,7 @@ from typing import Annotated, Final, cast
 
 import msgspec
 
+from engine.core.books import Books
 from engine.core.bounds import LEDGERS_MAX, SLOTS
 from engine.core.business_days import CalendarState
 from engine.core.roles import Roles, check_roles
@@ -110,6 +111,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """
     chain_routing: ChainRouting = ChainRouting.OFF
     """Whether chains run on the buckets of split accounts. It only advances."""
+    books: Books = Books()
 
 
 def encode_settings(settings: Settings) -> bytes:
@@ -124,6 +126,7 @@ def encode_settings(settings: Settings) -> bytes:
         "cuts": (),
         "unique_ids": False,
         "chain_routing": ChainRouting.OFF,
+        "books": Books(),
     }
     for name, default in defaults.items():
         if fields[name] == default:

@@ -18,6 +18,7 @@ import msgspec
 
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.accounts.metadata import SetAccountMetadata
+from engine.core.books import SetChart, SetPeriodLock, apply_books_change, describe_books
 from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.roles import ChangeGrants, Roles, describe_roles, plan_grant_changes, rebind_roles_to_cluster
@@ -254,6 +255,8 @@ SettingsChange: TypeAlias = (
     | AdvanceChainRouting
     | RequireUniqueIds
     | SuspendDeadlines
+    | SetChart
+    | SetPeriodLock
 )
 
 
@@ -296,6 +299,8 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
         return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
     if isinstance(change, CloseDay | CloseDays | SetCalendar):
         new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
+    elif isinstance(change, SetChart | SetPeriodLock):
+        new_settings = msgspec.structs.replace(settings, books=apply_books_change(settings.books, change, time_ns))
     elif isinstance(change, AdvanceChainRouting):
         new_settings = msgspec.structs.replace(settings, chain_routing=change.stage)
         if change.stage and can_adopt_placement_keys(settings):
@@ -375,6 +380,7 @@ def describe_settings(settings: Settings) -> dict[str, str]:
         **{f"ledger {ledger.ledger}": _format_ledger(ledger, settings) for ledger in settings.ledgers},
         **describe_roles(settings.roles),
         **describe_days(settings.days),
+        **describe_books(settings.books),
         **({"unique_ids": "on"} if settings.unique_ids else {}),
         **({"chain_routing": settings.chain_routing.name.lower()} if settings.chain_routing else {}),
     }

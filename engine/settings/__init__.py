@@ -1,1 +1,1 @@
-"""Changes the cluster-wide settings that every group keeps in its log: business days, ledgers and roles."""
+"""Changes the cluster-wide settings that every group keeps in its log: business days, ledgers, roles and books."""

@@ -73,6 +73,7 @@ class SettingsCoordinator:
     """
 
     _needs_roles = False
+    _needs_books = False
 
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, changed_by: str = ""
@@ -96,6 +97,7 @@ class SettingsCoordinator:
             change=encoded_change,
             changed_by=self._changed_by,
             omits_roles=not self._needs_roles,
+            reads_books=self._needs_books,
         )
         return await self._send_request(group, request)
 

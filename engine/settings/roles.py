@@ -141,9 +141,9 @@ class RoleChanges(SettingsCoordinator):
                 raise CallFailed(response)
             if not response.supports_grant_changes:
                 message = (
-                    f"nothing was changed, because group {group} does not support the role manage or more than "
-                    f"{LEVEL_10_GRANTS_MAX} grants yet: upgrade its replicas and backup processes, run `posting-engine "
-                    "upgrade --finalize`, and retry"
+                    f"nothing was changed, because group {group} does not support the role manage or unlock, or "
+                    f"more than {LEVEL_10_GRANTS_MAX} grants yet: upgrade its replicas and backup processes, run "
+                    "`posting-engine upgrade --finalize`, and retry"
                 )
                 raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 

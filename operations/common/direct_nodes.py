@@ -19,14 +19,10 @@ from operations.common.connection import diagnose_tls_problem
 from postingengine.certificates import Shown
 from postingengine.faults import decode_status
 from postingengine.sending.retry import plan_retry_s
+from postingengine.v1 import admin_service_pb2
 from postingengine.v1.admin_service_pb2 import (
-    AddLedgerResponse,
-    ChangeCalendarResponse,
     ChangeRolesResponse,
-    CloseDayResponse,
     DescribeClusterRequest,
-    ReadDaysResponse,
-    RenameLedgerResponse,
     RouteChainsResponse,
 )
 from router.admin.cluster_status import ClusterStatusReader
@@ -115,18 +111,21 @@ class DirectNodeClient:
             "SumEntries": status_reader.sum_entries,
             "CloseDay": settings.close_day,
             "ChangeCalendar": settings.change_calendar,
+            "ReadBookSettings": settings.read_books,
+            "SetChart": settings.set_chart,
+            "LockPeriod": settings.lock_period,
+            "UnlockPeriod": settings.unlock_period,
             "ReadSettings": settings.read,
             "RouteChains": partial(settings.send_to_one_group, "RouteChains", RouteChainsResponse),
             "ChangeRoles": partial(settings.send_to_one_group, "ChangeRoles", ChangeRolesResponse),
         }
         if self._credentials is not None:  # Only nodes and routers may write to another group's log.
-            self._handlers["AddLedger"] = partial(settings.send_to_one_group, "AddLedger", AddLedgerResponse)
-            self._handlers["RenameLedger"] = partial(settings.send_to_one_group, "RenameLedger", RenameLedgerResponse)
-            self._handlers["ReadDays"] = partial(settings.send_to_one_group, "ReadDays", ReadDaysResponse)
-            self._handlers["CloseDay"] = partial(settings.send_to_one_group, "CloseDay", CloseDayResponse)
-            self._handlers["ChangeCalendar"] = partial(
-                settings.send_to_one_group, "ChangeCalendar", ChangeCalendarResponse
-            )
+            for rpc in (
+                *("AddLedger", "RenameLedger", "ReadDays", "CloseDay", "ChangeCalendar"),
+                *("ReadBookSettings", "SetChart", "LockPeriod", "UnlockPeriod"),
+            ):
+                response_type = getattr(admin_service_pb2, f"{rpc}Response")
+                self._handlers[rpc] = partial(settings.send_to_one_group, rpc, response_type)
 
     def _build_group_client(self, section: GroupConfig) -> GroupClient:
         """Return a client for a group.

@@ -5,7 +5,7 @@ import io
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 import grpc
 
@@ -19,12 +19,15 @@ from postingengine.total_lines import Grouping, find_level
 from postingengine.totals import TOO_MANY_ACCOUNTS
 
 Key = TypeVar("Key")
+ReportGrouping: TypeAlias = Grouping | Literal["metadata"]
+"""The accounts that share a line. "metadata" stands for those with the same value of a metadata key."""
 
-LABEL_COLUMNS: Final[dict[Grouping, tuple[str, ...]]] = {
+LABEL_COLUMNS: Final[dict[ReportGrouping, tuple[str, ...]]] = {
     "ledger": (),
     "code": ("code", "name"),
     "level": ("name", "account"),
     "account": ("name", "account", "code"),
+    "metadata": ("value",),
 }
 SUM_FIELDS: Final = ("accounts", "opening", "debits", "credits", "debit_balance", "credit_balance")
 PERIOD_COLUMNS: Final = ("opening", "debits", "credits")
@@ -35,7 +38,7 @@ class LineLabel(NamedTuple):
     """Identifies the accounts of one line. All fields are empty for a ledger's total, and for all unnamed accounts."""
 
     name: str = ""
-    """The name of the code or of the account, or the prefix that the names of a branch share."""
+    """The name of the code or of the account, the prefix that the names of a branch share, or a metadata value."""
     account: bytes = b""
     """The account's id, if the line is for a single account."""
     code: int | None = None
@@ -66,14 +69,16 @@ class LedgerReport(NamedTuple):
     summary: ReportLine
 
 
-async def read_totals(read: Callable[..., Awaitable[Totals]], grouping: Grouping, single_accounts_max: int) -> Totals:
+async def read_totals(
+    read: Callable[..., Awaitable[Totals]], grouping: ReportGrouping, single_accounts_max: int
+) -> Totals:
     """Read the totals from which `build_reports` can build a report. `read` is the client's `totals` without `by`.
 
     The engine's levels are cut off at a limit, and combine the accounts without a name. In both cases, the accounts are
     read singly if there are at most `single_accounts_max`.
     """
     # The codes determine the side on which a ledger's total is shown.
-    totals = await read(by="code" if grouping == "ledger" else grouping)
+    totals = await read(by="code" if grouping in ("ledger", "metadata") else grouping)
     is_abridged = totals.has_more_levels or any(not line.name for line in totals.levels)
     if is_abridged and count_accounts(totals) <= single_accounts_max:
         return await read(by="account")
@@ -85,7 +90,9 @@ def count_accounts(totals: Totals) -> int:
     return sum(total.accounts for total in totals.ledgers.values())
 
 
-def build_reports(totals: Totals, grouping: Grouping, chart: ChartOfAccounts, prefix: str = "") -> list[LedgerReport]:
+def build_reports(
+    totals: Totals, grouping: ReportGrouping, chart: ChartOfAccounts, prefix: str = ""
+) -> list[LedgerReport]:
     """Group the accounts of each ledger into lines. `prefix` is the start that all names share."""
     parts_by_ledger = _group(_list_parts(totals, grouping, prefix), lambda part: part.total.ledger.ledger)
     codes_by_ledger = _group(totals.codes, lambda part: part.total.ledger.ledger)
@@ -100,9 +107,9 @@ def build_reports(totals: Totals, grouping: Grouping, chart: ChartOfAccounts, pr
     return reports
 
 
-def _list_parts(totals: Totals, grouping: Grouping, prefix: str) -> Iterator[TotalLine]:
+def _list_parts(totals: Totals, grouping: ReportGrouping, prefix: str) -> Iterator[TotalLine]:
     """Yield the finest sums that the totals have: single accounts, or the lines that the engine has added up."""
-    yield from totals.levels if grouping == "level" else totals.codes
+    yield from {"level": totals.levels, "metadata": totals.metadata_values}.get(grouping, totals.codes)
     ledgers = {total.ledger.ledger: total.ledger for total in totals.ledgers.values()}
     for account in totals.accounts:
         name, id = find_level(account, prefix) if grouping == "level" and account.name else (account.name, account.id)
@@ -116,7 +123,7 @@ def _group(parts: Iterable[TotalLine], key: Callable[[TotalLine], Key]) -> dict[
     return groups
 
 
-def _choose_label(part: TotalLine, grouping: Grouping, chart: ChartOfAccounts) -> LineLabel:
+def _choose_label(part: TotalLine, grouping: ReportGrouping, chart: ChartOfAccounts) -> LineLabel:
     if grouping == "ledger":
         return LineLabel()
     if grouping == "code":
@@ -147,6 +154,7 @@ def format_cells(line: ReportLine) -> dict[str, str]:
         "ledger": total.ledger.code,
         "code": "" if label.code is None else str(label.code),
         "name": label.name,
+        "value": label.name,
         "account": id_text(label.account) if label.account else "",
         "accounts": str(total.accounts),
         "side": line.side,
@@ -158,7 +166,7 @@ def format_cells(line: ReportLine) -> dict[str, str]:
 
 def render_totals_csv(
     reports: Iterable[LedgerReport],
-    grouping: Grouping,
+    grouping: ReportGrouping,
     from_ns: int,
     at_ns: int,
     basis: str,
@@ -177,7 +185,7 @@ def render_totals_csv(
     writer.writerow((*columns, *period))
     for line in (line for report in reports for line in report.lines):
         cells = format_cells(line)
-        cells |= {column: escape_cell(cells[column]) for column in ("ledger", "name")}
+        cells |= {column: escape_cell(cells[column]) for column in ("ledger", "name", "value")}
         writer.writerow((*(cells[column] for column in columns), *period.values()))
     return buffer.getvalue()
 

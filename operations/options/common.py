@@ -176,8 +176,8 @@ chart_option = click.option(
     "chart_path",
     type=click.Path(dir_okay=False, path_type=Path),
     envvar="POSTING_ENGINE_CHART",
-    help="Chart of accounts, which gives codes a name and a normal side. Defaults to chart.toml in --folder. "
-    "[env: POSTING_ENGINE_CHART]",
+    help="Chart of accounts, which gives codes a name and a normal side. Defaults to the cluster's chart, or else to "
+    "chart.toml in --folder. [env: POSTING_ENGINE_CHART]",
 )
 stale_option = click.option(
     "--stale",

@@ -64,6 +64,10 @@ class AdminHandlers:
             "ReportDay": status_reader.report_day,
             "SumEntries": status_reader.sum_entries,
             "ChangeCalendar": settings.change_calendar,
+            "ReadBookSettings": settings.read_books,
+            "SetChart": settings.set_chart,
+            "LockPeriod": settings.lock_period,
+            "UnlockPeriod": settings.unlock_period,
             "ReadSettings": settings.read,
         }
         return build_handlers(by_name, self._limits) | {"ChangeRoles": partial(self._change_roles, settings)}

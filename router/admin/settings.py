@@ -1,4 +1,4 @@
-"""Reads and changes the settings that every group logs: ledgers, roles and business days."""
+"""Reads and changes the settings that every group logs: ledgers, roles, business days and books."""
 
 from collections.abc import Callable
 from itertools import product
@@ -10,6 +10,7 @@ from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
 from engine.rpc.security.callers import CallerIdentity
+from engine.settings.books import BookChanges
 from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsRequest
@@ -75,6 +76,28 @@ class ClusterSettingsHandlers:
         """Change the cutoff time of business days in every group."""
         days = await DayChanges(*self._change_arguments(caller), request.changed_by).change_calendar(request)
         return messages.ChangeCalendarResponse(days=days)
+
+    async def read_books(
+        self, request: messages.ReadBookSettingsRequest, caller: CallerContext
+    ) -> messages.ReadBookSettingsResponse:
+        """Read the chart of accounts and the period lock of every group."""
+        return await BookChanges(*self._change_arguments(caller)).read(request)
+
+    async def set_chart(self, request: messages.SetChartRequest, caller: CallerContext) -> messages.SetChartResponse:
+        """Replace the chart of accounts in every group."""
+        return await BookChanges(*self._change_arguments(caller), request.changed_by).set_chart(request)
+
+    async def lock_period(
+        self, request: messages.LockPeriodRequest, caller: CallerContext
+    ) -> messages.LockPeriodResponse:
+        """Lock a period in every group."""
+        return await BookChanges(*self._change_arguments(caller), request.changed_by).lock(request)
+
+    async def unlock_period(
+        self, request: messages.UnlockPeriodRequest, caller: CallerContext
+    ) -> messages.UnlockPeriodResponse:
+        """Unlock a period in every group."""
+        return await BookChanges(*self._change_arguments(caller), request.changed_by).unlock(request)
 
     async def read(self, request: messages.ReadSettingsRequest, caller: CallerContext) -> messages.ReadSettingsResponse:
         """Return the settings from the first group that responds, because all groups have the same settings."""

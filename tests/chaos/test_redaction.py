@@ -53,6 +53,7 @@ WRITE_RPCS: Final = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "AnnotateTransfers", "KeepPlace"),
     *("SplitAccount", "MergeAccount", "RouteChains", "TransferLeadership", "AcceptTime", "ChangeReplicas", "AddLedger"),
     *("RenameLedger", "ChangeRoles", "CloseDay", "ChangeCalendar", "MarkTime", "NoteBackup"),
+    *("SetChart", "LockPeriod", "UnlockPeriod"),
 }
 BACKUP_RPC: Final = "ReadJournal"
 """The one read that a redaction does not affect, because backups copy the journal with it."""
@@ -131,7 +132,16 @@ def list_rpc_reads() -> Iterator[Read]:
     yield Read("MakeIds", {"near": CUSTOMERS[0], "count": 1})
     yield Read("ReportDay", {"date": CLOSED_DAY})
     yield Read("SumEntries", {"date": CLOSED_DAY, "ledger": 1})
-    for name in ("ListLedgers", "DescribeCluster", "ListOpen", "Audit", "ReportHeat", "ReadSettings", "ReadDays"):
+    for name in (
+        "ListLedgers",
+        "DescribeCluster",
+        "ListOpen",
+        "Audit",
+        "ReportHeat",
+        "ReadSettings",
+        "ReadDays",
+        "ReadBookSettings",
+    ):
         yield Read(name, {})
 
 

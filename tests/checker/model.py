@@ -6,12 +6,13 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from chaos.generator.limits import REQUEST_ITEMS_MAX, exceeds_field_limit
-from chaos.generator.operations import Batch, Chain, Close, Expire, Leg, Opening, Update, legs_of
+from chaos.generator.operations import Batch, Chain, Close, Expire, Leg, Lock, Opening, Update, legs_of
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate
 from engine.config import initial_settings
 from engine.core.accounts.controls import BLOCK_BITS
 from engine.core.accounts.velocity_limits import NO_LIMIT
-from engine.core.business_days import CloseDay, ClosedDay
+from engine.core.books import PeriodLock, SetPeriodLock
+from engine.core.business_days import DAY_NS, NO_CLOSED_DAY, CloseDay, ClosedDay
 from engine.core.checks.validation import faults_of
 from engine.core.cross_group.model.steps import StepModel
 from engine.core.formats.record_objects import pack
@@ -151,6 +152,13 @@ class LedgerModel:
         cutoff_ns = BEGIN_NS + int(CLOSES_S - 1) * NS - 1
         self.ledger.apply_change(CloseDay(ClosedDay(date.fromisoformat(DATE).toordinal(), cutoff_ns)), self.time_ns)
 
+    def set_lock(self, days_ago: int) -> None:
+        """Lock the days in UTC up to `days_ago` days before the first business day, or no day for 0."""
+        day = ClosedDay(date.fromisoformat(DATE).toordinal() - days_ago, 0)
+        through = ClosedDay(day.day, day.date_ns + DAY_NS - 1) if days_ago else NO_CLOSED_DAY
+        version = self.ledger.settings.books.lock.version + 1
+        self.ledger.apply_change(SetPeriodLock(PeriodLock(version, through)), self.time_ns)
+
     def apply(self, item: Item, booked_ns: Sequence[int] = (), *, is_refused: bool = False) -> Result:
         """Apply an item, or with `is_refused` only record its ids as refused."""
         is_chain = isinstance(item, tuple)
@@ -204,6 +212,8 @@ class LedgerModel:
             self.advance(self.time_ns + (operation.periods * EXPIRY_PERIOD_S + 1) * NS)
         elif isinstance(operation, Close):
             self.close_day()
+        elif isinstance(operation, Lock):
+            self.set_lock(operation.days_ago)
         elif isinstance(operation, Opening | Update):
             self.apply(operation)
         elif isinstance(operation, Batch) and len(legs_of(operation)) <= REQUEST_ITEMS_MAX:

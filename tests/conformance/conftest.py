@@ -163,7 +163,10 @@ def restored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Json]:
 def ended_day() -> Iterator[Json]:
     """The variables of `days.yml`."""
     with Engine(groups=2, test_clock=True) as engine, engine.client(timeout_s=CALL_TIMEOUT_MS / 1000) as client:
-        client.create_accounts(Account(number, "EUR", code=min(number, 2)) for number in range(1, 18)).results()
+        client.create_accounts(
+            Account(number, "EUR", code=min(number, 2), metadata={"region": "north"} if number > 7 else {})
+            for number in range(1, 18)
+        ).results()
         client.post_batch([Transfer(1, number, 100, "EUR") for number in range(2, 18)]).results()
         date = client.days().next.date
         engine.advance_time(timedelta(days=7))

@@ -42,7 +42,16 @@ OPERATIONS_BY_TIME: Final = {
         *("create_chain", "create_batch", "create_split", "create_payment", "commit_payment", "release_payment"),
         *("create_allocation", "get_totals", "update_account", "get_account_history"),
     ),
-    datetime(2026, 2, 1, 9, tzinfo=UTC): ("get_past_balance", "close_day", "list_days", "get_day_report"),
+    datetime(2026, 2, 1, 9, tzinfo=UTC): (
+        "get_past_balance",
+        "close_day",
+        "list_days",
+        "get_day_report",
+        "set_chart",
+        "lock_period",
+        "unlock_period",
+        "get_book_settings",
+    ),
 }
 """The order in which the examples succeed. Lists come early, so that their responses are short."""
 STREAM_LINES_MAX: Final = 20

@@ -31,8 +31,8 @@
     expire 2                                      # skips two expiry periods of 1,000 seconds
 
 Only `tests.checker.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
-`restore -1`, `promote -1`, `consume mirror`, `near-ids a` and `annotate t1 id=n1 meta=k:v remove=j version=0`, which
-also accepts `redact`.
+`restore -1`, `promote -1`, `consume mirror`, `near-ids a`, `lock 3` and
+`annotate t1 id=n1 meta=k:v remove=j version=0`, which also accepts `redact`.
 
 The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,
 `meta=k:v`, `description=`, `ref_text=` and `flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
@@ -63,6 +63,7 @@ from chaos.generator.operations import (
     Leg,
     Legs,
     List,
+    Lock,
     Mark,
     Merge,
     MoveHistory,
@@ -111,6 +112,7 @@ WORDS: dict[str, type[Any]] = {
     "chain": Legs,
     "history": History,
     "close": Close,
+    "lock": Lock,
     "sums": Sums,
     "day": Day,
     "slow": Slow,

@@ -13,7 +13,7 @@ from tests.support.core.histories import CONTROL_OUTCOMES, OF_LIMITS
 from tests.support.core.model_and_kernel import run_history
 from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 
-SEEDS = (1, 9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
+SEEDS = (9, 10, 50, 103, 202, 203, 232, 259, 329, 752, 953)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
 NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN}
@@ -47,7 +47,7 @@ EVERYTHING = (
 
 def history(random: Random) -> list[str]:
     """Play one on both sides, and tell what it came upon."""
-    twins = run_history(random, RECORDS)
+    twins = run_history(random, RECORDS, with_locks=True)
     outcomes = (f"outcome {Outcome(one).name}" for one in twins.outcomes)
     return [*outcomes, *(f"fault {Fault(one).name}" for one in twins.faults), *twins.events]
 

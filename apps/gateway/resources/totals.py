@@ -9,8 +9,9 @@ from apps.gateway import inputs, outputs
 from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
+from apps.gateway.resources.books import read_code_names
 from apps.gateway.values import format_amount, format_time
-from postingengine import Basis, Total
+from postingengine import Basis, FinancialLine, FinancialStatements, Total
 
 SINGLE_ACCOUNTS_MAX: Final = 20_000
 """The most accounts that the gateway reads singly, if the engine is too old to add them up itself."""
@@ -18,6 +19,7 @@ TIMEOUT_S: Final = 120.0
 CONCURRENT_TOTALS_MAX: Final = 4
 """Totals that one gateway computes at once, so that reports leave the engine time for payments."""
 
+_STATEMENT_SUMS: Final = outputs.FinancialStatements.__struct_fields__[3:]
 _turns: Final = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
 
@@ -26,11 +28,14 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
 
     Each transfer counts on both sides or on neither, even while payments run. The engine adds up any number of
     accounts. A past time takes longer the more transfers were booked after it.
+
+    For the trial balance, the balance sheet and the income statement of a month, send
+    `period=2026-11&by=code&with_statements=true`.
     """
     dates = await RequestDates.load(call.session, query.calendar, query.basis)
     from_ns, at_ns = dates.parse_period(query.from_time, query.at, query.through, query.period)
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
-    is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner
+    is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner or query.metadata_key
     if _turns.locked():
         raise request_error(
             429,
@@ -48,6 +53,8 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
                 from_time=from_ns,
                 basis=Basis[query.basis.upper()],
                 by=query.by,
+                with_statements=query.with_statements,
+                metadata_key=query.metadata_key,
                 accounts_max=SINGLE_ACCOUNTS_MAX,
                 timeout_s=TIMEOUT_S if is_slow else None,
             )
@@ -55,9 +62,39 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
         message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
     ledgers = [_render_total(total) for total in totals.ledgers.values()]
-    codes = [outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code) for line in totals.codes]
-    lines = codes if query.by == "code" else None
-    return outputs.Totals(format_time(totals.at), ledgers, lines, dates.render(), totals.is_unordered)
+    names = await read_code_names(call) if query.by == "code" else {}
+    codes = [
+        outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code, name=names.get(line.code))
+        for line in totals.codes
+    ]
+    values = [
+        outputs.MetadataTotal(**asdict(_render_total(line.total)), code=line.code, value=line.name)
+        for line in totals.metadata_values
+    ]
+    return outputs.Totals(
+        format_time(totals.at),
+        ledgers,
+        codes if query.by == "code" else None,
+        dates.render(),
+        totals.is_unordered,
+        list(map(_render_statements, totals.statements)) if query.with_statements else None,
+        values if query.metadata_key else None,
+    )
+
+
+def _render_statements(statements: FinancialStatements) -> outputs.FinancialStatements:
+    scale = statements.ledger.scale
+
+    def render_line(line: FinancialLine) -> outputs.FinancialLine:
+        amounts = format_amount(line.amount, scale), format_amount(line.subtotal, scale)
+        return outputs.FinancialLine(line.type, line.code, line.name, line.depth, *amounts)
+
+    return outputs.FinancialStatements(
+        statements.ledger.code,
+        list(map(render_line, statements.balance_sheet)),
+        list(map(render_line, statements.income_statement)),
+        *(format_amount(getattr(statements, name), scale) for name in _STATEMENT_SUMS),
+    )
 
 
 def _render_total(total: Total) -> outputs.LedgerTotal:

@@ -83,6 +83,20 @@ type AdminServiceClient interface {
 	SumEntries(ctx context.Context, in *SumEntriesRequest, opts ...grpc.CallOption) (*SumEntriesResponse, error)
 	// Changes the business calendar, starting with the next day to close.
 	ChangeCalendar(ctx context.Context, in *ChangeCalendarRequest, opts ...grpc.CallOption) (*ChangeCalendarResponse, error)
+	// Reads the chart of accounts and the locked period.
+	ReadBookSettings(ctx context.Context, in *ReadBookSettingsRequest, opts ...grpc.CallOption) (*ReadBookSettingsResponse, error)
+	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
+	// call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+	SetChart(ctx context.Context, in *SetChartRequest, opts ...grpc.CallOption) (*SetChartResponse, error)
+	// Locks all days through a date in every group. Afterwards, a transfer with an effective_at in those days is refused
+	// (PERIOD_LOCKED), even with the LATE flag. A date that is already locked changes nothing.
+	//
+	// The totals of those days are final only after a response without `unreachable`. Retries and errors are as for
+	// SetChart. The call also fails with FAILED_PRECONDITION (DAY_NOT_NEXT) if the day has not ended.
+	LockPeriod(ctx context.Context, in *LockPeriodRequest, opts ...grpc.CallOption) (*LockPeriodResponse, error)
+	// Unlocks a date and all later days in every group, which needs the role "unlock". ReadSettings shows the caller.
+	// Retries and errors are as for SetChart.
+	UnlockPeriod(ctx context.Context, in *UnlockPeriodRequest, opts ...grpc.CallOption) (*UnlockPeriodResponse, error)
 	// Logs an empty record in a group, so that all later records have a later timestamp than all earlier ones. Only the
 	// group's leader serves this call; routers do not.
 	MarkTime(ctx context.Context, in *MarkTimeRequest, opts ...grpc.CallOption) (*MarkTimeResponse, error)
@@ -271,6 +285,42 @@ func (c *adminServiceClient) ChangeCalendar(ctx context.Context, in *ChangeCalen
 	return out, nil
 }
 
+func (c *adminServiceClient) ReadBookSettings(ctx context.Context, in *ReadBookSettingsRequest, opts ...grpc.CallOption) (*ReadBookSettingsResponse, error) {
+	out := new(ReadBookSettingsResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/ReadBookSettings", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) SetChart(ctx context.Context, in *SetChartRequest, opts ...grpc.CallOption) (*SetChartResponse, error) {
+	out := new(SetChartResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/SetChart", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) LockPeriod(ctx context.Context, in *LockPeriodRequest, opts ...grpc.CallOption) (*LockPeriodResponse, error) {
+	out := new(LockPeriodResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/LockPeriod", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) UnlockPeriod(ctx context.Context, in *UnlockPeriodRequest, opts ...grpc.CallOption) (*UnlockPeriodResponse, error) {
+	out := new(UnlockPeriodResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/UnlockPeriod", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) MarkTime(ctx context.Context, in *MarkTimeRequest, opts ...grpc.CallOption) (*MarkTimeResponse, error) {
 	out := new(MarkTimeResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/MarkTime", in, out, opts...)
@@ -368,6 +418,20 @@ type AdminServiceServer interface {
 	SumEntries(context.Context, *SumEntriesRequest) (*SumEntriesResponse, error)
 	// Changes the business calendar, starting with the next day to close.
 	ChangeCalendar(context.Context, *ChangeCalendarRequest) (*ChangeCalendarResponse, error)
+	// Reads the chart of accounts and the locked period.
+	ReadBookSettings(context.Context, *ReadBookSettingsRequest) (*ReadBookSettingsResponse, error)
+	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
+	// call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+	SetChart(context.Context, *SetChartRequest) (*SetChartResponse, error)
+	// Locks all days through a date in every group. Afterwards, a transfer with an effective_at in those days is refused
+	// (PERIOD_LOCKED), even with the LATE flag. A date that is already locked changes nothing.
+	//
+	// The totals of those days are final only after a response without `unreachable`. Retries and errors are as for
+	// SetChart. The call also fails with FAILED_PRECONDITION (DAY_NOT_NEXT) if the day has not ended.
+	LockPeriod(context.Context, *LockPeriodRequest) (*LockPeriodResponse, error)
+	// Unlocks a date and all later days in every group, which needs the role "unlock". ReadSettings shows the caller.
+	// Retries and errors are as for SetChart.
+	UnlockPeriod(context.Context, *UnlockPeriodRequest) (*UnlockPeriodResponse, error)
 	// Logs an empty record in a group, so that all later records have a later timestamp than all earlier ones. Only the
 	// group's leader serves this call; routers do not.
 	MarkTime(context.Context, *MarkTimeRequest) (*MarkTimeResponse, error)
@@ -438,6 +502,18 @@ func (UnimplementedAdminServiceServer) SumEntries(context.Context, *SumEntriesRe
 }
 func (UnimplementedAdminServiceServer) ChangeCalendar(context.Context, *ChangeCalendarRequest) (*ChangeCalendarResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ChangeCalendar not implemented")
+}
+func (UnimplementedAdminServiceServer) ReadBookSettings(context.Context, *ReadBookSettingsRequest) (*ReadBookSettingsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ReadBookSettings not implemented")
+}
+func (UnimplementedAdminServiceServer) SetChart(context.Context, *SetChartRequest) (*SetChartResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method SetChart not implemented")
+}
+func (UnimplementedAdminServiceServer) LockPeriod(context.Context, *LockPeriodRequest) (*LockPeriodResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method LockPeriod not implemented")
+}
+func (UnimplementedAdminServiceServer) UnlockPeriod(context.Context, *UnlockPeriodRequest) (*UnlockPeriodResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method UnlockPeriod not implemented")
 }
 func (UnimplementedAdminServiceServer) MarkTime(context.Context, *MarkTimeRequest) (*MarkTimeResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method MarkTime not implemented")
@@ -803,6 +879,78 @@ func _AdminService_ChangeCalendar_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ReadBookSettings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadBookSettingsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ReadBookSettings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/ReadBookSettings",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ReadBookSettings(ctx, req.(*ReadBookSettingsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_SetChart_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetChartRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SetChart(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/SetChart",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SetChart(ctx, req.(*SetChartRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_LockPeriod_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LockPeriodRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).LockPeriod(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/LockPeriod",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).LockPeriod(ctx, req.(*LockPeriodRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_UnlockPeriod_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UnlockPeriodRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).UnlockPeriod(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/UnlockPeriod",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).UnlockPeriod(ctx, req.(*UnlockPeriodRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_MarkTime_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(MarkTimeRequest)
 	if err := dec(in); err != nil {
@@ -936,6 +1084,22 @@ var _AdminService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ChangeCalendar",
 			Handler:    _AdminService_ChangeCalendar_Handler,
+		},
+		{
+			MethodName: "ReadBookSettings",
+			Handler:    _AdminService_ReadBookSettings_Handler,
+		},
+		{
+			MethodName: "SetChart",
+			Handler:    _AdminService_SetChart_Handler,
+		},
+		{
+			MethodName: "LockPeriod",
+			Handler:    _AdminService_LockPeriod_Handler,
+		},
+		{
+			MethodName: "UnlockPeriod",
+			Handler:    _AdminService_UnlockPeriod_Handler,
 		},
 		{
 			MethodName: "MarkTime",

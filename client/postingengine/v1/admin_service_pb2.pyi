@@ -1,4 +1,5 @@
 from google.rpc import status_pb2 as _status_pb2
+from postingengine.v1 import chart_pb2 as _chart_pb2
 from postingengine.v1 import day_report_pb2 as _day_report_pb2
 from postingengine.v1 import entry_sums_pb2 as _entry_sums_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
@@ -923,6 +924,70 @@ class CloseDayResponse(_message.Message):
     DAYS_FIELD_NUMBER: _ClassVar[int]
     days: BusinessDays
     def __init__(self, days: _Optional[_Union[BusinessDays, _Mapping]] = ...) -> None: ...
+
+class BookSettings(_message.Message):
+    __slots__ = ("chart", "chart_version", "locked_through", "unreachable")
+    CHART_FIELD_NUMBER: _ClassVar[int]
+    CHART_VERSION_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_THROUGH_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    chart: _containers.RepeatedCompositeFieldContainer[_chart_pb2.ChartCode]
+    chart_version: int
+    locked_through: str
+    unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
+    def __init__(self, chart: _Optional[_Iterable[_Union[_chart_pb2.ChartCode, _Mapping]]] = ..., chart_version: _Optional[int] = ..., locked_through: _Optional[str] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ...) -> None: ...
+
+class ReadBookSettingsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReadBookSettingsResponse(_message.Message):
+    __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: BookSettings
+    def __init__(self, settings: _Optional[_Union[BookSettings, _Mapping]] = ...) -> None: ...
+
+class SetChartRequest(_message.Message):
+    __slots__ = ("chart", "changed_by")
+    CHART_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    chart: _containers.RepeatedCompositeFieldContainer[_chart_pb2.ChartCode]
+    changed_by: str
+    def __init__(self, chart: _Optional[_Iterable[_Union[_chart_pb2.ChartCode, _Mapping]]] = ..., changed_by: _Optional[str] = ...) -> None: ...
+
+class SetChartResponse(_message.Message):
+    __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: BookSettings
+    def __init__(self, settings: _Optional[_Union[BookSettings, _Mapping]] = ...) -> None: ...
+
+class LockPeriodRequest(_message.Message):
+    __slots__ = ("date", "changed_by")
+    DATE_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    date: str
+    changed_by: str
+    def __init__(self, date: _Optional[str] = ..., changed_by: _Optional[str] = ...) -> None: ...
+
+class LockPeriodResponse(_message.Message):
+    __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: BookSettings
+    def __init__(self, settings: _Optional[_Union[BookSettings, _Mapping]] = ...) -> None: ...
+
+class UnlockPeriodRequest(_message.Message):
+    __slots__ = ("date", "changed_by")
+    DATE_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    date: str
+    changed_by: str
+    def __init__(self, date: _Optional[str] = ..., changed_by: _Optional[str] = ...) -> None: ...
+
+class UnlockPeriodResponse(_message.Message):
+    __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: BookSettings
+    def __init__(self, settings: _Optional[_Union[BookSettings, _Mapping]] = ...) -> None: ...
 
 class ChangeCalendarRequest(_message.Message):
     __slots__ = ("calendar", "changed_by")

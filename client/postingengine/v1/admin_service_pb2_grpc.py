@@ -132,6 +132,26 @@ class AdminServiceStub:
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarResponse.FromString,
                 _registered_method=True)
+        self.ReadBookSettings = channel.unary_unary(
+                '/postingengine.v1.AdminService/ReadBookSettings',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsResponse.FromString,
+                _registered_method=True)
+        self.SetChart = channel.unary_unary(
+                '/postingengine.v1.AdminService/SetChart',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.SetChartRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.SetChartResponse.FromString,
+                _registered_method=True)
+        self.LockPeriod = channel.unary_unary(
+                '/postingengine.v1.AdminService/LockPeriod',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.LockPeriodRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.LockPeriodResponse.FromString,
+                _registered_method=True)
+        self.UnlockPeriod = channel.unary_unary(
+                '/postingengine.v1.AdminService/UnlockPeriod',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodResponse.FromString,
+                _registered_method=True)
         self.MarkTime = channel.unary_unary(
                 '/postingengine.v1.AdminService/MarkTime',
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.MarkTimeRequest.SerializeToString,
@@ -314,6 +334,40 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadBookSettings(self, request, context):
+        """Reads the chart of accounts and the locked period.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetChart(self, request, context):
+        """Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
+        call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LockPeriod(self, request, context):
+        """Locks all days through a date in every group. Afterwards, a transfer with an effective_at in those days is refused
+        (PERIOD_LOCKED), even with the LATE flag. A date that is already locked changes nothing.
+
+        The totals of those days are final only after a response without `unreachable`. Retries and errors are as for
+        SetChart. The call also fails with FAILED_PRECONDITION (DAY_NOT_NEXT) if the day has not ended.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnlockPeriod(self, request, context):
+        """Unlocks a date and all later days in every group, which needs the role "unlock". ReadSettings shows the caller.
+        Retries and errors are as for SetChart.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MarkTime(self, request, context):
         """Logs an empty record in a group, so that all later records have a later timestamp than all earlier ones. Only the
         group's leader serves this call; routers do not.
@@ -433,6 +487,26 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ChangeCalendar,
                     request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarResponse.SerializeToString,
+            ),
+            'ReadBookSettings': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadBookSettings,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsResponse.SerializeToString,
+            ),
+            'SetChart': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetChart,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.SetChartRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.SetChartResponse.SerializeToString,
+            ),
+            'LockPeriod': grpc.unary_unary_rpc_method_handler(
+                    servicer.LockPeriod,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.LockPeriodRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.LockPeriodResponse.SerializeToString,
+            ),
+            'UnlockPeriod': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnlockPeriod,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodResponse.SerializeToString,
             ),
             'MarkTime': grpc.unary_unary_rpc_method_handler(
                     servicer.MarkTime,
@@ -964,6 +1038,114 @@ class AdminService:
             '/postingengine.v1.AdminService/ChangeCalendar',
             postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarRequest.SerializeToString,
             postingengine_dot_v1_dot_admin__service__pb2.ChangeCalendarResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadBookSettings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/ReadBookSettings',
+            postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.ReadBookSettingsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetChart(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/SetChart',
+            postingengine_dot_v1_dot_admin__service__pb2.SetChartRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.SetChartResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LockPeriod(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/LockPeriod',
+            postingengine_dot_v1_dot_admin__service__pb2.LockPeriodRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.LockPeriodResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnlockPeriod(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/UnlockPeriod',
+            postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.UnlockPeriodResponse.FromString,
             options,
             channel_credentials,
             insecure,

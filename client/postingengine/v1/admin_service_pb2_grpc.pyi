@@ -31,6 +31,10 @@ class AdminServiceStub:
     ReportDay: grpc.UnaryUnaryMultiCallable[messages.ReportDayRequest, messages.ReportDayResponse]
     SumEntries: grpc.UnaryUnaryMultiCallable[messages.SumEntriesRequest, messages.SumEntriesResponse]
     ChangeCalendar: grpc.UnaryUnaryMultiCallable[messages.ChangeCalendarRequest, messages.ChangeCalendarResponse]
+    ReadBookSettings: grpc.UnaryUnaryMultiCallable[messages.ReadBookSettingsRequest, messages.ReadBookSettingsResponse]
+    SetChart: grpc.UnaryUnaryMultiCallable[messages.SetChartRequest, messages.SetChartResponse]
+    LockPeriod: grpc.UnaryUnaryMultiCallable[messages.LockPeriodRequest, messages.LockPeriodResponse]
+    UnlockPeriod: grpc.UnaryUnaryMultiCallable[messages.UnlockPeriodRequest, messages.UnlockPeriodResponse]
     MarkTime: grpc.UnaryUnaryMultiCallable[messages.MarkTimeRequest, messages.MarkTimeResponse]
     ReadJournal: grpc.UnaryUnaryMultiCallable[messages.ReadJournalRequest, messages.ReadJournalResponse]
     NoteBackup: grpc.UnaryUnaryMultiCallable[messages.NoteBackupRequest, messages.NoteBackupResponse]
@@ -56,6 +60,10 @@ class AdminServiceAsyncStub:
     ReportDay: grpc.aio.UnaryUnaryMultiCallable[messages.ReportDayRequest, messages.ReportDayResponse]
     SumEntries: grpc.aio.UnaryUnaryMultiCallable[messages.SumEntriesRequest, messages.SumEntriesResponse]
     ChangeCalendar: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeCalendarRequest, messages.ChangeCalendarResponse]
+    ReadBookSettings: grpc.aio.UnaryUnaryMultiCallable[messages.ReadBookSettingsRequest, messages.ReadBookSettingsResponse]
+    SetChart: grpc.aio.UnaryUnaryMultiCallable[messages.SetChartRequest, messages.SetChartResponse]
+    LockPeriod: grpc.aio.UnaryUnaryMultiCallable[messages.LockPeriodRequest, messages.LockPeriodResponse]
+    UnlockPeriod: grpc.aio.UnaryUnaryMultiCallable[messages.UnlockPeriodRequest, messages.UnlockPeriodResponse]
     MarkTime: grpc.aio.UnaryUnaryMultiCallable[messages.MarkTimeRequest, messages.MarkTimeResponse]
     ReadJournal: grpc.aio.UnaryUnaryMultiCallable[messages.ReadJournalRequest, messages.ReadJournalResponse]
     NoteBackup: grpc.aio.UnaryUnaryMultiCallable[messages.NoteBackupRequest, messages.NoteBackupResponse]
@@ -118,6 +126,18 @@ class AdminServiceServicer:
     def ChangeCalendar(
         self, request: messages.ChangeCalendarRequest, context: grpc.aio.ServicerContext[messages.ChangeCalendarRequest, messages.ChangeCalendarResponse]
     ) -> Awaitable[messages.ChangeCalendarResponse]: ...
+    def ReadBookSettings(
+        self, request: messages.ReadBookSettingsRequest, context: grpc.aio.ServicerContext[messages.ReadBookSettingsRequest, messages.ReadBookSettingsResponse]
+    ) -> Awaitable[messages.ReadBookSettingsResponse]: ...
+    def SetChart(
+        self, request: messages.SetChartRequest, context: grpc.aio.ServicerContext[messages.SetChartRequest, messages.SetChartResponse]
+    ) -> Awaitable[messages.SetChartResponse]: ...
+    def LockPeriod(
+        self, request: messages.LockPeriodRequest, context: grpc.aio.ServicerContext[messages.LockPeriodRequest, messages.LockPeriodResponse]
+    ) -> Awaitable[messages.LockPeriodResponse]: ...
+    def UnlockPeriod(
+        self, request: messages.UnlockPeriodRequest, context: grpc.aio.ServicerContext[messages.UnlockPeriodRequest, messages.UnlockPeriodResponse]
+    ) -> Awaitable[messages.UnlockPeriodResponse]: ...
     def MarkTime(
         self, request: messages.MarkTimeRequest, context: grpc.aio.ServicerContext[messages.MarkTimeRequest, messages.MarkTimeResponse]
     ) -> Awaitable[messages.MarkTimeResponse]: ...

@@ -53,6 +53,8 @@ class Outcome(IntEnum):
     """A node of an earlier release refused a request for another group. Send the transfer to a router under a new id."""
     DAY_CLOSED = 42
     """effective_at lies in a closed business day, and the transfer does not have the LATE flag."""
+    PERIOD_LOCKED = 43
+    """effective_at lies in a locked period, which not even the LATE flag can change."""
     DEBIT_ACCOUNT_UNKNOWN = 60
     """The debit account does not exist."""
     CREDIT_ACCOUNT_UNKNOWN = 61

@@ -1,3 +1,4 @@
+from postingengine.v1 import chart_pb2 as _chart_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -8,7 +9,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class GetTotalsRequest(_message.Message):
-    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max", "visible_ledgers", "by_code", "by_level", "levels_max", "owners")
+    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max", "visible_ledgers", "by_code", "by_level", "levels_max", "owners", "period", "with_statements", "metadata_key")
     NAME_FIELD_NUMBER: _ClassVar[int]
     CODES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +23,9 @@ class GetTotalsRequest(_message.Message):
     BY_LEVEL_FIELD_NUMBER: _ClassVar[int]
     LEVELS_MAX_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_FIELD_NUMBER: _ClassVar[int]
+    WITH_STATEMENTS_FIELD_NUMBER: _ClassVar[int]
+    METADATA_KEY_FIELD_NUMBER: _ClassVar[int]
     name: str
     codes: _containers.RepeatedScalarFieldContainer[int]
     ledger: int
@@ -35,7 +39,10 @@ class GetTotalsRequest(_message.Message):
     by_level: bool
     levels_max: int
     owners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., by_code: _Optional[bool] = ..., by_level: _Optional[bool] = ..., levels_max: _Optional[int] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
+    period: str
+    with_statements: bool
+    metadata_key: str
+    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., by_code: _Optional[bool] = ..., by_level: _Optional[bool] = ..., levels_max: _Optional[int] = ..., owners: _Optional[_Iterable[str]] = ..., period: _Optional[str] = ..., with_statements: _Optional[bool] = ..., metadata_key: _Optional[str] = ...) -> None: ...
 
 class LedgerTotal(_message.Message):
     __slots__ = ("ledger", "accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")
@@ -90,7 +97,7 @@ class TotalLine(_message.Message):
     def __init__(self, total: _Optional[_Union[LedgerTotal, _Mapping]] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., account: _Optional[bytes] = ...) -> None: ...
 
 class GetTotalsResponse(_message.Message):
-    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners", "is_unordered")
+    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners", "is_unordered", "statements", "metadata_values", "knows_books")
     TIME_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +107,9 @@ class GetTotalsResponse(_message.Message):
     KNOWS_LINES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
     IS_UNORDERED_FIELD_NUMBER: _ClassVar[int]
+    STATEMENTS_FIELD_NUMBER: _ClassVar[int]
+    METADATA_VALUES_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_BOOKS_FIELD_NUMBER: _ClassVar[int]
     time: int
     ledgers: _containers.RepeatedCompositeFieldContainer[LedgerTotal]
     accounts: _containers.RepeatedCompositeFieldContainer[AccountTotal]
@@ -109,4 +119,7 @@ class GetTotalsResponse(_message.Message):
     knows_lines: bool
     knows_owners: bool
     is_unordered: bool
-    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ...) -> None: ...
+    statements: _containers.RepeatedCompositeFieldContainer[_chart_pb2.FinancialStatements]
+    metadata_values: _containers.RepeatedCompositeFieldContainer[TotalLine]
+    knows_books: bool
+    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ..., statements: _Optional[_Iterable[_Union[_chart_pb2.FinancialStatements, _Mapping]]] = ..., metadata_values: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., knows_books: _Optional[bool] = ...) -> None: ...

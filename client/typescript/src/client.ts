@@ -29,6 +29,7 @@ import {
   decodeAnnotationResult,
   encodeAnnotationChange,
 } from "./annotations.js";
+import { type BookSettings, type BookSettingsMessage, bookSettingsOf, type ChartCode, chartCodeMessage } from "./books.js";
 import type { CallSettings } from "./call-settings.js";
 import { oneOf, refuse, whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
@@ -562,6 +563,7 @@ export class PostingClient {
     const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search), { isSlow: true });
     requireApplied("byCode", search.byCode, response.knowsLines);
     requireApplied("owners", Boolean(search.owners?.length), response.knowsOwners);
+    requireApplied("period, withStatements or metadataKey", Boolean(search.period || search.withStatements || search.metadataKey), response.knowsBooks);
     return totalsOf(response, search);
   }
 
@@ -657,6 +659,38 @@ export class PostingClient {
   /** Reads the report of a closed day, which needs the role `audit`. Backdated transfers up to `knownAt` restate it. */
   async dayReport(date: string, { knownAt }: { knownAt?: string } = {}): Promise<DayReport> {
     return reportOf(await this.#connection.read<ReportMessage>("ReportDay", { date, knownAt }, { isSlow: true }), await this.ledgers());
+  }
+
+  /** Reads the chart of accounts and the locked period. */
+  async bookSettings(): Promise<BookSettings> {
+    return bookSettingsOf(await this.#connection.read("ReadBookSettings", {}));
+  }
+
+  /** Replaces the chart of accounts, which needs the role `operate`. After a `Fault` with an unknown outcome, call it again. */
+  async setChart(chart: readonly ChartCode[]): Promise<BookSettings> {
+    return this.#changeBooks("SetChart", { chart: chart.map(chartCodeMessage) }, "chart");
+  }
+
+  /**
+   * Locks all days through `lastDay`, which needs the role `operate`. A transfer that is dated in those days is then
+   * refused with PERIOD_LOCKED, even with the flag LATE. After a `Fault` with an unknown outcome, call it again.
+   */
+  async lockPeriod(lastDay: string): Promise<BookSettings> {
+    return this.#changeBooks("LockPeriod", { date: lastDay }, lastDay);
+  }
+
+  /** Unlocks `firstDay` and all later days, which needs the role `unlock`. After a `Fault` with an unknown outcome, call it again. */
+  async unlockPeriod(firstDay: string): Promise<BookSettings> {
+    return this.#changeBooks("UnlockPeriod", { date: firstDay }, firstDay);
+  }
+
+  /** Repeats a change until every group has it. A `Fault` lists `subject` as its id. */
+  async #changeBooks(method: string, request: object, subject: string): Promise<BookSettings> {
+    return this.#connection.ask(method, request, [subject], (response: BookSettingsMessage) => {
+      const settings = bookSettingsOf(response);
+      const failure = clientStatus(status.UNAVAILABLE, `the groups ${settings.missing.join(", ")} do not have the change yet`);
+      return settings.missing.length === 0 ? [settings, undefined] : [undefined, { ...failure, reason: "GROUP_UNREACHABLE", mayBeLogged: true }];
+    });
   }
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */

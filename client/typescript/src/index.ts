@@ -4,6 +4,7 @@ export type { Account, AccountChange, AccountFlag, AccountState, Allowance, Bala
 export type { FoundAccount, FoundEntry, Ledger, Left, Limits } from "./accounts.js";
 export { AMOUNT_ALL, formatAmount, minorUnits } from "./amounts.js";
 export type { AnnotationChange, AnnotationResult, AnnotationRevision } from "./annotations.js";
+export type { AccountType, BookSettings, ChartCode, FinancialLine, FinancialStatements } from "./books.js";
 export type { CallSettings } from "./call-settings.js";
 export { amountsMoved } from "./chain-amounts.js";
 export type { Kind, Metadata } from "./checks.js";

@@ -1,6 +1,7 @@
 // Totals over many accounts at one point in time.
 
 import type { Ledger } from "./accounts.js";
+import { type FinancialStatements, type StatementsMessage, statementsOf } from "./books.js";
 import { line, oneOf, ownersMessage, refuse, whole } from "./checks.js";
 import { dateOf, nanoseconds } from "./times.js";
 
@@ -23,6 +24,12 @@ export interface TotalsSearch {
   byCode?: boolean;
   /** Only accounts that have one of these owners. */
   owners?: readonly string[];
+  /** A month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of `from` and `at`. */
+  period?: string;
+  /** Whether to also return each ledger's balance sheet and income statement, by the cluster's chart of accounts. */
+  withStatements?: boolean;
+  /** Also returns a total per current value of this key in the accounts' metadata. */
+  metadataKey?: string;
 }
 
 /** The sums over the selected accounts of one ledger, in minor units. */
@@ -56,6 +63,10 @@ export interface Totals {
   ledgers: Total[];
   /** With `byCode`, one total per ledger and account code, in ascending order of both. */
   codes?: CodeTotal[];
+  /** With `withStatements`, the statements of each ledger. */
+  statements?: FinancialStatements[];
+  /** With `metadataKey`, one total per value, ledger and account code. The value is empty for accounts without the key. */
+  metadataValues?: (CodeTotal & { value: string })[];
   /** Present only if the groups' times were too far apart for this read to show one point in time. */
   isUnordered?: true;
 }
@@ -67,6 +78,9 @@ export interface TotalsMessage {
   time: string;
   ledgers: TotalMessage[];
   codes: { total: TotalMessage; code: number }[];
+  statements: StatementsMessage[];
+  metadataValues: { total: TotalMessage; code: number; name: string }[];
+  knowsBooks: boolean;
   knowsLines: boolean;
   knowsOwners: boolean;
   isUnordered: boolean;
@@ -74,7 +88,7 @@ export interface TotalsMessage {
 
 /** Encodes a GetTotalsRequest. Throws an error that names any invalid field. */
 export function totalsMessage(search: TotalsSearch): object {
-  const { name, codes, ledger, at, from, basis, byCode, owners, ...unknown } = search;
+  const { name, codes, ledger, at, from, basis, byCode, owners, period, withStatements, metadataKey, ...unknown } = search;
   refuse(unknown, "a request for totals");
   const time = nanoseconds(at, "at");
   if (at !== undefined && time === "0") {
@@ -89,15 +103,21 @@ export function totalsMessage(search: TotalsSearch): object {
     basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis ?? "BOOKED", "basis")}`,
     byCode: byCode ?? false,
     owners: ownersMessage(owners),
+    period: line(period, "period", 256),
+    withStatements: withStatements ?? false,
+    metadataKey: line(metadataKey, "metadataKey", 256),
   };
 }
 
 /** Decodes the totals of a search. */
-export function totalsOf({ time, ledgers, codes, isUnordered }: TotalsMessage, { byCode }: TotalsSearch): Totals {
+export function totalsOf(response: TotalsMessage, { byCode, withStatements, metadataKey }: TotalsSearch): Totals {
+  const { time, ledgers, codes, statements, metadataValues, isUnordered } = response;
   return {
     at: dateOf(time),
     ledgers: ledgers.map(decodeTotal),
     ...(byCode && { codes: codes.map(({ total, code }) => ({ ...decodeTotal(total), code })) }),
+    ...(withStatements && { statements: statements.map(statementsOf) }),
+    ...(metadataKey && { metadataValues: metadataValues.map(({ total, code, name }) => ({ ...decodeTotal(total), code, value: name })) }),
     ...(isUnordered && { isUnordered }),
   };
 }

@@ -8,7 +8,7 @@ import { type Told, toldByError } from "./faults.js";
 export const PACKAGE = "postingengine.v1.";
 /** How long the client waits for one router before it tries the next. */
 export const ATTEMPT_MS_MAX = 3000;
-const ADMIN_METHODS = ["ReadDays", "CloseDay", "ReportDay"];
+const ADMIN_METHODS = ["ReadDays", "CloseDay", "ReportDay", "ReadBookSettings", "SetChart", "LockPeriod", "UnlockPeriod"];
 
 /** One attempt of a request at one router. */
 export interface Attempt {

@@ -124,6 +124,7 @@ ROUTE_RULES: Final = 21
 ID_CHECK_RULES: Final = 22
 FAR_TIME_RULES: Final = 22
 TENANT_RULES: Final = 22
+BOOKS_RULES: Final = 22
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
 COMBINED_VERSION: Final = 20

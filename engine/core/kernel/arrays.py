@@ -63,7 +63,9 @@ BALANCE_LOCK_COUNT: Final = DEFAULT_ZONE + 1
 """The index of the counter of FLOOR and CEILING locks. While it is 0, accepted transfers need not read any lock."""
 CHAIN_ROUTING: Final = BALANCE_LOCK_COUNT + 1
 """The index of the counter that holds the setting `chain_routing`, which is 0 while it is off."""
-TABLE_COUNTER_WORDS: Final = CHAIN_ROUTING + 1
+LOCKED_THROUGH: Final = CHAIN_ROUTING + 1
+"""The index of the first of two counters for the last locked day, which are like `CLOSED_THROUGH` and `CLOSED_DATE`."""
+TABLE_COUNTER_WORDS: Final = LOCKED_THROUGH + 2
 
 # Columns of `LedgerTables.locks`. Add 0 for an account's debits, or 1 for its credits.
 FLOOR: Final = 0

@@ -44,6 +44,7 @@ from engine.core.kernel.arrays import (
     HASH_SEED,
     IN_DOUBT_RULES,
     LEG_REMOTE,
+    LOCKED_THROUGH,
     RECORD_TIME,
     RULES_VERSION,
     LedgerTables,
@@ -86,6 +87,7 @@ from engine.core.kernel.constants import (
     OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER,
     OUTCOME_FOLLOWED_OF_WRONG_KIND,
     OUTCOME_LEDGER_UNKNOWN,
+    OUTCOME_PERIOD_LOCKED,
     OUTCOME_RESERVATION_ALREADY_COMMITTED,
     OUTCOME_RESERVATION_ALREADY_RELEASED,
     OUTCOME_RESERVATION_EXPIRED,
@@ -202,17 +204,22 @@ def check_without_amount(tables: LedgerTables, work: WorkArrays, record_index: I
 
 @helper
 def _check_business_day(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
-    if tables.counters[CLOSED_THROUGH] == ZERO or work.batch[record_index, EFFECTIVE_AT] == ZERO:
+    """Refuse a transfer that is dated in a locked period, or in a closed business day without the LATE flag."""
+    if work.batch[record_index, EFFECTIVE_AT] == ZERO:
         return ACCEPTED
-    return _check_closed_day(tables, work, record_index)
+    if tables.counters[CLOSED_THROUGH] | tables.counters[LOCKED_THROUGH] == ZERO:
+        return ACCEPTED
+    return _check_value_date(tables, work, record_index)
 
 
 @outlined
-def _check_closed_day(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    effective_at, closed_through = work.batch[record_index, EFFECTIVE_AT], tables.counters[CLOSED_THROUGH]
+def _check_value_date(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
+    effective_at = work.batch[record_index, EFFECTIVE_AT]
+    locked_through, closed_through = tables.counters[LOCKED_THROUGH], tables.counters[CLOSED_THROUGH]
     if effective_at % _DAY_NS == ZERO:
-        closed_through = tables.counters[CLOSED_DATE]
+        locked_through, closed_through = tables.counters[LOCKED_THROUGH + 1], tables.counters[CLOSED_DATE]
+    if effective_at <= locked_through:
+        return OUTCOME_PERIOD_LOCKED
     is_late = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_LATE != ZERO
     return ACCEPTED if effective_at > closed_through or is_late else OUTCOME_DAY_CLOSED
 

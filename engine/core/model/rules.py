@@ -207,9 +207,11 @@ class LedgerRules:
         return None
 
     def check_business_day(self, event: Event) -> Outcome | None:
-        """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
-        if self.settings is None or not self.settings.days.closed or not event.effective_at:
+        """Refuse a transfer that is dated in a locked period, or in a closed business day without the LATE flag."""
+        if self.settings is None or not event.effective_at:
             return None
+        if self.settings.books.lock.through.covers(event.effective_at):
+            return Outcome.PERIOD_LOCKED
         is_closed = self.settings.days.last_closed.covers(event.effective_at)
         return Outcome.DAY_CLOSED if is_closed and not event.flags & Flag.LATE else None
 

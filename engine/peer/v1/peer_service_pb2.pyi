@@ -460,7 +460,7 @@ class LogAnnotationsResponse(_message.Message):
     def __init__(self, conflicts: _Optional[_Iterable[int]] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ChangeLedgersRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms", "reads_transits", "omits_roles")
+    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms", "reads_transits", "omits_roles", "reads_books")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
@@ -470,6 +470,7 @@ class ChangeLedgersRequest(_message.Message):
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     READS_TRANSITS_FIELD_NUMBER: _ClassVar[int]
     OMITS_ROLES_FIELD_NUMBER: _ClassVar[int]
+    READS_BOOKS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     change: bytes
@@ -479,7 +480,8 @@ class ChangeLedgersRequest(_message.Message):
     patience_ms: int
     reads_transits: bool
     omits_roles: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ..., reads_transits: _Optional[bool] = ..., omits_roles: _Optional[bool] = ...) -> None: ...
+    reads_books: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ..., reads_transits: _Optional[bool] = ..., omits_roles: _Optional[bool] = ..., reads_books: _Optional[bool] = ...) -> None: ...
 
 class TransitReport(_message.Message):
     __slots__ = ("balances",)
@@ -488,7 +490,7 @@ class TransitReport(_message.Message):
     def __init__(self, balances: _Optional[_Iterable[_Union[_admin_service_pb2.TransitBalance, _Mapping]]] = ...) -> None: ...
 
 class ChangeLedgersResponse(_message.Message):
-    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts", "transits", "supports_grant_changes")
+    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts", "transits", "supports_grant_changes", "books")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -500,6 +502,7 @@ class ChangeLedgersResponse(_message.Message):
     SUPPORTS_PINNED_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     TRANSITS_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_GRANT_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    BOOKS_FIELD_NUMBER: _ClassVar[int]
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     announced: _containers.RepeatedScalarFieldContainer[int]
     roles: bytes
@@ -511,7 +514,8 @@ class ChangeLedgersResponse(_message.Message):
     supports_pinned_accounts: bool
     transits: TransitReport
     supports_grant_changes: bool
-    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ..., transits: _Optional[_Union[TransitReport, _Mapping]] = ..., supports_grant_changes: _Optional[bool] = ...) -> None: ...
+    books: bytes
+    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ..., transits: _Optional[_Union[TransitReport, _Mapping]] = ..., supports_grant_changes: _Optional[bool] = ..., books: _Optional[bytes] = ...) -> None: ...
 
 class ReadCallersRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "ids")
@@ -592,16 +596,20 @@ class AccountSums(_message.Message):
     def __init__(self, ledger: _Optional[int] = ..., code: _Optional[int] = ..., accounts: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., debit_balance: _Optional[str] = ..., level: _Optional[str] = ..., level_account: _Optional[bytes] = ..., split_account: _Optional[bytes] = ...) -> None: ...
 
 class SumAccountsResponse(_message.Message):
-    __slots__ = ("lines", "buckets", "knows_owners", "is_unordered")
+    __slots__ = ("lines", "buckets", "knows_owners", "is_unordered", "knows_books", "books")
     LINES_FIELD_NUMBER: _ClassVar[int]
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
     KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
     IS_UNORDERED_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_BOOKS_FIELD_NUMBER: _ClassVar[int]
+    BOOKS_FIELD_NUMBER: _ClassVar[int]
     lines: _containers.RepeatedCompositeFieldContainer[AccountSums]
     buckets: _containers.RepeatedCompositeFieldContainer[AccountSums]
     knows_owners: bool
     is_unordered: bool
-    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ...) -> None: ...
+    knows_books: bool
+    books: bytes
+    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ..., knows_books: _Optional[bool] = ..., books: _Optional[bytes] = ...) -> None: ...
 
 class ClockCourse(_message.Message):
     __slots__ = ("start", "offset", "target_offset")

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from engine.peer.v1.peer_service_pb2 import AccountSums, SumAccountsResponse
+from engine.rpc.faults import CallFailed, Reason, refused
+from postingengine.total_lines import LEVELS_MAX
 from postingengine.totals import WILDCARD, AccountTotal
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse, LedgerTotal
 from postingengine.v1.types_pb2 import Ledger
@@ -92,20 +94,20 @@ def build_totals(
     ledgers: Mapping[int, Ledger],
     pause: Callable[[], None] = lambda: None,
 ) -> GetTotalsResponse:
-    """Add up lines per ledger, and per code and level if the query says so. The response has no time.
+    """Add up lines per ledger, and per code, level or value if the query says so. The response has no time.
 
     Each group distinguishes its own first `levels_max` levels, so the first `levels_max` of all groups are complete.
-    `pause` is called per line.
+    `pause` is called per line. Raises `CallFailed` if a metadata key has too many values.
     """
     by_ledger, by_code = defaultdict[int, _Sums](_Sums), defaultdict[tuple[int, int], _Sums](_Sums)
     by_level = defaultdict[tuple[str, bytes], defaultdict[tuple[int, int], _Sums]](lambda: defaultdict(_Sums))
-    response = GetTotalsResponse(knows_lines=True, knows_owners=True)
+    response = GetTotalsResponse(knows_lines=True, knows_owners=True, knows_books=True)
     for line in lines:
         pause()
         by_ledger[line.ledger].add(line)
         if query.by_code:
             by_code[line.ledger, line.code].add(line)
-        if query.by_level and line.HasField("level"):
+        if (query.by_level or query.metadata_key) and line.HasField("level"):
             by_level[line.level, line.level_account][line.ledger, line.code].add(line)
         elif query.by_level:
             response.has_more_levels = True
@@ -113,9 +115,15 @@ def build_totals(
     for ledger, code in sorted(by_code):
         response.codes.add(total=by_code[ledger, code].encode(ledgers[ledger]), code=code)
         pause()
-    response.has_more_levels |= len(by_level) > query.levels_max
-    for name, account in sorted(by_level)[: query.levels_max]:  # Code points sort as their UTF-8 bytes do.
+    levels, target = sorted(by_level), response.metadata_values  # Code points sort as their UTF-8 bytes do.
+    if query.by_level:
+        response.has_more_levels |= len(levels) > query.levels_max
+        levels, target = levels[: query.levels_max], response.levels
+    elif len(by_level.keys() - {("", b"")}) > LEVELS_MAX:
+        message = f"the metadata key has more than {LEVELS_MAX:,} values: narrow the totals by name, code or ledger"
+        raise CallFailed(refused(Reason.TOO_MANY_ACCOUNTS, message))
+    for name, account in levels:
         for (ledger, code), sums in sorted(by_level[name, account].items()):
-            response.levels.add(total=sums.encode(ledgers[ledger]), code=code, name=name, account=account)
+            target.add(total=sums.encode(ledgers[ledger]), code=code, name=name, account=account)
             pause()
     return response

@@ -16,18 +16,22 @@ from typing import Final, TypeAlias
 from google.protobuf.message import Message
 
 from engine.core.accounts.metadata import normalize_account_name
+from engine.core.books import decode_books, merge_books
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.host.threads import TimeSlicer
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.messages.financial_statements import build_statements
 from engine.rpc.messages.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
+from engine.rpc.messages.texts import parse_metadata_filter
 from engine.rpc.messages.total_lines import build_totals, list_account_sums, list_group_sums
 from engine.rpc.reads.internal_reads import ReadRpc, Response, read_when_admitted
 from engine.rpc.reads.read_checks import find_owners_fault
 from postingengine import wire
 from postingengine.faults import Fault as ClientFault
 from postingengine.ids import as_id, new_id
+from postingengine.periods import resolve_period_ns
 from postingengine.reading import Reader, item_faults
 from postingengine.statements import Basis
 from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader
@@ -54,6 +58,10 @@ _BASES: Final = {
     types_pb2.BASIS_BOOKED: Basis.BOOKED,
     types_pb2.BASIS_VALUE: Basis.VALUE,
 }
+_EXCLUSIVE_FIELDS: Final = (
+    *(("period", "time"), ("period", "from_time"), ("with_statements", "with_accounts")),
+    *(("metadata_key", "by_level"), ("metadata_key", "with_accounts")),
+)
 TOTALS_LATE: Final = faults.deadline_passed(
     "the totals could not be read before the deadline; allow a longer deadline, or select fewer accounts"
 )
@@ -121,12 +129,20 @@ class TotalsHandler:
         request.query.time = min(query.time, now_ns)
         request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
         responses = await self._sum_groups(request, deadline_s)
+        if query.metadata_key and not all(part.knows_books for part in responses):
+            message = "a group cannot group totals by metadata yet: finish `posting-engine upgrade`, and retry"
+            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, message))
         ledgers = await self._read_ledgers(deadline_s)
 
         def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:
-            return build_totals(query, list_group_sums(responses), ledgers, pause)
+            totals = build_totals(query, list_group_sums(responses), ledgers, pause)
+            if query.with_statements:
+                chart = merge_books(map(decode_books, dict.fromkeys(part.books for part in responses))).chart
+                totals.statements.extend(build_statements(totals.codes, chart, pause))
+            return totals
 
-        if sum(len(part.lines) + len(part.buckets) for part in responses) <= INLINE_LINES_MAX:
+        line_count = sum(len(part.lines) + len(part.buckets) for part in responses)
+        if line_count <= INLINE_LINES_MAX and not query.with_statements:
             response = build(lambda: None)
         else:  # The thread must pause, because payments need the GIL.
             response = await asyncio.to_thread(build, TimeSlicer().pause_if_due)
@@ -165,7 +181,19 @@ def _resolve_defaults(request: totals_pb2.GetTotalsRequest) -> totals_pb2.GetTot
         raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
     if fault := find_owners_fault(request.owners):
         raise CallFailed(fault)
+    if request.metadata_key:
+        parse_metadata_filter({request.metadata_key: "any"}, "metadata_key")
+    for field, other in _EXCLUSIVE_FIELDS:
+        if getattr(request, field) and getattr(request, other):
+            message = f"{field} cannot be combined with {other}: set only one of them"
+            raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field=field))
     query = deepcopy(request)
+    query.by_code |= query.with_statements
+    if query.period:
+        try:
+            query.from_time, query.time = resolve_period_ns(query.period)
+        except ValueError as error:
+            raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, str(error), field="period")) from None
     query.name, query.time = normalize_account_name(query.name), min(query.time or _TIME_MAX, _TIME_MAX)
     query.levels_max = min(query.levels_max or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
     if query.from_time > query.time:

@@ -665,6 +665,10 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
         (Role.AUDIT,), lambda data: (_parse_or_empty(SumEntriesRequest, data).ledger,)
     ),
     ADMIN_PREFIX + "ChangeCalendar": _OPERATE,
+    ADMIN_PREFIX + "ReadBookSettings": RoleRequirement(_ANY_ROLE),
+    ADMIN_PREFIX + "SetChart": _OPERATE,
+    ADMIN_PREFIX + "LockPeriod": _OPERATE,
+    ADMIN_PREFIX + "UnlockPeriod": RoleRequirement((Role.UNLOCK,), require_all_ledgers),
     ADMIN_PREFIX + "ReadSettings": RoleRequirement((Role.AUDIT, Role.OPERATE, Role.ADMIN), require_all_ledgers),
     ADMIN_PREFIX + "ReportHeat": RoleRequirement((Role.OPERATE, Role.AUDIT), require_all_ledgers),
     ADMIN_PREFIX + "SplitAccount": RoleRequirement(

@@ -35,7 +35,8 @@ def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
     """Keep the totals and accounts of `ledgers`."""
     retain(totals.ledgers, lambda total: total.ledger.ledger in ledgers)
     retain(totals.accounts, lambda account: account.ledger in ledgers)
-    for lines in (totals.codes, totals.levels):
+    retain(totals.statements, lambda statements: statements.ledger.ledger in ledgers)
+    for lines in (totals.codes, totals.levels, totals.metadata_values):
         retain(lines, lambda line: line.total.ledger.ledger in ledgers)
 
 

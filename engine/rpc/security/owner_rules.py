@@ -399,6 +399,7 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
     POSTING_PREFIX + "ListLedgers": _SHOWS_NO_ACCOUNT,
     POSTING_PREFIX + "MakeIds": _SHOWS_NO_ACCOUNT,
     ADMIN_PREFIX + "ReadDays": _SHOWS_NO_ACCOUNT,
+    ADMIN_PREFIX + "ReadBookSettings": _SHOWS_NO_ACCOUNT,
     ADMIN_PREFIX + "DescribeCluster": _PRIVATE,
 }
 """The rule of each RPC, by method path."""

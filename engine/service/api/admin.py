@@ -5,8 +5,7 @@ from math import ceil
 from typing import Final
 
 from engine.config import ReplicaConfig, SecurityConfig, resolve_wildcard, settings_differences
-from engine.core.roles import Role as CallerRole
-from engine.core.roles import Roles, encode_roles
+from engine.core.roles import LEVEL_11_ROLES, Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
@@ -43,6 +42,7 @@ from engine.service.replica import Replica
 from engine.service.resharding.placement_reports import add_pinned_accounts
 from engine.service.split.hot_accounts.statistics import ActivityWindow, SplitAdvice
 from engine.service.subscriptions.cursors import select_listed_cursors
+from engine.settings.books import BookChanges
 from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import (
@@ -76,6 +76,10 @@ from postingengine.v1.admin_service_pb2 import (
     HotAccount,
     ListOpenRequest,
     ListOpenResponse,
+    LockPeriodRequest,
+    LockPeriodResponse,
+    ReadBookSettingsRequest,
+    ReadBookSettingsResponse,
     ReadDaysRequest,
     ReadDaysResponse,
     ReadSettingsRequest,
@@ -89,10 +93,14 @@ from postingengine.v1.admin_service_pb2 import (
     RouteChainsRequest,
     RouteChainsResponse,
     ServedAt,
+    SetChartRequest,
+    SetChartResponse,
     SlotRange,
     StandbyPlace,
     TransferLeadershipRequest,
     TransferLeadershipResponse,
+    UnlockPeriodRequest,
+    UnlockPeriodResponse,
 )
 from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
@@ -174,10 +182,10 @@ The same timeout then applies to learning the new leader's name.
 
 
 def _add_roles(description: DescribeClusterResponse, request: DescribeClusterRequest, roles: Roles) -> None:
-    """Add the roles that a router is missing. A router of 0.3.0 names no version, and cannot decode `manage`."""
+    """Add the roles that a router is missing. A router of 0.3.0 names no version, and cannot decode new roles."""
     description.roles_summary = encode_roles(Roles(roles.version, roles.policy))
     if not request.HasField("known_roles_version"):
-        description.roles = encode_roles(roles.without_role(CallerRole.MANAGE))
+        description.roles = encode_roles(roles.without_role(*LEVEL_11_ROLES))
     elif request.known_roles_version < roles.version:
         description.roles = encode_roles(roles)
 
@@ -342,6 +350,22 @@ class AdminServicer:
         """Change when business days end in every group, as a router would."""
         days = await DayChanges(*self._build_change_context(context), request.changed_by).change_calendar(request)
         return ChangeCalendarResponse(days=days)
+
+    async def ReadBookSettings(self, request: ReadBookSettingsRequest, context: Context) -> ReadBookSettingsResponse:  # noqa: N802
+        """Read the chart of accounts and the period lock of every group, as a router would."""
+        return await BookChanges(*self._build_change_context(context)).read(request)
+
+    async def SetChart(self, request: SetChartRequest, context: Context) -> SetChartResponse:  # noqa: N802
+        """Replace the chart of accounts in every group, as a router would."""
+        return await BookChanges(*self._build_change_context(context), request.changed_by).set_chart(request)
+
+    async def LockPeriod(self, request: LockPeriodRequest, context: Context) -> LockPeriodResponse:  # noqa: N802
+        """Lock a period in every group, as a router would."""
+        return await BookChanges(*self._build_change_context(context), request.changed_by).lock(request)
+
+    async def UnlockPeriod(self, request: UnlockPeriodRequest, context: Context) -> UnlockPeriodResponse:  # noqa: N802
+        """Unlock a period in every group, as a router would."""
+        return await BookChanges(*self._build_change_context(context), request.changed_by).unlock(request)
 
     async def ReportDay(self, request: ReportDayRequest, context: Context) -> ReportDayResponse:  # noqa: N802
         """Return this group's totals for the report of a closed business day."""

@@ -7,8 +7,9 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.books import SetChart, SetPeriodLock, encode_books
 from engine.core.business_days import CloseDay, CloseDays, SetCalendar, encode_days
-from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES, TENANT_RULES
+from engine.core.formats.log_record import BOOKS_RULES, FORMAT_VERSION, ROUTE_RULES, TENANT_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import ChangeGrants, encode_roles
@@ -40,7 +41,7 @@ from postingengine.v1.types_pb2 import Consistency
 
 _REQUESTED_CHANGES: Final = (
     *(AnnounceLedger, OpenLedger, RenameLedger, SetRoles, ChangeGrants, CloseDay, CloseDays, SetCalendar),
-    *(AwaitCutover, MoveSlots, AdvanceChainRouting),
+    *(AwaitCutover, MoveSlots, AdvanceChainRouting, SetChart, SetPeriodLock),
 )
 """The changes that a router, a command or another group may send."""
 
@@ -73,8 +74,11 @@ async def change_ledgers(
     if change is not None and apply_settings_change(settings, change) is not None:
         version = ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
         if isinstance(change, ChangeGrants):
-            replica.gate.require("the role manage, or more than 1000 grants", LEVEL_11)
+            replica.gate.require("the roles manage and unlock, or more than 1000 grants", LEVEL_11)
             version = TENANT_RULES
+        elif isinstance(change, SetChart | SetPeriodLock):
+            replica.gate.require("the chart of accounts or the period lock", LEVEL_11)
+            version = BOOKS_RULES
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -100,6 +104,7 @@ async def change_ledgers(
         announced=settings.announced,
         roles=b"" if request.omits_roles else encode_roles(settings.roles),
         days=encode_days(settings.days),
+        books=encode_books(settings.books) if request.reads_books else b"",
         begun=first_record_ns,
         has_limits=has_limits,
         supports_limit_exempt=True,

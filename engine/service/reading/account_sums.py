@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from engine.core.accounts.metadata import normalize_account_name
+from engine.core.books import encode_books
 from engine.host.threads import TimeSlicer, set_batch_scheduling
 from engine.peer.v1.peer_service_pb2 import AccountSums, SumAccountsRequest, SumAccountsResponse
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
@@ -29,13 +30,15 @@ from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import find_prepared_until
 from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.account_selection import (
+    METADATA_VALUES_MAX,
     NOT_SELECTED,
     UNNAMED_LEVEL,
     AccountFilter,
     AccountSelection,
+    TooManyLines,
     select_accounts,
 )
-from engine.storage.sums.account_totals import LINES_MAX, AccountSummer, LineKey, Period, TooManyLines
+from engine.storage.sums.account_totals import LINES_MAX, AccountSummer, LineKey, Period
 from engine.storage.views.queries.query_types import SideTotals
 from engine.storage.views.views import Views
 from postingengine.v1.types_pb2 import BASIS_VALUE, Consistency
@@ -52,8 +55,8 @@ _CLOCKS_APART: Final = unavailable(
 )
 _TOO_MANY_LINES: Final = refused(
     Reason.TOO_MANY_ACCOUNTS,
-    f"the totals have more than {LINES_MAX:,} combinations of ledger, account code and name prefix: narrow them by "
-    "code or ledger",
+    f"the totals have more than {LINES_MAX:,} combinations of ledger, account code and name prefix or metadata "
+    f"value, or more than {METADATA_VALUES_MAX:,} metadata values: narrow them by code or ledger",
 )
 
 
@@ -118,6 +121,10 @@ class AccountSumReader:
             async with asyncio.timeout_at(deadline_s), self._permits:
                 response = await self._add_up(request, period, pacer, deadline_s)
                 response.is_unordered = point.is_unordered
+                if query.with_statements:
+                    response.books = encode_books(
+                        await replica.read(CURRENT_STATE, deadline_s, lambda: replica.settings().books)
+                    )
                 return response
         except TimeoutError:
             raise CallFailed(TOTALS_LATE) from None
@@ -136,8 +143,9 @@ class AccountSumReader:
             return selection, AccountSummer(machine.store.journal, machine.ledger_state, selection, period, pacer.pause)
 
         def add_up(views: Views) -> SumAccountsResponse:
-            lines, buckets = summer.add_up(views, by_code=request.query.by_code or request.query.by_level)
-            response = SumAccountsResponse(knows_owners=True)
+            by_code = request.query.by_code or request.query.by_level or bool(wanted.metadata_key)
+            lines, buckets = summer.add_up(views, by_code=by_code)
+            response = SumAccountsResponse(knows_owners=True, knows_books=True)
             for key, (count, opening, closing, debit_balance) in lines.items():
                 response.lines.append(_encode_sums(selection, key, count, opening, closing))
                 response.lines[-1].debit_balance = str(debit_balance)
@@ -171,9 +179,9 @@ def _build_filter(request: SumAccountsRequest) -> AccountFilter:
     ledgers = tuple(query.visible_ledgers) or None
     if query.ledger:
         ledgers = (query.ledger,) if ledgers is None or query.ledger in ledgers else ()
-    levels_max = query.levels_max if query.by_level else 0
+    levels_max = query.levels_max if query.by_level and not query.metadata_key else 0
     name, owners = normalize_account_name(query.name), frozenset(query.owners)
-    return AccountFilter(ledgers, tuple(query.codes), name, request.cutoff, levels_max, owners)
+    return AccountFilter(ledgers, tuple(query.codes), name, request.cutoff, levels_max, owners, query.metadata_key)
 
 
 def _encode_sums(

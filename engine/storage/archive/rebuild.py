@@ -6,6 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from engine.core.books import merge_books, plan_books_changes
 from engine.core.business_days import CloseDay, SetCalendar
 from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.settings import Settings
@@ -278,6 +279,7 @@ def plan_settings_changes(
         changes.append(SetCalendar(calendar))
     closed_days = max((settings.days.closed for settings in all_settings), key=len)
     changes += map(CloseDay, closed_days[len(group_settings.days.closed) :])
+    changes += plan_books_changes(group_settings.books, merge_books(settings.books for settings in all_settings))
     if any(settings.unique_ids for settings in all_settings) and not group_settings.unique_ids:
         changes.append(RequireUniqueIds())
     if (stage := max(settings.chain_routing for settings in all_settings)) > group_settings.chain_routing:

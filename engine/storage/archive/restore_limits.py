@@ -211,6 +211,8 @@ def _list_agreed_values(settings: Settings) -> Iterator[tuple[tuple[str, int], o
     yield from ((("day", number), day) for number, day in enumerate(settings.days.closed))
     yield ("roles", settings.roles.version), settings.roles
     yield ("calendar", settings.days.calendar.version), settings.days.calendar
+    yield ("chart", settings.books.chart.version), settings.books.chart
+    yield ("lock", settings.books.lock.version), settings.books.lock
 
 
 def _match_settings(groups: Mapping[int, _ScannedGroup], manifest: ArchiveManifest) -> Dependencies:

@@ -23,6 +23,7 @@ NO_LEVEL: Final = 1
 UNNAMED_LEVEL: Final = 2
 ROWS_PER_STEP: Final = 1 << 12
 """Number of rows of the account table that are examined between two pauses."""
+METADATA_VALUES_MAX: Final = 8190
 _SEPARATOR: Final = b":"
 
 Mask = npt.NDArray[np.bool_]
@@ -42,10 +43,19 @@ class AccountFilter(NamedTuple):
     """The number of levels of the names to distinguish, which may be 0."""
     owners: frozenset[str] = frozenset()
     """An empty set selects the accounts of all owners, and those without an owner."""
+    metadata_key: str = ""
+    """If set, each value of this key is a level. `levels_max` must then be 0."""
+
+
+class TooManyLines(Exception):
+    """Raised if the selected accounts form too many lines, or have too many values of a metadata key."""
 
 
 class Level(NamedTuple):
-    """One level of the names: a branch whose name ends in a colon, a single account, or all unnamed accounts."""
+    """One level of the names: a branch whose name ends in a colon, a single account, or all unnamed accounts.
+
+    With a metadata key, a level holds the accounts with one value instead.
+    """
 
     name: bytes = b""
     account: bytes = b""
@@ -97,7 +107,29 @@ def select_accounts(
                     level_numbers[rows[level_items]] = UNNAMED_LEVEL + len(selection.levels) - 1
                     pause()
             pause()
+    if wanted.metadata_key:
+        _divide_by_metadata(table, names, wanted.metadata_key, selection, pause)
     return selection
+
+
+def _divide_by_metadata(
+    table: Words, names: AccountMetadataStore, key: str, selection: AccountSelection, pause: Callable[[], None]
+) -> None:
+    """Give each selected account the level of its value of `key`. Raises `TooManyLines`."""
+    prefix, numbers = f"{key}=".encode(), {b"": UNNAMED_LEVEL}
+    for first in range(0, len(table), NAMES_PER_STEP):
+        rows = first + np.flatnonzero(selection.level_numbers[first : first + NAMES_PER_STEP])
+        selection.level_numbers[rows] = UNNAMED_LEVEL
+        row_by_id = dict(zip(table[rows, ID : ID + 2].view("V16").reshape(-1).tolist(), rows.tolist(), strict=True))
+        for account, texts in names.texts.read(row_by_id).items():
+            for pair in () if texts.is_redacted else texts.pairs:
+                if pair.startswith(prefix):
+                    number = numbers.setdefault(pair[len(prefix) :], UNNAMED_LEVEL + len(numbers))
+                    selection.level_numbers[row_by_id[account]] = number
+        if len(numbers) > 1 + METADATA_VALUES_MAX:
+            raise TooManyLines
+        pause()
+    selection.levels[:] = map(Level, numbers)
 
 
 def _match_rows(ledger_state: LedgerState, rows: Words, wanted: AccountFilter) -> tuple[Mask, Mask]:

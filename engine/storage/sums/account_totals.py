@@ -22,7 +22,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows, release_totals
-from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask
+from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask, TooManyLines
 from engine.storage.sums.entry_sums import MovementExtractor
 from engine.storage.views.index.block_rows import describe_spans
 from engine.storage.views.index.run_list import ViewRunInfo
@@ -81,10 +81,6 @@ class BucketSums(NamedTuple):
     key: LineKey
     opening: SideTotals
     closing: SideTotals
-
-
-class TooManyLines(Exception):
-    """Raised if the selected accounts form more than `LINES_MAX` lines."""
 
 
 class AccountSummer:

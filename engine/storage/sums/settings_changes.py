@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from engine.core.books import Books
 from engine.core.business_days import Calendar
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.reshard_history import extend_cutover_positions
@@ -34,7 +35,8 @@ def read_settings_changes(
     """
     for block, settings in replay_settings(journal, positions, before):
         callers = _list_changed_callers(block, before, settings)
-        old_values, new_values = _describe(before, callers), _describe(settings, callers)
+        has_same_books = before is not None and before.books is settings.books
+        old_values, new_values = (_describe(state, callers, omits_books=has_same_books) for state in (before, settings))
         names = (name for name in {**old_values, **new_values} if old_values.get(name) != new_values.get(name))
         yield SettingsChange(
             block, settings, [(name, old_values.get(name, ""), new_values.get(name, "")) for name in names]
@@ -50,11 +52,13 @@ def _list_changed_callers(block: Block, before: Settings | None, after: Settings
     return change.callers if is_change and isinstance(change := decode_change(block.extra), ChangeGrants) else None
 
 
-def _describe(settings: Settings | None, callers: set[str] | None) -> dict[str, str]:
+def _describe(settings: Settings | None, callers: set[str] | None, *, omits_books: bool) -> dict[str, str]:
     if settings is None:
         return {}
     roles = settings.roles if callers is None else settings.roles.select_callers(callers)
-    return describe_settings(msgspec.structs.replace(settings, roles=roles))
+    return describe_settings(
+        msgspec.structs.replace(settings, roles=roles, books=Books() if omits_books else settings.books)
+    )
 
 
 def replay_settings(

@@ -11,6 +11,7 @@ from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.annotations import add_annotations
 from chaos.generator.features import FIRST_CONTROL_SEED, Feature, draw_features
 from chaos.generator.flows import FlowGenerator
+from chaos.generator.locks import add_locks
 from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
 from postingengine.v1 import account_pb2, posting_service_pb2, transfer_pb2
 from tests.checker.lifecycle import histories as lifecycle_histories
@@ -66,7 +67,7 @@ def generate_operations():
     supported = set(Feature) - {Feature.LARGE_REQUESTS, Feature.MISTAKES}  # Invalid requests must not count.
     histories = (start_generator(seed, supported - ADDED_FEATURES).generate_history(8) for seed in range(60))
     rng = random.Random(1)
-    histories = [list(add_operations(history, supported, rng)) for history in histories]
+    histories = [list(add_locks(add_operations(history, supported, rng), random.Random(2))) for history in histories]
     return [operation for history in histories for operation in add_annotations(history, rng)]
 
 

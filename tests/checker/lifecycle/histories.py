@@ -6,13 +6,14 @@ from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.annotations import add_annotations
 from chaos.generator.features import Feature, FeatureSet, add_controls, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
+from chaos.generator.locks import add_locks
 from chaos.generator.operations import Crash, Depose, Grow, MoveHistory, Opening, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
 from tests.checker.lifecycle.deployment import Shape
 from tests.checker.lifecycle.imports import ImportingGenerator
 from tests.checker.limits import draw_limits
 from tests.checker.model import LedgerModel
-from tests.checker.scenario import Operation, Scenario
+from tests.checker.scenario import Import, Operation, Scenario
 from tests.equality.cluster import Layout
 
 FEATURES = frozenset(Feature) - {Feature.MISTAKES, Feature.SLOW_GROUPS, Feature.CHANGES_BETWEEN_PAGES}
@@ -22,6 +23,8 @@ FIRST_IMPORT_SEED = 20_000
 """From this seed on, two of three histories start from an import. Tests rely on the histories of lower seeds."""
 FIRST_ANNOTATION_SEED = 40_000
 """From this seed on, histories also annotate and redact transfers."""
+FIRST_LOCK_SEED = 80_000
+"""From this seed on, histories also lock and unlock periods, and change the chart of accounts."""
 
 
 def choose_shape(scenario: Scenario) -> Shape:
@@ -52,6 +55,8 @@ def draw_seed_features(seed: int) -> FeatureSet:
         enabled -= {Feature.CLOSED_DAYS}
     if seed >= FIRST_ANNOTATION_SEED:
         enabled |= {Feature.ANNOTATIONS, Feature.TEXTS}
+    if seed >= FIRST_LOCK_SEED:
+        enabled |= {Feature.VALUE_DATES}
     return add_lending(add_controls(FeatureSet(enabled, focus), seed), seed)
 
 
@@ -62,7 +67,12 @@ def generate_scenario(seed: int) -> Scenario:
     generator_type = ImportingGenerator if seed >= FIRST_IMPORT_SEED and seed % 3 else FlowGenerator
     generator = generator_type(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
     operations = []
-    for operation in generator.generate_history(2 if Feature.LARGE_REQUESTS in features.enabled else FLOWS):
+    history = generator.generate_history(2 if Feature.LARGE_REQUESTS in features.enabled else FLOWS)
+    if seed >= FIRST_LOCK_SEED:
+        history = add_locks(
+            history, random.Random(f"locks {seed}"), Import() if generator_type is ImportingGenerator else None
+        )
+    for operation in history:
         model.predict(operation)
         operations.append(operation)
     operations = add_operations(operations, features.enabled, random.Random(f"additions {seed}"))

@@ -10,6 +10,7 @@ from engine.core.formats.status_columns import GIVEN_BACK
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.split.recall.needs import BucketUse
 from engine.service.split.recall.recalls import Recalls
+from engine.settings.books import BookChanges
 from engine.storage.reading import transfer_lookup, transfer_status
 from engine.storage.recovery import DEFAULT_LIMITS
 
@@ -49,6 +50,10 @@ async def _skip_wait(*_: object) -> None:
     """Return at once."""
 
 
+async def _update_only_first_group(changes, group, current, wanted, update=BookChanges._bring_up_to_date):
+    return wanted if group else await update(changes, group, current, wanted)
+
+
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "deposed-leader-serves-reads": {"engine.service.consistent_reads.ConsistentReader.barrier": _skip_wait},
     "recall-covers-64-accounts": {"engine.service.split.recall.needs.BucketUse.list_needs": _list_first_needs},
@@ -67,6 +72,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
         "router.reading.search._list_with_successors": lambda _, group: [group],
     },
     "new-group-overtakes-its-source": {"router.group_events.GroupEventStream._must_wait_for": lambda *_: False},
+    "lock-stays-in-first-group": {"engine.settings.books.BookChanges._bring_up_to_date": _update_only_first_group},
     "promotion-ignores-cold-history": {"engine.service.backups.restore.StoreLimits": lambda **_: DEFAULT_LIMITS},
     "restore-keeps-dependent-closing": {"engine.storage.archive.facts.read_encoded_marks": lambda _: b""},
     "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},

@@ -17,6 +17,7 @@ from tests.checker.caller import Rejected, call, send
 from tests.checker.direct.client import DirectClient
 from tests.checker.lifecycle import backups
 from tests.checker.lifecycle.annotations import AnnotationChecker
+from tests.checker.lifecycle.books import BookChecker
 from tests.checker.lifecycle.cold_history import move_history
 from tests.checker.lifecycle.deployment import Deployment, deploy
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
@@ -74,6 +75,7 @@ class _Run:
         self._cluster, self._writes, self._imported = cluster, WriteChecker(cluster), imported
         self._writes.note_imported(imported)
         self._annotations = AnnotationChecker(cluster, self._writes)
+        self._books = BookChecker(cluster)
         self._backup_ns = 0
         """The time of the last backup, or 0 if the cluster or its settings have changed since."""
         self._has_new_split = False
@@ -108,6 +110,7 @@ class _Run:
             await consumer.consume(self._choose_router())
             consumer.compare(batches)
         await ReportChecker(self._cluster, ROUTER, self._writes.model).check()
+        await self._books.check(self._writes.model, ROUTER)
         imported_ids = {leg.id for item in self._imported if isinstance(item, tuple) for leg in item}
         await ReadChecker(self._cluster, ROUTER, self._writes.model).check_audit_searches(imported_ids)
 
@@ -182,6 +185,10 @@ class _Run:
                 request = admin.CloseDayRequest(date=DATE, through=bool(self._imported))
                 await self._check_imported_days((await call(cluster, ROUTER, request)).days)
                 self._writes.note_closed_day()
+                self._backup_ns = 0
+            case operations.Lock(days_ago):
+                await self._books.change(days_ago, self._writes.model, self._choose_router())
+                self._writes.note_lock(days_ago)
                 self._backup_ns = 0
             case operations.MoveHistory(chunk_bytes):
                 leaders = [await cluster.find_leader(group) for group in range(cluster.group_count)]

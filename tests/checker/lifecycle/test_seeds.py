@@ -11,7 +11,12 @@ from engine.core.cross_group.runs.results import RunResults
 from engine.core.formats.log_record import decode_log_record
 from tests.checker.__main__ import main
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.histories import FIRST_ANNOTATION_SEED, draw_seed_features, generate_scenario
+from tests.checker.lifecycle.histories import (
+    FIRST_ANNOTATION_SEED,
+    FIRST_LOCK_SEED,
+    draw_seed_features,
+    generate_scenario,
+)
 from tests.checker.lifecycle.imports import select_imported
 from tests.checker.lifecycle.planted_faults import PLANTED_FAULTS
 from tests.checker.lifecycle.runner import find_violation
@@ -27,6 +32,7 @@ FINDING_SEEDS = {
     "adjustment-event-lacks-change": ("wrong ADJUST event", (3,)),
     "search-ignores-moved-accounts": ("wrong search", (611,)),
     "new-group-overtakes-its-source": ("mirror", (93, 44)),
+    "lock-stays-in-first-group": ("wrong result", (80_001, 80_002, 80_003)),
     "promotion-ignores-cold-history": ("promote fails", (5,)),
     "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
     "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
@@ -73,6 +79,12 @@ def test_every_response_and_event_matches_the_model_with_annotations_and_redacti
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", list_seeds(2, 6, first=FIRST_LOCK_SEED + 1))
+def test_every_response_and_event_matches_the_model_with_period_locks(seed):
+    assert main(["lifecycle", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
 @pytest.mark.full_run
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_randomized_model_checker_detects_each_injected_bug_with_known_seeds(name):
@@ -103,7 +115,7 @@ def test_model_checker_seeds_cover_settled_and_skipped_transfers_of_cross_group_
 
 
 def test_model_checker_history_round_trips_through_its_text_format():
-    for history in map(generate_scenario, (*range(1, 6), 20_003)):
+    for history in map(generate_scenario, (*range(1, 6), 20_003, FIRST_LOCK_SEED)):
         assert parse_script(str(history)) == history
 
 

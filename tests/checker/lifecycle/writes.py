@@ -1,6 +1,7 @@
 """Sends writes, compares their results with the model, and rewinds the model after a restore has lost some writes."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from chaos.generator.limits import ORDERED_BATCH_TRANSFERS_MAX, REQUEST_ITEMS_MAX
@@ -29,12 +30,19 @@ class Acknowledgement(NamedTuple):
     received_ns: int
 
 
+@dataclass(frozen=True, eq=False)
+class LockChange:
+    """One change of the period lock. Two changes to the same day are different keys."""
+
+    days_ago: int
+
+
 class WriteChecker:
     """Owns the model, and keeps it equal to the writes that the cluster has acknowledged."""
 
     def __init__(self, cluster: Deployment) -> None:
         self._cluster, self.model = cluster, LedgerModel()
-        self.acknowledged: dict[Item | Close, Acknowledgement] = {}
+        self.acknowledged: dict[Item | Close | LockChange, Acknowledgement] = {}
         self._lost: dict[Item, Acknowledgement] = {}
         """The items that a restore may have lost, until they are resent."""
 
@@ -105,6 +113,12 @@ class WriteChecker:
         self.model.close_day()
         self.acknowledged[Close()] = Acknowledgement(Result("closed"), (), self.model.time_ns)
 
+    def note_lock(self, days_ago: int) -> None:
+        """Change the period lock in the model."""
+        self.model.advance(self._cluster.now_ns())
+        self.model.set_lock(days_ago)
+        self.acknowledged[LockChange(days_ago)] = Acknowledgement(Result("locked"), (), self.model.time_ns)
+
     def rewind(self, backup_ns: int, surviving: Mapping[str, int], refused: Mapping[str, int]) -> list[Write]:
         """Rebuild the model after a restore, and return the writes that callers must resend.
 
@@ -130,6 +144,8 @@ class WriteChecker:
             self.model.advance(first.received_ns)
             if isinstance(item, Close):
                 self.model.close_day()
+            elif isinstance(item, LockChange):
+                self.model.set_lock(item.days_ago)
             elif not first.result.took_effect:
                 self.model.apply(item, first.booked_ns, is_refused=True)
             else:

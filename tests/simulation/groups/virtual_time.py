@@ -19,6 +19,7 @@ CLOCKED = (
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",
     "engine.settings.days",
+    "engine.settings.books",
 )
 """The modules that read the `time` module directly."""
 

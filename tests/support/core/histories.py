@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from engine.core.books import Books, PeriodLock
 from engine.core.business_days import DAY_NS, CalendarState, ClosedDay
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind
@@ -66,6 +67,7 @@ def names_here(count: int, *, elsewhere: bool = False) -> list[bytes]:
 
 YESTERDAY: Final = CalendarState(closed=(ClosedDay(date(1970, 1, 2).toordinal(), 1),))
 """A business day closed so early that about half of the transfers are dated in it or near its cutoff."""
+LOCKED_YESTERDAY: Final = Books(lock=PeriodLock(1, YESTERDAY.last_closed))
 DATES: Final = (1, 1, DAY_NS, 2 * DAY_NS)
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 OF_LIMITS: Final = (
@@ -347,8 +349,10 @@ class History:
             )
         )
 
-    def settings(self, epoch: int) -> Settings:
-        """Return a valid later version of the settings, which may add a ledger, move slots or close a business day."""
+    def settings(self, epoch: int, *, with_locks: bool = False) -> Settings:
+        """Return a valid later version of the settings, which may add a ledger, move slots, or close or lock a day."""
         ledgers = self.random.choice((2, 3)) if len(self.model.ledgers) < 3 else 3
         found = settings(ledgers, slots_of_group_1=self.random.choice((600, 600, 2500)), epoch=epoch)
+        if with_locks and epoch % 3 == 1:
+            found = msgspec.structs.replace(found, books=LOCKED_YESTERDAY)
         return found if epoch % 2 else msgspec.structs.replace(found, days=YESTERDAY)

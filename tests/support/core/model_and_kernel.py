@@ -481,7 +481,7 @@ class Given:
                 self.before[name] = now
 
 
-def run_history(random: Random, records: int) -> Twins:
+def run_history(random: Random, records: int, *, with_locks: bool = False) -> Twins:
     """Run one random history on model and kernel. Raises AssertionError at the first difference."""
     twins = Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
     history = History(random, twins.model)
@@ -493,7 +493,7 @@ def run_history(random: Random, records: int) -> Twins:
         check_invariants(twins.model)
         given.check(twins.model)
         if history.chance(30):
-            twins.settings(history.settings(number), history.next_time())
+            twins.settings(history.settings(number, with_locks=with_locks), history.next_time())
         if history.chance(8):
             twins.restore()
     return twins

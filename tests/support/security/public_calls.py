@@ -70,6 +70,10 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "AdminService/ReportDay": (day_report_pb2.ReportDayRequest(date="2026-12-17"), {Role.AUDIT}),
     "AdminService/SumEntries": (entry_sums_pb2.SumEntriesRequest(date="2026-12-17", ledger=HERE), {Role.AUDIT}),
     "AdminService/ChangeCalendar": (admin.ChangeCalendarRequest(), {Role.OPERATE}),
+    "AdminService/ReadBookSettings": (admin.ReadBookSettingsRequest(), set(Role)),
+    "AdminService/SetChart": (admin.SetChartRequest(), {Role.OPERATE}),
+    "AdminService/LockPeriod": (admin.LockPeriodRequest(date="2200-01-01"), {Role.OPERATE}),
+    "AdminService/UnlockPeriod": (admin.UnlockPeriodRequest(date="2200-01-01"), {Role.UNLOCK}),
     "AdminService/ReadSettings": (admin.ReadSettingsRequest(), {Role.AUDIT, Role.OPERATE, Role.ADMIN}),
     "AdminService/MarkTime": (admin.MarkTimeRequest(), {Role.AUDIT}),
     "AdminService/ReadJournal": (admin.ReadJournalRequest(), {Role.AUDIT}),
@@ -82,7 +86,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
 ROUTERS_ONLY = {"AdminService/SplitAccount", "AdminService/MergeAccount", "PostingService/GetTransferBalances"}
 FOR_ANYBODY = {
     *("PostingService/ListLedgers", "PostingService/MakeIds"),
-    *("AdminService/DescribeCluster", "AdminService/ReadDays"),
+    *("AdminService/DescribeCluster", "AdminService/ReadDays", "AdminService/ReadBookSettings"),
 }
 """With any role in any ledger."""
 IN_PARTS = {"AdminService/ListOpen", "AdminService/Audit"}
@@ -92,6 +96,7 @@ OF_THE_CLUSTER = {
     for name in (
         *("TransferLeadership", "ChangeReplicas", "AddLedger", "ReportHeat", "ReadSettings", "ChangeRoles"),
         *("CloseDay", "ReportDay", "ChangeCalendar", "RouteChains", "AcceptTime"),
+        *("SetChart", "LockPeriod", "UnlockPeriod"),
     )
 } | NODES_ONLY
 """One ledger is not enough."""

@@ -77,6 +77,8 @@ type command struct {
 	OmitZero                                     bool    `json:"omit_zero"`
 	ByCode                                       bool    `json:"by_code"`
 	Consistency, Subscription, Basis, Date, List string
+	Period                                       string
+	Chart                                        []pe.ChartCode
 	Commands                                     []command
 	Callers                                      int
 	DayMax                                       string `json:"day_max"`
@@ -150,6 +152,16 @@ func (c command) run(ctx context.Context) (object, error) {
 		return c.runTogether(), nil
 	case "load":
 		return c.load(ctx)
+	case "book_settings":
+		return formatBookSettings(client.BookSettings(ctx))
+	case "set_chart":
+		return formatBookSettings(client.SetChart(ctx, c.Chart))
+	case "lock_period":
+		return formatBookSettings(client.LockPeriod(ctx, c.Date))
+	case "unlock_period":
+		return formatBookSettings(client.UnlockPeriod(ctx, c.Date))
+	case "statements":
+		return c.statements(ctx)
 	case "close_day":
 		_, err := client.CloseDay(ctx, c.Date)
 		return object{}, err
@@ -490,6 +502,29 @@ func (c command) totals(ctx context.Context) (object, error) {
 		ledgers = append(ledgers, formatTotal(pe.CodeTotal{Ledger: code, Total: total}))
 	}
 	return object{"ledgers": ledgers, "codes": convert(totals.Codes, formatTotal)}, nil
+}
+
+func formatBookSettings(settings pe.BookSettings, err error) (object, error) {
+	return object{"locked_through": settings.LockedThrough, "chart": convert(settings.Chart, func(entry pe.ChartCode) object {
+		return object{"code": entry.Code, "name": entry.Name, "type": entry.Type, "normal": entry.Normal, "parent": entry.Parent}
+	})}, err
+}
+
+func (c command) statements(ctx context.Context) (object, error) {
+	totals, err := client.Totals(ctx, pe.TotalsQuery{Period: c.Period, WithStatements: true, MetadataKey: c.Key})
+	if err != nil {
+		return nil, err
+	}
+	statements := totals.Statements[0]
+	return object{
+		"assets": statements.Assets, "earlier_result": statements.EarlierResult, "result": statements.Result,
+		"lines": convert(append(statements.BalanceSheet, statements.IncomeStatement...), func(line pe.FinancialLine) object {
+			return object{"code": line.Code, "name": line.Name, "depth": line.Depth, "amount": line.Amount, "subtotal": line.Subtotal}
+		}),
+		"values": convert(totals.MetadataValues, func(line pe.MetadataTotal) object {
+			return object{"value": line.Value, "code": line.Code, "balance": line.Balance}
+		}),
+	}, nil
 }
 
 func (c command) events(ctx context.Context) (object, error) {

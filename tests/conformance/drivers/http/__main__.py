@@ -250,6 +250,24 @@ class Commands:
     def close_day(self, date: str) -> Json:
         return self._call(f"/v1/days/{date}/close", {})
 
+    def book_settings(self) -> Json:
+        return self._call("/v1/books")
+
+    def set_chart(self, chart: list[Json]) -> Json:
+        return self._call("/v1/books/chart", {"chart": chart})
+
+    def lock_period(self, date: str) -> Json:
+        return self._call("/v1/books/lock", {"date": date})
+
+    def unlock_period(self, date: str) -> Json:
+        return self._call("/v1/books/unlock", {"date": date})
+
+    def statements(self, key: str, **period: str) -> Json:
+        totals = self._call(f"/v1/totals?with_statements=true&{urlencode({'metadata_key': key} | period)}")
+        (statements,) = totals["statements"]
+        lines = statements["balance_sheet"] + statements["income_statement"]
+        return statements | {"lines": lines, "values": totals["metadata_values"]}
+
     def day_report(self, date: str) -> Json:
         report = self._call(f"/v1/days/{date}/report")
         return report | {"lines": report["trial_balance"]}

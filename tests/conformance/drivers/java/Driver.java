@@ -74,6 +74,18 @@ public class Driver {
     BigDecimal share, cap;
   }
 
+  static class ChartFields {
+    int code;
+    String name = "", type = "", normal = "";
+    Integer parent;
+  }
+
+  static Map<String, Object> formatBookSettings(BookSettings settings) {
+    return object("locked_through", Objects.toString(settings.lockedThrough(), null), "chart", settings.chart().stream()
+        .map(entry -> object("code", entry.code(), "name", entry.name(), "type", entry.type(), "normal", entry.normal(),
+            "parent", entry.parent())).toList());
+  }
+
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
     String debit, leg, by, description, at, kind = "POST";
@@ -110,6 +122,8 @@ public class Driver {
     @SerializedName("by_code") boolean byCode;
     String consistency = "linearizable", subscription, basis, date, list;
     List<Command> commands;
+    String period = "";
+    List<ChartFields> chart;
     int callers;
     @SerializedName("day_max") String dayMax;
     @SerializedName("delay_ms") long delayMs;
@@ -196,6 +210,12 @@ public class Driver {
         case "together" -> object("responses", runInParallel(commands.size(), index -> commands.get(index).respond()));
         case "load" -> runInParallel(callers, this::load).get(0);
         case "days" -> object("closed", client.days().closed().stream().map(day -> day.date().toString()).toList());
+        case "book_settings" -> formatBookSettings(client.bookSettings());
+        case "set_chart" -> formatBookSettings(client.setChart(chart.stream()
+            .map(entry -> new ChartCode(entry.code, entry.name, entry.type, entry.normal, entry.parent)).toList()));
+        case "lock_period" -> formatBookSettings(client.lockPeriod(LocalDate.parse(date)));
+        case "unlock_period" -> formatBookSettings(client.unlockPeriod(LocalDate.parse(date)));
+        case "statements" -> statements();
         case "close_day" -> object("next", client.closeDay(LocalDate.parse(date)).next().date().toString());
         case "day_report" -> {
           DayReport report = client.dayReport(LocalDate.parse(date), LocalDate.parse(date));
@@ -453,6 +473,16 @@ public class Driver {
       return object(
           "ledgers", totals.ledgers().entrySet().stream().map(line -> formatTotal(line.getKey(), null, line.getValue())).toList(),
           "codes", totals.codes().stream().map(line -> formatTotal(line.ledger(), line.code(), line.total())).toList());
+    }
+
+    Map<String, Object> statements() {
+      Totals totals = client.totals(new TotalsQuery().period(period).withStatements().metadataKey(key));
+      FinancialStatements statements = totals.statements().get(0);
+      return object("assets", statements.assets(), "earlier_result", statements.earlierResult(), "result", statements.result(),
+          "lines", Stream.concat(statements.balanceSheet().stream(), statements.incomeStatement().stream()).map(line -> object(
+              "code", line.code(), "name", line.name(), "depth", line.depth(), "amount", line.amount(), "subtotal", line.subtotal())).toList(),
+          "values", totals.metadataValues().stream()
+              .map(line -> object("value", line.value(), "code", line.code(), "balance", line.total().balance())).toList());
     }
 
     Map<String, Object> events() {

@@ -6,12 +6,13 @@ import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import islice
 from typing import Any
 
+import postingengine
 from postingengine import (
     AMOUNT_ALL,
     NO_LIMIT,
@@ -333,6 +334,29 @@ class Commands:
 
     def close_day(self, date: str) -> Json:
         return self.client.close_day(date)._asdict()
+
+    def book_settings(self) -> Json:
+        return asdict(self.client.book_settings())
+
+    def set_chart(self, chart: list[Json]) -> Json:
+        return asdict(self.client.set_chart(postingengine.ChartCode(**entry) for entry in chart))
+
+    def lock_period(self, date: str) -> Json:
+        return asdict(self.client.lock_period(date))
+
+    def unlock_period(self, date: str) -> Json:
+        return asdict(self.client.unlock_period(date))
+
+    def statements(self, key: str, period: str = "") -> Json:
+        totals = self.client.totals(ledger="EUR", period=period, with_statements=True, metadata_key=key)
+        (statements,) = totals.statements
+        lines = [
+            asdict(line) | {"amount": format_amount(line.amount), "subtotal": format_amount(line.subtotal)}
+            for line in statements.balance_sheet + statements.income_statement
+        ]
+        values = [format_total(line.total) | {"value": line.name, "code": line.code} for line in totals.metadata_values]
+        sums = {name: format_amount(getattr(statements, name)) for name in ("assets", "earlier_result", "result")}
+        return sums | {"lines": lines, "values": values}
 
     def day_report(self, date: str) -> Json:
         report, names = self.client.day_report(date), ("debits", "credits", "closing")

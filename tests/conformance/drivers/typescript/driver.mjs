@@ -73,6 +73,8 @@ function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, me
   return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
 }
 
+const formatBookSettings = ({ chart, lockedThrough }) => ({ chart, locked_through: lockedThrough });
+
 /** A replacer for JSON.stringify that formats the amounts of each result. */
 function formatResults(_, value) {
   if (value?.replayed === undefined) {
@@ -181,6 +183,21 @@ const commandsFor = (client) => ({
     return { entries: await collect(entries, ({ event, eventId, ...entry }) => ({ ...entry, id: event.id, event_id: eventId }), count) };
   },
   days: async () => ({ closed: (await client.days()).closed.map(({ date }) => date) }),
+  book_settings: () => client.bookSettings().then(formatBookSettings),
+  set_chart: ({ chart }) => client.setChart(chart).then(formatBookSettings),
+  lock_period: ({ date }) => client.lockPeriod(date).then(formatBookSettings),
+  unlock_period: ({ date }) => client.unlockPeriod(date).then(formatBookSettings),
+  async statements({ key, period }) {
+    const { statements, metadataValues } = await client.totals({ period, withStatements: true, metadataKey: key });
+    const [{ assets, earlierResult, result, balanceSheet, incomeStatement }] = statements;
+    return {
+      assets: format(assets),
+      earlier_result: format(earlierResult),
+      result: format(result),
+      lines: [...balanceSheet, ...incomeStatement].map((line) => ({ ...line, amount: format(line.amount), subtotal: format(line.subtotal) })),
+      values: metadataValues.map(({ value, code, balance }) => ({ value, code, balance: format(balance) })),
+    };
+  },
   close_day: ({ date }) => client.closeDay(date),
   day_report: ({ date }) => client.dayReport(date).then(({ lines, isBalanced }) => ({ lines, balanced: isBalanced })),
   together: async ({ commands }) => ({ responses: await Promise.all(commands.map(respond)) }),

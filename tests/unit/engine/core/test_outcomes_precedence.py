@@ -6,11 +6,12 @@ import msgspec
 import pytest
 
 from engine.core.accounts.controls import ControlChanges
+from engine.core.books import Books
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.model import CONFLICT_FIELDS
 from engine.core.outcomes import PRECEDENCE, Outcome, is_conflict, took_effect
-from tests.support.core.histories import YESTERDAY, name, settings
+from tests.support.core.histories import LOCKED_YESTERDAY, YESTERDAY, name, settings
 from tests.support.core.scenario import Story
 from tests.support.paths import TESTS
 
@@ -138,7 +139,8 @@ class Scene:
             return self.story.update(self.debit, ledger=case.ledger, amount=case.amount, **changes)
         event = self.story.event(case.kind, self.debit, self.credit, case.amount, ledger=case.ledger)
         if "dated" in traits:
-            self.story.twins.settings(msgspec.structs.replace(settings(), days=YESTERDAY), self.story.now)
+            books = LOCKED_YESTERDAY if "locked" in traits else Books()
+            self.story.twins.settings(msgspec.structs.replace(settings(), days=YESTERDAY, books=books), self.story.now)
             event = event._replace(effective_at=1)
         if case.kind == Kind.BUCKET:
             return Outcome(self.story.twins.apply_unchecked([event._replace(credit=NO_ID)], self.story.now)[0])

@@ -46,6 +46,7 @@ WRITES = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "SplitAccount", "MergeAccount"),
     *("TransferLeadership", "ChangeReplicas", "AddLedger", "RenameLedger", "ChangeRoles", "CloseDay"),
     *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains", "AnnotateTransfers", "AcceptTime"),
+    *("SetChart", "LockPeriod", "UnlockPeriod"),
 }
 SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
@@ -141,6 +142,7 @@ def generate_reads(rng, visible_ledgers):
         yield GetTotalsRequest(ledger=ledger, with_accounts=True, accounts_max=2 * ACCOUNTS, **fields)
         yield GetTotalsRequest(ledger=ledger, by_code=True, by_level=True, levels_max=2, **fields)
     yield GetTotalsRequest(accounts_max=2 * ACCOUNTS)
+    yield from (GetTotalsRequest(with_statements=True, metadata_key="order"), admin.ReadBookSettingsRequest())
     for fields in ({"statuses": ["ACCOUNT_STATUS_ACTIVE"]}, {"balance_min": {"low": 1}}):
         yield ListAccountsRequest(page_size=1, **fields)
     for fields in accounts:

@@ -70,6 +70,7 @@ OPERATOR_RPCS = (
     "AcceptTime",
     *("RenameLedger", "CloseDay", "ReportDay", "SumEntries", "ChangeCalendar", "ReadSettings", "MarkTime"),
     *("ReadJournal", "NoteBackup"),
+    *("SetChart", "LockPeriod", "UnlockPeriod"),
 )
 LEAKS = re.compile(f"{SECRET}|{SECRET.encode().hex()}|{SECRET.encode().hex()[:8]}-|76,?543\\.?21", re.IGNORECASE)
 
@@ -158,6 +159,7 @@ def list_served_requests(target):
     yield "MakeIds", posting.MakeIdsRequest(near=target.account, count=1)
     yield "ListLedgers", posting.ListLedgersRequest()
     yield "ReadDays", admin.ReadDaysRequest()
+    yield "ReadBookSettings", admin.ReadBookSettingsRequest()
     yield "DescribeCluster", admin.DescribeClusterRequest()
 
 
@@ -275,7 +277,16 @@ def list_http_requests(target):
         "GET /v1/accounts/{account}/history": (account, {}),
         "GET /v1/accounts/{account}/balance": (account, {"at": "2026-01-01T00:00:00Z"}),
         "GET /v1/ledgers": ("", {}),
-        "GET /v1/totals": ("", {"name": f"wallet:{target.text}"}, {"owner": owner}),
+        "GET /v1/totals": (
+            "",
+            {"name": f"wallet:{target.text}"},
+            {"owner": owner},
+            {"owner": owner, "with_statements": "true", "metadata_key": "order"},
+        ),
+        "GET /v1/books": ("", {}),
+        "POST /v1/books/chart": ("", {"chart": []}),
+        "POST /v1/books/lock": ("", {"date": "2026-01-01"}),
+        "POST /v1/books/unlock": ("", {"date": "2026-01-01"}),
         "GET /v1/days": ("", {}),
         "POST /v1/days/{day}/close": ("2026-01-01", {}),
         "GET /v1/days/{day}/report": ("2026-01-01", {}),
@@ -345,7 +356,7 @@ async def test_every_http_route_gives_the_same_response_for_another_owners_data_
                     texts.append((route, response.status_code, re.sub(r'"at":"[^"]*"', "", response.text)))
                     served |= {route} if response.is_success else set()
     assert responses[FOREIGN] == responses[MISSING]
-    lists = ("accounts", "transfers", "ledgers", "totals", "days")
+    lists = ("accounts", "transfers", "ledgers", "totals", "days", "books")
     assert served - {"POST /v1/batches"} == {f"GET /v1/{name}" for name in lists}
 
 

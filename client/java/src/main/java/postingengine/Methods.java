@@ -34,17 +34,25 @@ import postingengine.v1.ListLedgersRequest;
 import postingengine.v1.ListLedgersResponse;
 import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.ListTransfersResponse;
+import postingengine.v1.LockPeriodRequest;
+import postingengine.v1.LockPeriodResponse;
 import postingengine.v1.PostTransfersRequest;
 import postingengine.v1.PostTransfersResponse;
 import postingengine.v1.PostingServiceProto;
+import postingengine.v1.ReadBookSettingsRequest;
+import postingengine.v1.ReadBookSettingsResponse;
 import postingengine.v1.ReadDaysRequest;
 import postingengine.v1.ReadDaysResponse;
 import postingengine.v1.ReportDayRequest;
 import postingengine.v1.ReportDayResponse;
+import postingengine.v1.SetChartRequest;
+import postingengine.v1.SetChartResponse;
 import postingengine.v1.StreamTransfersRequest;
 import postingengine.v1.StreamTransfersResponse;
 import postingengine.v1.SubscribeRequest;
 import postingengine.v1.SubscribeResponse;
+import postingengine.v1.UnlockPeriodRequest;
+import postingengine.v1.UnlockPeriodResponse;
 import postingengine.v1.UpdateAccountsRequest;
 import postingengine.v1.UpdateAccountsResponse;
 
@@ -93,6 +101,14 @@ final class Methods {
       describe("CloseDay", CloseDayRequest.getDefaultInstance(), CloseDayResponse.getDefaultInstance());
   static final MethodDescriptor<ReportDayRequest, ReportDayResponse> REPORT_DAY =
       describe("ReportDay", ReportDayRequest.getDefaultInstance(), ReportDayResponse.getDefaultInstance());
+  static final MethodDescriptor<ReadBookSettingsRequest, ReadBookSettingsResponse> READ_BOOK_SETTINGS = describe(
+      "ReadBookSettings", ReadBookSettingsRequest.getDefaultInstance(), ReadBookSettingsResponse.getDefaultInstance());
+  static final MethodDescriptor<SetChartRequest, SetChartResponse> SET_CHART = describe(
+      "SetChart", SetChartRequest.getDefaultInstance(), SetChartResponse.getDefaultInstance());
+  static final MethodDescriptor<LockPeriodRequest, LockPeriodResponse> LOCK_PERIOD = describe(
+      "LockPeriod", LockPeriodRequest.getDefaultInstance(), LockPeriodResponse.getDefaultInstance());
+  static final MethodDescriptor<UnlockPeriodRequest, UnlockPeriodResponse> UNLOCK_PERIOD = describe(
+      "UnlockPeriod", UnlockPeriodRequest.getDefaultInstance(), UnlockPeriodResponse.getDefaultInstance());
 
   private Methods() {}
 

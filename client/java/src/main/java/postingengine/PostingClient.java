@@ -420,6 +420,39 @@ public class PostingClient implements AutoCloseable {
     return new EntryStream(new EventStream(calls, ledgers, query, true));
   }
 
+  /** Reads the chart of accounts and the locked period. */
+  public BookSettings bookSettings() {
+    return BookSettings.read(calls);
+  }
+
+  /**
+   * Replaces the chart of accounts, which needs the role "operate".
+   *
+   * @throws OutcomeUnknownException if some groups may not have the change, so that you must call it again
+   */
+  public BookSettings setChart(List<ChartCode> chart) {
+    return BookSettings.setChart(calls, chart);
+  }
+
+  /**
+   * Locks a day and all earlier days, which needs the role "operate". A transfer that is dated in those days is then
+   * refused with PERIOD_LOCKED, even with the flag LATE.
+   *
+   * @throws OutcomeUnknownException if some groups may not have the lock, so that you must call it again
+   */
+  public BookSettings lockPeriod(LocalDate lastDay) {
+    return BookSettings.lock(calls, lastDay);
+  }
+
+  /**
+   * Unlocks a day and all later days, which needs the role "unlock".
+   *
+   * @throws OutcomeUnknownException if some groups may still have the lock, so that you must call it again
+   */
+  public BookSettings unlockPeriod(LocalDate firstDay) {
+    return BookSettings.unlock(calls, firstDay);
+  }
+
   /** Reads the closed business days and the next day to close. */
   public ClosedDays days() {
     return ClosedDays.read(calls);

@@ -136,6 +136,8 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
     GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
     Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
     Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getKnowsOwners());
+    boolean usesBooks = request.getWithStatements() || !request.getPeriod().isEmpty() || !request.getMetadataKey().isEmpty();
+    Fault.requireApplied("period, withStatements or metadataKey", usesBooks, response.getKnowsBooks());
     reportUnordered(response.getIsUnordered());
     return Totals.decode(response);
   }

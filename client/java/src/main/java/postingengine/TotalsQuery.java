@@ -54,6 +54,24 @@ public final class TotalsQuery {
     return this;
   }
 
+  /** Selects a month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of the start and the time. */
+  public TotalsQuery period(String period) {
+    request.setPeriod(Fields.text("period", period));
+    return this;
+  }
+
+  /** Also returns each ledger's balance sheet and income statement, by the cluster's chart of accounts. */
+  public TotalsQuery withStatements() {
+    request.setWithStatements(true);
+    return this;
+  }
+
+  /** Also returns a total per current value of this key in the accounts' metadata. */
+  public TotalsQuery metadataKey(String key) {
+    request.setMetadataKey(Fields.text("metadata_key", key));
+    return this;
+  }
+
   /** Compares the times with value dates instead of booking times. */
   public TotalsQuery byValueDate() {
     request.setBasis(Basis.BASIS_VALUE);

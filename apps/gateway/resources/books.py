@@ -1,0 +1,81 @@
+"""Operations on the chart of accounts and the period lock."""
+
+from typing import Final
+
+import grpc
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation
+from apps.gateway.values import parse_date
+from postingengine import BookSettings, ChartCode, Fault
+
+DEFAULT_AUTHOR: Final = "HTTP gateway"
+
+
+async def get_book_settings(call: Call, _: inputs.Input) -> outputs.BookSettings:
+    """Read the chart of accounts and the locked period."""
+    return _render_settings(await call.session.client.book_settings())
+
+
+async def set_chart(call: Call, body: inputs.ChartChange) -> outputs.BookSettings:
+    """Replace the chart of accounts.
+
+    The chart affects only reports. The request needs no id, because repeating it changes nothing. If a group is
+    unavailable, the status is 503: resend the request to finish the change. The request needs the `operate` role.
+    """
+    chart = [
+        ChartCode(entry.code, entry.name, entry.type or "", entry.parent, entry.normal or "") for entry in body.chart
+    ]
+    return _render_settings(await call.session.client.set_chart(chart, by=body.changed_by or DEFAULT_AUTHOR))
+
+
+async def lock_period(call: Call, body: inputs.LockChange) -> outputs.BookSettings:
+    """Lock a day and all earlier days.
+
+    A transfer that is dated in those days then gets `PERIOD_LOCKED`, even with the flag `late`. A day that has not
+    ended gets status 400 with the code `DAY_NOT_NEXT`. After status 503, resend the request to finish the lock. The
+    request needs the `operate` role.
+    """
+    day, author = parse_date(body.date, "date"), body.changed_by or DEFAULT_AUTHOR
+    return _render_settings(await call.session.client.lock_period(day, by=author))
+
+
+async def unlock_period(call: Call, body: inputs.LockChange) -> outputs.BookSettings:
+    """Unlock a day and all later days.
+
+    Earlier days stay locked. The request needs the `unlock` role, and the history of the settings records it.
+    """
+    day, author = parse_date(body.date, "date"), body.changed_by or DEFAULT_AUTHOR
+    return _render_settings(await call.session.client.unlock_period(day, by=author))
+
+
+async def read_code_names(call: Call) -> dict[int, str]:
+    """Return the names in the cluster's chart by account code. Raises `Fault`."""
+    try:
+        return {entry.code: entry.name for entry in (await call.session.client.book_settings()).chart}
+    except Fault as fault:
+        # Neither an earlier release nor a standby serves the chart, but both serve totals.
+        if fault.code is grpc.StatusCode.UNIMPLEMENTED or fault.reason == "STANDBY":
+            return {}
+        raise
+
+
+def _render_settings(settings: BookSettings) -> outputs.BookSettings:
+    chart = [
+        outputs.ChartCode(entry.code, entry.name, entry.type or None, entry.normal, entry.parent)
+        for entry in settings.chart
+    ]
+    return outputs.BookSettings(chart, settings.chart_version, settings.locked_through, list(settings.missing))
+
+
+OPERATIONS: Final = (
+    Operation("GET", "/v1/books", get_book_settings, inputs.Input, outputs.BookSettings),
+    *(
+        Operation("POST", f"/v1/books/{name}", handler, body, outputs.BookSettings, takes_key=False, own_role=role)
+        for name, handler, body, role in (
+            ("chart", set_chart, inputs.ChartChange, "operate"),
+            ("lock", lock_period, inputs.LockChange, "operate"),
+            ("unlock", unlock_period, inputs.LockChange, "unlock"),
+        )
+    ),
+)

@@ -1,0 +1,149 @@
+"""The accountant's replicated settings: the chart of accounts and the period lock.
+
+Each setting has a version, and a group adopts only a higher version. Repeated and reordered changes are therefore
+harmless, and a restore can give every group the newest value. Both settings need format level 11.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from engine.core.business_days import NO_CLOSED_DAY, ClosedDay, format_day_ordinal
+
+CHART_DEPTH_MAX: Final = 8
+"""The most levels of parents and children in a chart."""
+
+AccountType: TypeAlias = Literal["", "asset", "liability", "equity", "income", "expense"]
+"""The section of the financial statements that lists a code. The empty text stands for a code without a type."""
+DEBIT_TYPES: Final = ("asset", "expense")
+
+
+class ChartCode(msgspec.Struct, frozen=True, array_like=True):
+    """One account code in the chart of accounts."""
+
+    code: int
+    name: str = ""
+    type: AccountType = ""
+    normal: Literal["", "debit", "credit"] = ""
+    """The side on which the accounts normally have their balance. `complete_chart` replaces the empty text."""
+    parent: int | None = None
+
+
+class Chart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A cluster's chart of accounts. No ledger rule reads it."""
+
+    version: int = 0
+    codes: tuple[ChartCode, ...] = ()
+    """The output of `complete_chart`."""
+
+
+class PeriodLock(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The days in which no transfer may be dated."""
+
+    version: int = 0
+    through: ClosedDay = NO_CLOSED_DAY
+    """The last locked day with its last nanosecond, or `NO_CLOSED_DAY`. All earlier days are locked too."""
+
+
+class Books(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A cluster's chart of accounts and period lock. Every group logs its own copy."""
+
+    chart: Chart = Chart()
+    lock: PeriodLock = PeriodLock()
+
+
+class SetChart(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set chart"):
+    """A logged change that replaces the chart of accounts if the new chart has a higher version."""
+
+    chart: Chart
+
+
+class SetPeriodLock(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set period lock"):
+    """A logged change that locks or unlocks days if the new lock has a higher version."""
+
+    lock: PeriodLock
+
+
+BooksChange: TypeAlias = SetChart | SetPeriodLock
+
+
+def complete_chart(codes: Iterable[ChartCode]) -> tuple[ChartCode, ...]:
+    """Return the codes in order, with inherited types and default sides. Raises ValueError if they conflict."""
+    by_code = dict[int, ChartCode]()
+    for entry in codes:
+        if by_code.setdefault(entry.code, entry) is not entry:
+            raise ValueError(f"code {entry.code} is listed twice")
+    return tuple(_complete_code(by_code[code], by_code) for code in sorted(by_code))
+
+
+def _complete_code(entry: ChartCode, by_code: Mapping[int, ChartCode]) -> ChartCode:
+    lineage = [entry]
+    while (parent := lineage[-1].parent) is not None:
+        if parent not in by_code:
+            raise ValueError(f"code {lineage[-1].code} has the parent {parent}, which is not in the chart")
+        if len(lineage) == CHART_DEPTH_MAX:
+            raise ValueError(f"the parents of code {entry.code} form a loop, or more than {CHART_DEPTH_MAX} levels")
+        lineage.append(by_code[parent])
+    root = lineage[-1]
+    if entry.type not in ("", root.type):
+        raise ValueError(
+            f"code {entry.code} has the type {entry.type}, but is listed under code {root.code}, which has "
+            f"{f'the type {root.type}' if root.type else 'no type'}"
+        )
+    normal = entry.normal or ("debit" if root.type in DEBIT_TYPES else "credit")
+    return ChartCode(entry.code, entry.name, root.type, normal, entry.parent)
+
+
+def apply_books_change(books: Books, change: BooksChange, time_ns: int) -> Books:
+    """Return the settings after a change at `time_ns`. An outdated or invalid change leaves them as they are.
+
+    A group locks only days that have ended by its own time, because it could otherwise still book into those days.
+    """
+    if isinstance(change, SetPeriodLock):
+        is_valid = change.lock.version > books.lock.version and 0 <= change.lock.through.cut_ns < time_ns
+        return Books(books.chart, change.lock) if is_valid else books
+    try:
+        is_valid = (
+            change.chart.version > books.chart.version and complete_chart(change.chart.codes) == change.chart.codes
+        )
+    except ValueError:
+        return books
+    return Books(change.chart, books.lock) if is_valid else books
+
+
+def merge_books(copies: Iterable[Books]) -> Books:
+    """Return the newest chart and the newest lock among the groups' copies. The earlier copy wins a tie."""
+    candidates = [*copies, Books()]
+    chart = max((books.chart for books in candidates), key=lambda chart: chart.version)
+    return Books(chart, max((books.lock for books in candidates), key=lambda lock: lock.version))
+
+
+def plan_books_changes(before: Books, after: Books) -> list[BooksChange]:
+    """Return the changes that give a group those parts of `after` that are newer than its own."""
+    changes: list[BooksChange] = [SetChart(after.chart)] if after.chart.version > before.chart.version else []
+    return [*changes, SetPeriodLock(after.lock)] if after.lock.version > before.lock.version else changes
+
+
+def encode_books(books: Books) -> bytes:
+    """Encode the chart and the lock as msgpack for other nodes and routers."""
+    return msgspec.msgpack.encode(books)
+
+
+def decode_books(data: bytes) -> Books:
+    """Decode the output of `encode_books`. Empty input, which older engines send, gives the default value."""
+    return msgspec.msgpack.decode(data, type=Books) if data else Books()
+
+
+def describe_books(books: Books) -> dict[str, str]:
+    """Return the lock and each code of the chart as text, keyed by setting name. Unset values are omitted."""
+    descriptions = {f"account code {entry.code}": _describe_code(entry) for entry in books.chart.codes}
+    if books.lock.version:
+        day = books.lock.through.day
+        descriptions["locked through"] = format_day_ordinal(day) if day else "no day"
+    return descriptions
+
+
+def _describe_code(entry: ChartCode) -> str:
+    parent = "" if entry.parent is None else f"under {entry.parent}"
+    return ", ".join(filter(None, (entry.name, entry.type, entry.normal, parent)))
