@@ -24,7 +24,7 @@ from tests.checker.responses import FAULT, ID_REUSED, NOT_FOUND, POSTED, agrees,
 from tests.checker.scenario import Command
 from tests.checker.violations import Violation
 
-ATTEMPTS_MAX: Final = 20_000
+ATTEMPTS_MAX: Final = 200_000
 
 Predictor = Callable[[LedgerModel, StepItem], str]
 
