@@ -49,8 +49,8 @@ ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-runtime debian debian-gate s3-server requirements proto reference docs baseline check format test \
-	test-quick test-unit test-failed test-money test-long test-search demo image release up \
+.PHONY: help setup setup-runtime debian debian-gate s3-server platform-tools requirements proto reference docs baseline check \
+	format test test-quick test-unit test-failed test-money test-long test-search demo image release up \
 	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
@@ -133,11 +133,20 @@ debian debian-gate:
 	for name in $$missing; do $(APT) install --no-install-recommends $$name </dev/null >/dev/null 2>&1 || absent="$$absent $$name"; done; \
 	[ -z "$$absent" ] || echo "Tests that need these packages of Debian are skipped, as apt-get cannot install them here:$$absent."
 
+# Installs the packages $2 from conda-forge into the folder $1 below $(BUILD).
+conda_create = timeout 600 micromamba create --quiet --yes --prefix $(CURDIR)/$(BUILD)/$1 --override-channels \
+	--channel conda-forge $2 </dev/null >/dev/null 2>&1
+
 # Debian has no S3-compatible server, so SeaweedFS comes from conda-forge.
 s3-server: ## install the S3-compatible server for the tests of cold history, if micromamba can
-	@test -x $(BUILD)/conda/bin/weed || timeout 600 micromamba create --quiet --yes --prefix $(CURDIR)/$(BUILD)/conda \
-		--override-channels --channel conda-forge --file requirements/conda.txt </dev/null >/dev/null 2>&1 \
+	@test -x $(BUILD)/conda/bin/weed || $(call conda_create,conda,--file requirements/conda.txt) \
 		|| echo "micromamba cannot install requirements/conda.txt here, so the tests of S3 need SeaweedFS on the PATH."
+
+platform-tools: ## install Compose, Kubernetes, Python 3.14 and a Windows Python for the long tests, if micromamba can
+	@test -x $(BUILD)/platforms/linux/bin/kubectl || $(call conda_create,platforms/linux,--file requirements/conda-platforms.txt) \
+		|| echo "micromamba cannot install requirements/conda-platforms.txt here, so the tests that need it are skipped."
+	@test -e $(BUILD)/platforms/windows/python.exe || $(call conda_create,platforms/windows,--platform win-64 python=3.11) \
+		|| echo "micromamba cannot install a Python for Windows here, so the test under Wine is skipped."
 
 requirements: $(BUILD)/long.stamp ## pin requirements/*.in with hashes, for every supported Python and platform
 	cd requirements && for name in build runtime dev $(OPTIONAL); do \
@@ -190,7 +199,7 @@ test-failed: ## rerun the failed tests of the last run, one at a time
 test-money: setup debian-gate ## run the long tests that protect money
 	$(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) -m "long and money and not extra_seed" $(TEST_PATHS)
 
-test-long: setup-long debian s3-server ## run the long tests, and the random tests with more examples
+test-long: setup-long debian s3-server platform-tools ## run the long tests, and the random tests with more examples
 	HYPOTHESIS_PROFILE=ci $(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \
 		-m "(long or hypothesis) and not extra_seed" $(TEST_PATHS)
 

@@ -1,0 +1,1 @@
+"""Long tests on other platforms: containers, Kubernetes, Windows and the newest Python."""
