@@ -100,15 +100,21 @@ def test_documentation_examples_print_the_documented_output(page: Path, cluster:
 
 
 @pytest.mark.long
-def test_tutorial_continues_on_the_cluster_of_the_readme(tmp_path: Path) -> None:
+@pytest.mark.parametrize("step", [1, -1], ids=["forwards", "backwards"])
+def test_tutorial_and_recipes_continue_on_the_cluster_of_the_readme(tmp_path: Path, step: int) -> None:
     if shutil.which("curl") is None:
         pytest.skip("curl is not installed: `make debian` installs it")
     cluster = ExampleCluster(tmp_path, groups=1)
     cluster.serves_http = True
     try:
         cluster.start()
-        examples = [*read_examples(ROOT / "README.md"), *read_examples(ROOT / "docs/tutorial.md")]
-        differences = run_examples(examples, cluster, {})
+        recipes = [page for page in RECIPES[::step] if page.stem != "month-end"]
+        with postgres_server() as postgres:
+            differences = [
+                f"{page.name}: {difference}"
+                for page in (ROOT / "README.md", ROOT / "docs/tutorial.md", *recipes)
+                for difference in run_examples(read_examples(page), cluster, {"DATABASE_URL": postgres.url})
+            ]
     finally:
         cluster.stop()
     assert not differences, "\n".join(differences)
@@ -165,9 +171,8 @@ EDITS_AFTER_IMPORT = {
             "$ posting-engine accounts list --overdrawn"
         ),
     },
-    "events-to-database": {"consume(2)": "consume(4)"},
 }
-"""The changes to the recipes that read a complete cluster, and so see the imported accounts and two transfers."""
+"""The changes to the recipes that read a complete cluster, and so see the imported accounts."""
 
 
 @pytest.mark.long
