@@ -30,6 +30,7 @@ from operations.files.csv_tables import (
     SplitAmountDetector,
     list_header_candidates,
     quote_toml,
+    read_heading,
     require_heading_currency,
 )
 from operations.files.decoding import FileText, get_last_character
@@ -346,6 +347,7 @@ def _check_columns(table: _Table, parser: AmountParser, account_currency: Accoun
         states_currency=CURRENCY in table.titles,
         currency_title=next((title for title, field in field_by_title.items() if field == CURRENCY), None),
         names=names,
+        heading=read_heading(table.text, table.header),
     )
     try:
         require_understood_columns(checked_table)

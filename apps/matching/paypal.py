@@ -243,14 +243,15 @@ class PayPalRow(NamedTuple):
     """The name of the counterparty."""
 
 
-def find_unmoved_rows(rows: Sequence[PayPalRow]) -> set[int]:
-    """Return the indexes of rows that moved no money: rows that left the balance unchanged, holds and releases.
+def find_unmoved_rows(rows: Sequence[PayPalRow]) -> tuple[set[int], set[int]]:
+    """Return the indexes of the rows that moved no money, and of the rows for which only the status can decide that.
 
-    A pending row counts as moved if the balance changed, as it does for withdrawals and deposits.
+    Rows that left the balance unchanged, holds and releases moved no money. A pending row counts as moved if the
+    balance changed, as it does for withdrawals and deposits.
     """
     steps = _compute_balance_changes(rows)
     is_consistent = all(step in (0, rows[index].net_amount) for index, step in steps.items())
-    indexes = set[int]()
+    indexes, unproven_indexes = set[int](), set[int]()
     for index, row in enumerate(rows):
         step = steps.get(index, row.net_amount if row.balance == row.net_amount or row.has_impact else None)
         is_unchanged = row.has_impact is None and is_consistent and step == 0 and row.net_amount
@@ -258,7 +259,14 @@ def find_unmoved_rows(rows: Sequence[PayPalRow]) -> set[int]:
         is_sent = row.balance is None and row.has_impact and row.net_amount < 0
         if row.has_impact is False or is_unchanged or (row.is_pending_or_failed and not (is_moved or is_sent)):
             indexes.add(index)
-    return indexes | _find_holds(rows, indexes)
+        elif row.net_amount and not (is_moved or is_sent):
+            unproven_indexes.add(index)
+    indexes |= _find_holds(rows, indexes)
+    # The oldest row has no balance to compare with, so a status counts as proven if the balance confirms it elsewhere.
+    confirmed = {rows[index].status for index, step in steps.items() if step and step == rows[index].net_amount}
+    return indexes, {
+        index for index in unproven_indexes - indexes if index in steps or rows[index].status not in confirmed
+    }
 
 
 def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved_indexes: set[int]) -> set[int]:

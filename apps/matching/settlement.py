@@ -33,8 +33,14 @@ from operations.files.cell_kinds import (
     BALANCE_LABELS,
     TOTAL_LABELS,
 )
-from operations.files.column_check import AmountTitle, CheckedTable, Direction, require_understood_columns
-from operations.files.column_profiles import RowBlock
+from operations.files.column_check import (
+    VALUE_CHARACTERS_MAX,
+    AmountTitle,
+    CheckedTable,
+    Direction,
+    require_understood_columns,
+)
+from operations.files.column_profiles import CATEGORIES_MAX, RowBlock, ValueTally
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
@@ -46,6 +52,7 @@ from operations.files.csv_tables import (
     SplitAmountDetector,
     list_header_candidates,
     quote_toml,
+    read_heading,
     require_heading_currency,
 )
 from operations.files.currencies import names_currency
@@ -55,13 +62,23 @@ from operations.files.decoding import FileText
 from operations.files.errors import MatchingError
 from operations.files.proposals import choose_header
 from operations.files.table_reader import CHUNK_ROWS, TableReader, TableRules
-from operations.files.vocabulary import SETTLED_WORDS, STATUS_TITLE_WORDS, RowKind, split_words
+from operations.files.vocabulary import (
+    HARMLESS_STATUSES,
+    SETTLED_WORDS,
+    STATUS_FILLERS,
+    STATUS_TITLE_WORDS,
+    RowKind,
+    consists_of,
+    split_words,
+)
+from postingengine.amounts import whole_units
 
 # A mapping is a TOML file that says what each CSV column means. Each supported provider has a built-in mapping.
 
 MAPPINGS_FOLDER: Final = Path(__file__).parent / "mappings"
 BUILT_IN_MAPPINGS: Final = tuple(sorted(path.stem for path in MAPPINGS_FOLDER.glob("*.toml")))
 STRIPE: Final = "stripe"
+STATUS_TITLE: Final = "status"
 AMOUNT_FIELDS: Final = ("gross", "net", "credit", "debit")
 SINGLE_COLUMN_FIELDS: Final = frozenset(
     {"account", "date", "currency", *AMOUNT_FIELDS, "side", "type", "batch", "payout_date"}
@@ -124,6 +141,8 @@ class ColumnMapping(NamedTuple):
     """The text of the mapping, if it was proposed for this file."""
     names: Mapping[str, str] = {}
     """This file's titles as it writes them, by their lower-case forms."""
+    heading: Sequence[str] = ()
+    """The lines above this file's header row."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
         """Return a copy of the column mapping that uses the column titles found in this file's header.
@@ -427,6 +446,10 @@ def _build_statements(
         _require_no_total(rows, mapping, formats)
     if rows and mapping.name not in BUILT_IN_MAPPINGS:
         _check_columns(rows, mapping, formats, account_currency)
+    elif rows and not is_paypal:
+        title, currency = mapping.column.get("currency", ""), account_currency.currency
+        own_rows = (row for row in rows if names_currency(row.cell(title) or currency, currency))
+        _require_known_values(own_rows, mapping, formats, account_currency.scale)
     gap, balance_only_rows = "", list[CsvRow]()
     if is_paypal:
         unmoved_lines, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
@@ -446,7 +469,10 @@ def _build_statements(
     skipped_note = ", ".join(
         f"{count} {'row' if count == 1 else 'rows'} {reason}" for reason, count in counts.items() if count
     )
-    skipped_checks = tuple(_list_skipped_checks(rows, mapping, has_currency_column=bool(detected_title)))
+    has_pending_rows = not PENDING_LABELS.isdisjoint(unbooked_labels.values())
+    skipped_checks = tuple(
+        _list_skipped_checks(rows, mapping, has_currency_column=bool(detected_title), has_pending_rows=has_pending_rows)
+    )
     for batch, members in batches.items():
         lines = _build_batch_lines(batch, members, mapping, formats)
         name = f"batch {batch}" if batch else "the file"
@@ -533,11 +559,13 @@ def _detect_currency_column(rows: Sequence[CsvRow], mapping: ColumnMapping, curr
 def _has_status_column(rows: Sequence[CsvRow]) -> bool:
     """Return whether a column says that the payments succeeded."""
     title_words = split_words(" ".join(rows[0].index_by_title if rows else ()))
-    titles = _find_columns(rows, lambda cells: not SETTLED_WORDS.isdisjoint(map(str.lower, cells)))
+    titles = _find_columns(rows, lambda cells: any(consists_of(cell, SETTLED_WORDS, STATUS_FILLERS) for cell in cells))
     return bool(titles) or not STATUS_TITLE_WORDS.isdisjoint(title_words)
 
 
-def _list_skipped_checks(rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_currency_column: bool) -> Iterator[str]:
+def _list_skipped_checks(
+    rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_currency_column: bool, has_pending_rows: bool
+) -> Iterator[str]:
     """Yield each check that a file with the user's own column mapping has no column for, with the reason."""
     if mapping.name in BUILT_IN_MAPPINGS:
         return
@@ -557,7 +585,7 @@ def _list_skipped_checks(rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_
             yield f"the currency ({', '.join(map(repr, titles))} gives {', '.join(cells)} only in some rows)"
         else:
             yield "the currency (no column found)"
-    if not (mapping.decisions.skipped or mapping.decisions.kept or _has_status_column(rows)):
+    if not (has_pending_rows or mapping.decisions.skipped or mapping.decisions.kept or _has_status_column(rows)):
         yield "failed payments (no status column)"
     if "account" not in mapping.column:
         yield "the account number (no column mapped)"
@@ -648,10 +676,8 @@ def _read_table(
                 return _apply_mapping(text, header, mapping, account_currency)
             if 3 * len(missing_titles) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
                 nearest_miss = min(nearest_miss, _NearMiss(len(missing_titles), mapping.name, missing_titles))
-    if (
-        any(candidate.name == paypal.MAPPING_NAME for candidate in mappings)
-        and (paypal_table := _read_translated_paypal(text, headers)) is not None
-    ):
+    paypal_mapping = next((candidate for candidate in mappings if candidate.name == paypal.MAPPING_NAME), None)
+    if paypal_mapping and (paypal_table := _read_translated_paypal(text, headers, paypal_mapping.decisions)):
         return paypal_table
     names = ", ".join(candidate.name for candidate in mappings)
     hint = (
@@ -676,7 +702,7 @@ def _apply_mapping(
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]]:
     """Return the mapping with this file's currency column or heading, and the data rows."""
     titles = [cell.lower() for cell in header.cells]
-    mapping = mapping._replace(names=dict(zip(titles, header.cells, strict=True)))
+    mapping = mapping._replace(names=dict(zip(titles, header.cells, strict=True)), heading=read_heading(text, header))
     mapping = _add_currency_column(mapping, titles, header.sample_rows)
     if "currency" not in mapping.column and not _find_fixed_currency(mapping):
         has_heading = require_heading_currency(text, header, account_currency.currency)
@@ -706,7 +732,7 @@ def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequen
 
 
 def _read_translated_paypal(
-    text: FileText, headers: Iterable[HeaderRow]
+    text: FileText, headers: Iterable[HeaderRow], decisions: Decisions
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]] | None:
     """Return PayPal's column mapping and the data rows if the file is a PayPal report in a language other than English,
     otherwise None.
@@ -715,14 +741,14 @@ def _read_translated_paypal(
         width = next((count for count in range(len(header.cells), 0, -1) if header.cells[count - 1]), 0)
         titles = paypal.translate_titles(header.cells[:width], header.sample_rows)
         if titles is not None:
-            mapping = load_built_in_mapping(paypal.MAPPING_NAME)
+            mapping = load_built_in_mapping(paypal.MAPPING_NAME)._replace(decisions=decisions)
             return mapping, _read_rows(text, header, titles, mapping)
     return None
 
 
 def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: ColumnMapping) -> CompressedList[CsvRow]:
     """Return the CSV file's data rows, keeping only the columns that the column mapping and the safety checks need."""
-    needed_titles = {*mapping.mapped_titles, *mapping.decisions.skipped}
+    needed_titles = {*mapping.mapped_titles, *mapping.decisions.skipped, STATUS_TITLE}
     if mapping.name not in BUILT_IN_MAPPINGS:  # The checks must also see untitled columns and those with equal titles.
         titled_indexes = set(
             {title: index for index, title in enumerate(titles) if title or "" in needed_titles}.values()
@@ -812,8 +838,49 @@ def _check_columns(
         states_currency=bool(mapping.currency) or "currency" in mapping.column,
         currency_title=currency_title if mapping.has_detected_currency else None,
         names=mapping.names,
+        heading=mapping.heading,
     )
     require_understood_columns(table)
+
+
+def _require_known_values(rows: Iterable[CsvRow], mapping: ColumnMapping, formats: _FileFormats, scale: int) -> None:
+    """Raise `MatchingError` if a row of a provider's report has a status or a type that its mapping does not list.
+
+    PayPal's types are not checked, because they are free text in any language. A copy of a built-in mapping inherits
+    the values of the original.
+    """
+    decisions = (mapping.decisions, load_built_in_mapping(mapping.name).decisions)
+
+    def list_kept(*titles: str) -> set[str]:
+        return {cell for rules in decisions for title in titles for cell in rules.kept.get(title, ())}
+
+    known_cells = {STATUS_TITLE: list_kept(STATUS_TITLE) | HARMLESS_STATUSES[RowKind.PAYMENTS]}
+    if mapping.name != paypal.MAPPING_NAME and (type_title := mapping.column.get("type", "").lower()):
+        known_cells[type_title] = list_kept("type", type_title).union(mapping.kinds)
+    tallies = defaultdict[tuple[str, str], ValueTally](ValueTally)
+    for row in rows:
+        for title, cells in known_cells.items():
+            if title not in row.index_by_title or not cells.isdisjoint((row.cell(title).lower(), ANY_SET_CELL)):
+                continue
+            if gross := _parse_row_amounts(row, mapping, formats).gross:  # A refused payment has only fees.
+                tally = tallies[title, row.cell(title)[:VALUE_CHARACTERS_MAX]]
+                tally.first_line = tally.first_line or row.line_number
+                tally.rows += 1
+                tally.total += gross
+        if len(tallies) >= CATEGORIES_MAX:
+            break
+    if tallies:
+        (title, cell), tally = next(iter(tallies.items()))
+        raise MatchingError(
+            f"line {tally.first_line} has the {title} {cell!r}, which the mapping {mapping.name} does not know: copy "
+            f"{MAPPINGS_FOLDER / mapping.name}.toml under the same name, add each value below to [keep] if its rows "
+            "moved money and otherwise to [skip], and pass the copy as --mapping",
+            (
+                f"# {title} {cell!r}: {tally.rows} {'row' if tally.rows == 1 else 'rows'}, "
+                f"sum {whole_units(tally.total, scale):f}"
+                for (title, cell), tally in tallies.items()
+            ),
+        )
 
 
 def _require_no_total(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> None:
@@ -854,7 +921,8 @@ def _analyze_paypal_rows(
     """Find the rows of a PayPal report that are not real payments, and check its running balance for missing rows.
 
     Return three values. The first holds the line numbers of the rows that are not payments. The second lists those rows
-    that changed the PayPal balance anyway, such as holds. The third is a message if rows are missing.
+    that changed the PayPal balance anyway, such as holds. The third is a message if rows are missing. Raise
+    `MatchingError` if only an unknown status could decide about a row.
     """
 
     def units(row: CsvRow, title: str) -> int | None:
@@ -885,12 +953,13 @@ def _analyze_paypal_rows(
                 row.cell(paypal.COUNTERPARTY),
             )
         )
-    unmoved_lines, balance_only_lines, gap = set[int](), set[int](), ""
+    unmoved_lines, unproven_lines, balance_only_lines, gap = set[int](), set[int](), set[int](), ""
     for currency, (line_numbers, paypal_rows) in by_currency.items():
-        unmoved_indexes = paypal.find_unmoved_rows(paypal_rows)
+        unmoved_indexes, unproven_indexes = paypal.find_unmoved_rows(paypal_rows)
         unmoved_lines |= {line_numbers[index] for index in unmoved_indexes}
         if currency.upper() != account_currency.currency.upper():
             continue
+        unproven_lines |= {line_numbers[index] for index in unproven_indexes}
         balance_only_lines |= {
             line_numbers[index] for index in paypal.find_balance_only_rows(paypal_rows, unmoved_indexes)
         }
@@ -900,6 +969,8 @@ def _analyze_paypal_rows(
                 f"rows are missing, because no row leads to the balance of line {line_numbers[gaps[0]]}{more_gaps_text}"
             )
             gap = f"{reason}: download all transactions of these days, and import that file too"
+    unproven_rows = (row for row in rows if row.line_number in unproven_lines)
+    _require_known_values(unproven_rows, mapping, formats, account_currency.scale)
     return unmoved_lines, [row for row in rows if row.line_number in balance_only_lines], gap
 
 

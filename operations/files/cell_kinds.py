@@ -72,6 +72,11 @@ def is_true(cell: str) -> bool:
     return cell.lower() in _TRUE_WORDS
 
 
+def is_false(cell: str) -> bool:
+    """Return whether a cell is a word for false, or zero."""
+    return cell.lower() in _FALSE_WORDS
+
+
 def is_listed(cell: str, listed_cells: Collection[str]) -> bool:
     """Return whether a mapping's list of lower-case cells covers a cell."""
     return cell.lower() in listed_cells or (ANY_SET_CELL in listed_cells and is_set(cell))

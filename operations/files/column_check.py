@@ -4,7 +4,7 @@ A column that a mapping ignores can say that a row failed, is a test, has anothe
 the other way. The words for that cannot be listed, so the import, `match` and a payroll all work the other way round:
 
 1. Count the values of each column that gives no id, time, account, side or amount.
-2. Pass the columns that cannot single out rows: empty columns, data that differs in every row, and descriptions.
+2. Pass the columns that cannot single out rows: empty columns, ids and amounts in every row, and descriptions.
 3. In every other column, pass the values that `vocabulary` knows as harmless, or that the mapping decides.
 4. If values remain, read the amounts. Pass the values that the signs or a running balance prove harmless.
 5. Refuse the file with the remaining values, their counts and sums, and the lines of the mapping that decide them.
@@ -22,7 +22,7 @@ from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from operations.files import vocabulary as known
-from operations.files.cell_kinds import ANY_SET_CELL, NULL_WORDS, CellKind, classify_cell, is_set, is_true
+from operations.files.cell_kinds import ANY_SET_CELL, NULL_WORDS, CellKind, classify_cell, is_false, is_set, is_true
 from operations.files.column_profiles import (
     CATEGORIES_MAX,
     BalanceEvidence,
@@ -31,12 +31,12 @@ from operations.files.column_profiles import (
     ValueTally,
     tally_values,
 )
-from operations.files.csv_tables import SIGN_BY_SIDE, quote_toml
+from operations.files.csv_tables import quote_toml
 from operations.files.currencies import find_title_currency, is_currency, names_currency
 from operations.files.dates import is_epoch_time
 from operations.files.decisions import Decisions, format_rule
 from operations.files.errors import MatchingError
-from operations.files.vocabulary import RowKind, split_words
+from operations.files.vocabulary import RowKind, consists_of, find_sign, split_words
 from postingengine.amounts import whole_units
 
 VALUE_CHARACTERS_MAX: Final = 40
@@ -45,6 +45,7 @@ SIGN_ROWS_MIN: Final = 8
 """The number of rows from which an unknown value that always has one sign is taken to repeat that sign."""
 _STATUSES_MAX: Final = 8
 _DECIMALS: Final = re.compile(r"[.,](?:[0-9]{2,}|[1-9])")
+_THOUSANDS: Final = re.compile(r"(?:\bin |[(\[]|[^\d\s]['’]|\s['’])[$€£]?['’]?000s?\b")
 _EMPTY_CELLS: Final = NULL_WORDS | {"", "-"}
 
 
@@ -103,6 +104,8 @@ class CheckedTable(NamedTuple):
     """The lines that a mapping needs in addition to `side`, to turn some rows around."""
     names: Mapping[str, str] = {}
     """The titles as the file writes them, if that differs."""
+    heading: Sequence[str] = ()
+    """The lines above the header."""
 
 
 class _Subject(Enum):
@@ -138,7 +141,7 @@ def require_understood_columns(table: CheckedTable) -> None:
 
 
 def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
-    """Yield each column of amounts whose title names another currency, or may name another unit."""
+    """Yield each column of amounts whose title names another currency, or whose title or heading may name a unit."""
     for title, name, minor_line in table.amount_titles:
         if table.decisions.is_kept(title):
             continue
@@ -149,9 +152,13 @@ def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
                 f"the column {name!r} is in {currency}, but the accounts are in {', '.join(sorted(others))}",
                 [_describe_total(table, name), f"{keep_line}  # only if its title names the wrong currency"],
             )
+        if reason := _find_multiple(name, table.heading):
+            advice = "# No mapping multiplies amounts. Write the full amounts into the file, and remove that unit."
+            yield _Finding(reason, [_describe_total(table, name), advice, f"{keep_line}  # only if they are in full"])
+            continue
         words = {word for word in split_words(name) if not is_currency(word)}
         cells = (cell for block in table.read_blocks() for cell in block.columns[title])
-        has_unit = not words.isdisjoint(known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS)
+        has_unit = not known.MINOR_TITLE_WORDS.isdisjoint(words.union(*map(split_words, table.heading)))
         if (
             minor_line
             and table.scale
@@ -164,6 +171,21 @@ def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
             yield _Finding(
                 f"the amounts under {name!r} may not be in major units", [_describe_total(table, name), *choices]
             )
+
+
+def _find_multiple(name: str, heading: Iterable[str]) -> str:
+    """Return why the amounts under the title `name` may be in a unit such as thousands, or an empty string."""
+    plain_words = known.MAJOR_TITLE_WORDS | known.MINOR_TITLE_WORDS | known.HEADING_AMOUNT_WORDS | known.HEADING_FILLERS
+    if _THOUSANDS.search(name) or not known.MULTIPLE_TITLE_WORDS.isdisjoint(split_words(name)):
+        return f"the amounts under {name!r} may be in a unit such as thousands"
+    for line in heading:
+        words = {word for word in split_words(line) if not is_currency(word)}
+        is_about_amounts = not words.isdisjoint(known.HEADING_AMOUNT_WORDS | known.MULTIPLE_TITLE_WORDS)
+        has_only_unit = words - plain_words <= known.MULTIPLE_TITLE_WORDS
+        states_unit = has_only_unit or (is_about_amounts and not words.isdisjoint(("in", "en")))
+        if _THOUSANDS.search(line) or (states_unit and not words <= plain_words):
+            return f"the heading {line[: 2 * VALUE_CHARACTERS_MAX]!r} may give the unit of the amounts under {name!r}"
+    return ""
 
 
 def _list_currencies(table: CheckedTable) -> Collection[str]:
@@ -179,18 +201,14 @@ def _describe_total(table: CheckedTable, name: str) -> str:
     return f"# The column {name!r} has {rows} {'row' if rows == 1 else 'rows'}, sum {whole_units(total, table.scale):f}"
 
 
-def _consists_of(text: str, words: Collection[str], fillers: Collection[str] = ()) -> bool:
-    """Return whether a text has one of the `words`, and otherwise only `fillers`."""
-    own_words = [word for word in split_words(text) if word in words or word not in fillers]
-    return bool(own_words) and all(word in words for word in own_words)
+def _names_exception(name: str) -> bool:
+    """Return whether a title such as `is_test` or `amount_refunded` is harmless in the rows in which it is not set."""
+    fillers = known.STATUS_FILLERS | known.TITLE_FILLERS | known.WORDING_TITLE_WORDS | {"amount", "reason", "mode"}
+    return consists_of(name, known.EXCEPTION_TITLE_WORDS, fillers)
 
 
 def _is_withholding(note: str) -> bool:
     return note.lower() in known.WITHHOLDING_NOTES
-
-
-def _get_sign(value: str) -> int:
-    return SIGN_BY_SIDE.get(value.lower(), 0)
 
 
 class _ColumnCheck:
@@ -273,12 +291,15 @@ class _ColumnCheck:
         name = self._get_name(title)
         words = [word for word in split_words(name) if len(word) > 1 and not is_currency(word)]
         descriptive_words = known.DESCRIPTIVE_TITLE_WORDS | {"state"}
+        fillers = known.TITLE_FILLERS | known.KIND_TITLE_WORDS
         if self._table.kind is RowKind.ACCOUNTS:
-            descriptive_words |= known.KIND_TITLE_WORDS
+            descriptive_words |= known.ACCOUNT_TITLE_WORDS
+        elif not known.KIND_TITLE_WORDS.isdisjoint(words):
+            descriptive_words -= known.WORDING_TITLE_WORDS
         return not self._has_status_title(title) and (
             title in self._table.text_titles
             or name == "#"
-            or _consists_of(" ".join(words), descriptive_words, known.TITLE_FILLERS)
+            or consists_of(" ".join(words), descriptive_words, fillers)
             or (known.ID_TITLE_WORDS.issuperset(words) and not {"id", "no", "nr", "number"}.isdisjoint(words))
         )
 
@@ -292,11 +313,11 @@ class _ColumnCheck:
             is_known = len(table.currencies) == 1
             values = [value for value in filled if not (is_known and names_currency(value, *table.currencies))]
             subject, values = _Subject.CURRENCY, [] if self._has_original_currencies(title) else values
-        elif not self._is_descriptive(title) and _consists_of(self._get_name(title), harmless, known.STATUS_FILLERS):
+        elif not self._is_descriptive(title) and consists_of(self._get_name(title), harmless, known.STATUS_FILLERS):
             # A flag such as `is_active`, or a time such as `settled_at`, must be set in every row.
             subject, values = _Subject.STATUS, [value for value in profile.counts if not _is_set_flag(value)]
         elif self._has_statuses(title):
-            values = [value for value in profile.counts if not _consists_of(value, harmless, known.STATUS_FILLERS)]
+            values = [value for value in profile.counts if not consists_of(value, harmless, known.STATUS_FILLERS)]
             subject = _Subject.STATUS
         else:
             subject, values = _Subject.OTHER, self._list_unknown_values(title, filled)
@@ -323,9 +344,14 @@ class _ColumnCheck:
             if not known.ORIGINAL_TITLE_WORDS.isdisjoint(split_words(self._get_name(other)))
         }
         is_stated = table.states_currency or any(find_title_currency(amount.name) for amount in table.amount_titles)
-        return title in originals or (
-            is_stated and title != table.currency_title and bool(originals) and all(originals.values())
-        )
+        if title in originals or not is_stated or title == table.currency_title:
+            return title in originals
+        # `Local currency` belongs to `Local amount`, unless that is the booked amount.
+        own_words = set(split_words(self._get_name(title))) - {"currency", "ccy", "code"}
+        partners = (other for other, profile in self._profiles.items() if profile.has_amounts)
+        has_partner = any(set(split_words(self._get_name(other))) == own_words | {"amount"} for other in partners)
+        is_booked = any(own_words.issubset(split_words(amount.name)) for amount in table.amount_titles)
+        return (has_partner and not is_booked) or (bool(originals) and all(originals.values()))
 
     def _has_statuses(self, title: str) -> bool:
         values = self._profiles[title].counts
@@ -335,29 +361,31 @@ class _ColumnCheck:
             settled_rows = sum(
                 count
                 for value, count in values.items()
-                if _consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS)
+                if consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS)
             )
             is_categorical = len(values) <= _STATUSES_MAX and "" not in values
             return is_categorical and _STATUSES_MAX * settled_rows >= values.total()
         statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
-        return any(_consists_of(value, statuses, ("umsatz",)) for value in values)
+        return any(consists_of(value, statuses, ("umsatz",)) for value in values)
 
     def _list_unknown_values(self, title: str, filled: Sequence[str]) -> list[str]:
         """Return the doubtful values of a column that holds neither statuses nor currencies."""
         profile, table = self._profiles[title], self._table
-        sides = [value for value in profile.counts if _get_sign(value) and (value != "-" or "+" in profile.counts)]
+        sides = [value for value in profile.counts if find_sign(value) and (value != "-" or "+" in profile.counts)]
         if self._is_descriptive(title):
             is_text = title in table.text_titles
-            has_sides = sides and not is_text and "" not in profile.counts
-            has_sides = has_sides and (len(profile.counts) <= 2 or len(sides) == len(profile.counts))
+            has_sides = len(sides) == len(profile.counts) and (len(sides) > 1 or not is_text)
+            has_sides |= len(sides) == 1 and len(filled) == len(profile.counts) == 2 and not is_text
             if not (has_sides or (profile.is_flag and not (is_text and table.kind is RowKind.ACCOUNTS))):
                 has_kinds = not known.KIND_TITLE_WORDS.isdisjoint(split_words(self._get_name(title)))
                 may_refund = has_kinds and table.direction is not Direction.SIDE
                 return [
                     value
                     for value in filled
-                    if may_refund and _consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
+                    if may_refund and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
                 ]
+        elif _names_exception(self._get_name(title)):
+            return list(filter(is_set, profile.counts))
         elif self._cannot_single_out_rows(title):
             return []
         if table.kind is RowKind.PAYROLL:
@@ -366,11 +394,12 @@ class _ColumnCheck:
             harmless = known.CHANNEL_WORDS if len(filled) > 1 else known.PAYMENT_WORDS
         else:
             harmless = known.PAYMENT_WORDS | (known.REFUND_WORDS if table.direction is Direction.SIDE else set())
-        unknown = [value for value in filled if value not in sides and not _consists_of(value, harmless)]
+        unknown = [value for value in filled if value not in sides and not consists_of(value, harmless)]
         if unknown:
             # A letter is no side in a column that is not understood, and an empty cell may be its "no".
-            return [value for value in profile.counts if not _consists_of(value, harmless) or value in sides]
-        has_one_side = len(set(map(_get_sign, sides))) == 1
+            signed = sides if table.direction in (Direction.SIGN, Direction.FIXED) else ()
+            return [value for value in profile.counts if not consists_of(value, harmless) or value in signed]
+        has_one_side = len(set(map(find_sign, sides))) == 1
         return (
             sides
             if table.direction is Direction.SIGN or (table.direction is Direction.FIXED and not has_one_side)
@@ -380,12 +409,14 @@ class _ColumnCheck:
     def _cannot_single_out_rows(self, title: str) -> bool:
         """Return whether a column with an unknown title treats all rows alike."""
         profile, words = self._profiles[title], split_words(self._get_name(title))
-        statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
         if not any(map(is_set, profile.counts)):
-            return statuses.isdisjoint(words) or self._table.kind is not RowKind.PAYMENTS
+            # "No" in every row is harmless for `is_test`, but not for `livemode`. A placeholder date answers nothing.
+            return not any(map(is_false, profile.counts))
+        if profile.has_dates:
+            return all(map(is_set, profile.counts)) and consists_of(" ".join(words), known.TITLE_FILLERS)
         if not known.VERSION_TITLE_WORDS.isdisjoint(words):
             return len(profile.counts) == 1
-        # A participle, as in `closed_at`, reports an event, which may have happened to all rows.
+        # A participle, as in `replaced_by`, reports an event, which may have happened to all rows.
         has_event = any(word.endswith(("ed", "iert")) and word not in known.DESCRIPTIVE_TITLE_WORDS for word in words)
         return profile.is_data and not has_event
 
@@ -409,11 +440,18 @@ class _ColumnCheck:
                 evidence.add(block, amounts, self._list_accounts(block))
         return balances
 
-    def _drop_proven(self, title: str, doubt: _Doubt, balances: Iterable[BalanceEvidence]) -> list[str]:
+    def _drop_proven(self, title: str, doubt: _Doubt, balances: Sequence[BalanceEvidence]) -> list[str]:
         """Return the doubtful values that neither the accounts, the signs nor a running balance prove harmless."""
         tallies, table = self._tallies[title], self._table
+        is_balanced = any(evidence.confirms_all_rows for evidence in balances)
         if doubt.subject is _Subject.CURRENCY:
+            # One balance that adds up the rows of several currencies shows that their amounts have been converted.
+            is_overruled = table.states_currency and title != table.currency_title and not table.account_titles
+            if is_balanced and is_overruled and len(doubt.values) < len(tallies):
+                return []
             return [value for value in doubt.values if not table.read_currencies or tallies[value].foreign_rows]
+        if is_balanced and len(tallies) > CATEGORIES_MAX:
+            return []
         confirmed = {value for evidence in balances for value in evidence.list_confirmed(title)}
         values = [value for value in doubt.values if value not in confirmed]
         if doubt.subject is _Subject.STATUS or table.direction is not Direction.SIGN:
@@ -424,24 +462,24 @@ class _ColumnCheck:
 
     def _is_explained_by_sign(self, value: str, tally: ValueTally) -> bool:
         """Return whether a value names a side or a kind of payment that agrees with the signs of its rows."""
-        if sign := _get_sign(value):
+        if sign := find_sign(value):
             return not tally.positives if sign < 0 else bool(self._positives) or not tally.negatives
-        if _consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS):
+        if consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS):
             are_others_positive = self._positives - tally.positives > self._negatives - tally.negatives
             return bool(self._negatives) and not (tally.positives if are_others_positive else tally.negatives)
-        return bool(self._negatives) and _consists_of(value, known.PAYMENT_WORDS)
+        return bool(self._negatives) and consists_of(value, known.PAYMENT_WORDS)
 
     def _repeats_signs(self, tallies: Mapping[str, ValueTally]) -> bool:
         """Return whether a column has one value for all positive amounts, and another for all negative amounts."""
         signs = {value: bool(tally.positives) - bool(tally.negatives) for value, tally in tallies.items()}
-        if sorted(signs.values()) != [-1, 1] or any(_get_sign(value) == -sign for value, sign in signs.items()):
+        if sorted(signs.values()) != [-1, 1] or any(find_sign(value) == -sign for value, sign in signs.items()):
             return False
-        return any(map(_get_sign, signs)) or min(tally.rows for tally in tallies.values()) >= SIGN_ROWS_MIN
+        return any(map(find_sign, signs)) or min(tally.rows for tally in tallies.values()) >= SIGN_ROWS_MIN
 
     def _describe_first(self, title: str, doubt: _Doubt) -> str:
         """Name the line of the rarest undecided value, which is the likeliest to be an exception."""
         tallies, name = self._tallies[title], self._get_name(title)
-        value = min(doubt.values, key=lambda value: (tallies[value].rows, _get_sign(value) > 0, not is_set(value)))
+        value = min(doubt.values, key=lambda value: (tallies[value].rows, find_sign(value) > 0, not is_set(value)))
         line = tallies[value].first_line
         if doubt.subject is _Subject.CURRENCY:
             own = " or ".join(self._table.currencies)
@@ -476,14 +514,18 @@ class _ColumnCheck:
             states = ", ".join(f'{quote_toml(value, is_key=True)} = "?"' for value in counts)
             yield '# If the column gives the state, write "open", "frozen", "blocked" or "closed" for each "?":'
             yield f"status = {{ column = {quote_toml(title)}, values = {{ {states} }} }}"
-        unset = [value for value in doubt.values if not is_set(value)]
-        is_flag = unset and all(
-            _is_set_flag(value) or len(counts) > CATEGORIES_MAX for value in values if is_set(value)
+        profile, unset = self._profiles[title], [value for value in counts if not is_set(value)]
+        # A list of dates or ids fits no later file. An unknown flag gets lists, because `true` may mean good.
+        has_events = any(map(is_set, values)) and (
+            profile.has_dates
+            or _names_exception(self._get_name(title))
+            or (unset and (len(counts) > CATEGORIES_MAX or profile.has_amounts))
         )
-        if doubt.subject is _Subject.OTHER and is_flag and len(unset) < len(doubt.values):
+        if doubt.subject is _Subject.OTHER and has_events:
             yield f"{format_rule('skip', title)}  # to leave out the rows in which the column is set"
             yield f"{format_rule('keep', title)}  # or this line, to book all rows"
-            yield f"# To leave out the other rows, write the second line and {format_list('skip', unset)}"
+            if unset:
+                yield f"# To leave out the other rows, write the second line and {format_list('skip', unset)}"
             return
         yield f"{format_list('skip', values)}  # list only the values whose rows must be left out"
         if doubt.subject is _Subject.CURRENCY:
@@ -493,15 +535,17 @@ class _ColumnCheck:
         if doubt.subject is _Subject.OTHER:
             yield f"# If the column only describes the rows, write {format_rule('keep', title)}"
         can_turn = table.direction in (Direction.SIGN, Direction.ACCOUNTS) and table.kind is not RowKind.ACCOUNTS
-        if any(_consists_of(value, known.MINOR_TITLE_WORDS) for value in values):
+        if any(consists_of(value, known.MINOR_TITLE_WORDS) for value in values):
             yield from (
                 f"{amount.minor_line}  # needed too, for minor units"
                 for amount in table.amount_titles
                 if amount.minor_line
             )
         elif doubt.subject is _Subject.OTHER and can_turn and len(counts) <= _STATUSES_MAX and "" not in counts:
-            sides = {-1: "debit", 0: "?", 1: "credit"}
-            pairs = (f'{quote_toml(value, is_key=True)} = "{sides[_get_sign(value)]}"' for value in counts)
+            # Between two accounts, a word such as `deposit` does not say whether they are listed in the right order.
+            sides = {-1: "debit", 0: "?", 1: "credit"} if table.direction is Direction.SIGN else {}
+            names = {value: sides.get(find_sign(value), "?") for value in counts}
+            pairs = (f'{quote_toml(value, is_key=True)} = "{name}"' for value, name in names.items())
             yield '# If the column gives the direction, write this instead, with "debit" or "credit" for each "?":'
             yield from table.side_lines
             yield f"side = {{ column = {quote_toml(title)}, values = {{ {', '.join(pairs)} }} }}"

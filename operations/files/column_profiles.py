@@ -2,20 +2,27 @@
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from operations.files.cell_kinds import CellKind, classify_cell, is_set, is_true, list_unset
 from operations.files.currencies import names_currency
+from operations.files.dates import is_epoch_time
 
 VALUES_MAX: Final = 1000
-"""The number of distinct values that are counted per column."""
+"""The number of distinct values that are counted per column, and of further values that differ in more than digits."""
 CATEGORIES_MAX: Final = 24
-"""A column with more distinct values than this holds data, such as names, unless one value fills most rows."""
-_IDENTIFIER: Final = re.compile(r"\S+@\S+|(?=(?:\D*\d){3}).{6,}|\d{1,2}:\d\d.*|\d{5}")
-_NAME: Final = re.compile(r"\S+(?: \S+){2,}|[^\Wa-z\d][^\W\dA-Z]+,? [^\Wa-z\d][^\W\dA-Z]+")
+"""More distinct numbers than this are no status codes, unless one of them fills most rows."""
+_NUMBERED_ID: Final = re.compile(r"(?=(?:\D*\d){3}).{6,}|\d{1,2}:\d\d.*|\d{5}")
+_WORDLESS_ID: Final = re.compile(
+    r"\S+@\S+|[A-Z]{2}\d\d[A-Z\d ]{11,38}|[\da-fA-F-]{16,}"
+    r"|(?:[a-z]{2,4}_)?(?=(?:[a-zA-Z]*\d+[a-zA-Z]){2})[a-zA-Z\d]{8,}"
+)
+"""Matches an email address, an IBAN or a random token, whose letters spell no word about the row."""
+_PREFIX_LETTERS_MAX: Final = 3
+_WITHOUT_DIGITS: Final = str.maketrans("", "", "0123456789")
 _CONTRADICTION_WEIGHT: Final = 20
 """The number of confirming rows that outweigh a contradicting row, which rows out of order can produce by chance."""
 _SAMPLE_ROWS_MIN: Final = 3
@@ -34,16 +41,30 @@ class ColumnProfile:
 
     def __init__(self) -> None:
         self.counts, self.row_count, self._has_unset = Counter[str](), 0, False
+        self._wordings = set[str]()
+        """The values without their digits, so that `Failed 10:00` is counted after a thousand of `Settled 09:59`."""
 
     def add(self, cells: Sequence[str]) -> None:
         """Count the next cells."""
         self.row_count += len(cells)
         counts = Counter(cells)
         if not self.is_complete:
-            new_values = () if self._has_unset else list_unset(counts)
+            new_values = [] if self._has_unset else list_unset(counts)
             self._has_unset |= bool(new_values)
+            new_values += self._list_new_wordings(counts)
             counts = Counter({value: counts[value] for value in (counts.keys() & self.counts.keys()).union(new_values)})
         self.counts.update(counts)
+
+    def _list_new_wordings(self, values: Collection[str]) -> list[str]:
+        """Return one value for each wording that has not occurred since the column became incomplete."""
+        if len(self._wordings) >= VALUES_MAX:
+            return []
+        if self._wordings.issuperset("\0".join(values).translate(_WITHOUT_DIGITS).split("\0")):
+            return []
+        examples = {value.translate(_WITHOUT_DIGITS): value for value in values}
+        new_values = [value for wording, value in examples.items() if wording not in self._wordings]
+        self._wordings.update(examples)
+        return new_values
 
     @property
     def is_complete(self) -> bool:
@@ -63,25 +84,40 @@ class ColumnProfile:
         return 0 < len(set_values) < len(self.counts) and all(map(is_true, set_values))
 
     @property
-    def is_data(self) -> bool:
-        """Whether every row has a value of its own, such as an id, a time or a name, and not one of a few codes.
+    def has_dates(self) -> bool:
+        """Whether all cells that are set are dates, or times since 1970 that fall between 2001 and 2033."""
+        return all(
+            classify_cell(value) is CellKind.DATE or (value.startswith("1") and value[9:] and is_epoch_time(value))
+            for value in filter(is_set, self.counts)
+        )
 
-        A column that is set in only some rows is no data, because it singles those rows out, as `deleted_at` does.
+    @property
+    def has_words(self) -> bool:
+        """Whether the cells have other letters than those of random ids, or than one short prefix for all rows."""
+        values = (value for value in self.counts if is_set(value) and not _WORDLESS_ID.fullmatch(value))
+        letters = {"".join(filter(str.isalpha, value)) for value in values}
+        return len(letters) > 1 or any(len(prefix) > _PREFIX_LETTERS_MAX for prefix in letters)
+
+    @property
+    def is_data(self) -> bool:
+        """Whether every row has an id or an amount, and not one of a few codes.
+
+        Words are no data, because they can report an outcome. Dates are none, because they can report a cancellation.
+        A column that is set in only some rows is none, because it singles those rows out, as `replaced_by` does.
         """
         values = list(self.counts)
-        if not all(map(is_set, values)):
+        if not all(map(is_set, values)) or self.has_words or self.has_dates:
             return False
         if len(values) > CATEGORIES_MAX:
             return 2 * max(self.counts.values()) <= self.row_count
-        if all(classify_cell(value) in (CellKind.DATE, CellKind.DECIMAL) for value in values):
+        if all(classify_cell(value) is CellKind.DECIMAL for value in values):
             return True
-        if len(values) < self.row_count or not self.row_count:
+        if len(values) < self.row_count:
             return all(sum(map(str.isdigit, value)) >= 8 for value in values)
-        if all(map(_IDENTIFIER.fullmatch, values)):
+        if all(_NUMBERED_ID.fullmatch(value) or _WORDLESS_ID.fullmatch(value) for value in values):
             return True
         numbers = sorted(int(value) for value in values if value.isdecimal() and len(value) < 10)
-        is_counter = len(numbers) == len(values) and numbers[-1] - numbers[0] == len(numbers) - 1
-        return len(values) >= _SAMPLE_ROWS_MIN and (is_counter or all(map(_NAME.fullmatch, values)))
+        return len(numbers) == len(values) >= _SAMPLE_ROWS_MIN and numbers[-1] - numbers[0] == len(numbers) - 1
 
 
 @dataclass(slots=True)
@@ -167,6 +203,11 @@ class BalanceEvidence:
         confirmed, reversed_rows = max(fits, key=lambda counts: (sum(counts), counts[0]))
         is_balance = 3 * (confirmed + reversed_rows) >= self._row_count
         return reversed_rows if is_balance and _CONTRADICTION_WEIGHT * reversed_rows >= confirmed else 0
+
+    @property
+    def confirms_all_rows(self) -> bool:
+        """Whether at least two rows changed the balance by their amounts, as did all but each account's oldest row."""
+        return max(self._confirmed_rows) >= max(2, self._row_count - len(self._first_cells))
 
     def list_confirmed(self, title: str) -> set[str]:
         """Return the confirmed values of a column, which are none unless the balance fits a third of all rows.

@@ -112,14 +112,17 @@ def list_header_candidates(text: FileText, dialect: CsvDialect) -> Iterator[Head
             yield HeaderRow(separator, index, row, list(filter(any, rows[index + 1 :])), dialect)
 
 
+def read_heading(text: FileText, header: HeaderRow) -> list[str]:
+    """Return the lines above the header row."""
+    return [line.strip(f'{header.separator}" \r\n') for line in islice(split_into_lines(text), header.number)]
+
+
 def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> bool:
     """Return whether the text above the header row names this currency.
 
     Raise `MatchingError` if it names only others.
     """
-    named_currencies = CURRENCIES.intersection(
-        HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number)))
-    )
+    named_currencies = CURRENCIES.intersection(HEADING_CURRENCY.findall("\n".join(read_heading(text, header))))
     if named_currencies and currency.upper() not in named_currencies:
         raise MatchingError(
             f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}: "

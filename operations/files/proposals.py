@@ -15,7 +15,7 @@ from operations.files.cell_kinds import CellKind, classify_cell
 from operations.files.csv_tables import SIGN_BY_SIDE, HeaderRow, quote_toml
 from operations.files.currencies import is_currency
 from operations.files.dates import is_epoch_time
-from operations.files.vocabulary import MINOR_TITLE_WORDS, split_words
+from operations.files.vocabulary import MINOR_TITLE_WORDS, find_sign, split_words
 
 PLACEHOLDER: Final = "?"
 _BALANCE_COLUMNS_MAX: Final = 12
@@ -64,7 +64,7 @@ class Role(Enum):
     DESCRIPTION = (
         "description, transaction description, details, narrative, narration, memo, text, purpose, particulars, "
         "verwendungszweck, buchungstext, beschreibung, libellé, concepto, descripción, causale, descrizione, "
-        "descrição, omschrijving, mededelingen, opis, tytuł, popis"
+        "descrição, omschrijving, mededelingen, opis, tytuł, popis, beskrivning, beskrivelse"
     )
     CURRENCY = "currency, currency code, ccy, währung, devise, moneda"
 
@@ -180,27 +180,38 @@ class Proposal:
 
     def add_side(self, amount_title: str) -> None:
         """Map the only column that names both sides, if the amounts have no signs."""
-        titles = [
-            title
-            for title in self.list_unused()
-            if {SIGN_BY_SIDE.get(cell.lower()) for cell in self._samples[title]} == {-1, 1}
-        ]
-        if len(titles) == 1 and min(self._parse_numbers(amount_title), default=-1) >= 0:
+        titles = [title for title in self.list_unused() if set(map(find_sign, self._samples[title])) == {-1, 1}]
+        if len(titles) != 1 or not self.is_unsigned(amount_title):
+            return
+        cells = dict.fromkeys(self._samples[titles[0]])
+        if all(cell.lower() in SIGN_BY_SIDE for cell in cells):
             self.add("side", titles)
+            return
+        sides = {cell: "credit" if find_sign(cell) > 0 else "debit" for cell in cells}
+        values = ", ".join(f'{quote_toml(cell, is_key=True)} = "{side}"' for cell, side in sides.items())
+        self.add_line(f"side = {{ column = {quote_toml(titles[0])}, values = {{ {values} }} }}", titles)
+
+    def is_unsigned(self, title: str) -> bool:
+        """Return whether a column has only numbers, of which none is negative."""
+        return min(self._parse_numbers(title), default=-1) >= 0
+
+    def has_field(self, field: str) -> bool:
+        """Return whether a line maps the field."""
+        return any(line.startswith(f"{field} = ") for line in self.lines)
 
     def list_numbers(self) -> list[str]:
         """Return the unused columns of numbers, starting with those that have decimals."""
         titles = [title for title in self.list_unused() if self._parse_numbers(title)]
         return sorted(titles, key=lambda title: all(map(str.isdecimal, self._samples[title])))
 
-    def list_prose(self) -> list[str]:
-        """Return the unused columns in which all rows differ, and most rows have several words."""
+    def list_texts(self) -> list[str]:
+        """Return the unused columns of words in which most rows differ."""
         return [
             title
-            for title, cells in self._samples.items()
-            if title not in self._used
-            and len(set(cells)) == len(cells) > 2
-            and 2 * sum(len(split_words(cell)) > 1 for cell in cells) > len(cells)
+            for title in self.list_unused()
+            if 2 * len(set(cells := self._samples[title])) > len(cells)
+            and all(classify_cell(cell) is CellKind.TEXT and not is_currency(cell) for cell in cells)
+            and cells
         ]
 
     def _parse_numbers(self, title: str) -> list[int]:

@@ -6,8 +6,11 @@ cannot mean that a row failed, was withdrawn, or moved its money the other way.
 
 import re
 import unicodedata
+from collections.abc import Collection
 from enum import Enum
 from typing import Final
+
+from operations.files.csv_tables import SIGN_BY_SIDE
 
 
 def split_words(text: str) -> list[str]:
@@ -17,8 +20,26 @@ def split_words(text: str) -> list[str]:
     return re.findall(r"[^\W\d_]+", plain.casefold())
 
 
+def consists_of(text: str, words: Collection[str], fillers: Collection[str] = ()) -> bool:
+    """Return whether a text has one of the `words`, and otherwise only `fillers`."""
+    own_words = [word for word in split_words(text) if word in words or word not in fillers]
+    return bool(own_words) and all(word in words for word in own_words)
+
+
+def find_sign(cell: str) -> int:
+    """Return 1 or -1 if a cell names a direction, as `CR` and `Money out` do, and otherwise 0."""
+    direction = " ".join(word for word in cell.lower().split() if word not in ("money", "paid", "payment", "transfer"))
+    return SIGN_BY_SIDE.get(direction) or _SIGN_BY_DIRECTION.get(direction, 0)
+
+
 def _parse_words(text: str) -> frozenset[str]:
     return frozenset(word for part in text.split() for word in split_words(part))
+
+
+_SIGN_BY_DIRECTION: Final = {
+    **dict.fromkeys(("income", "incoming", "inflow", "einnahme", "eingang"), 1),
+    **dict.fromkeys(("expense", "expenses", "outgoing", "outflow", "ausgabe", "ausgang"), -1),
+}
 
 
 class RowKind(Enum):
@@ -39,7 +60,7 @@ eseguito eseguita contabilizzato completato realizado realizada completado conta
 uitgevoerd bokförd
 """)
 """The statuses that only a payment that has moved its money can have."""
-_VALID_WORDS: Final = "ok okay active valid normal aktiv actif activo attivo"
+_VALID_WORDS: Final = "ok okay active live livemode valid normal aktiv actif activo attivo"
 HARMLESS_STATUSES: Final = {
     RowKind.PAYMENTS: SETTLED_WORDS | _parse_words(f"{_VALID_WORDS} book done paid final captured confirmed bezahlt"),
     RowKind.PAYROLL: _parse_words(f"{_VALID_WORDS} approved ready pay payable due freigegeben genehmigt validé"),
@@ -54,27 +75,29 @@ STATUS_TITLE_WORDS: Final = _parse_words("status state statut état estado stato
 
 DESCRIPTIVE_TITLE_WORDS: Final = _parse_words("""
 note notes memo comment comments remark remarks description desc descr details detail narrative narration text message
-purpose subject particulars label labels tag tags title info information reference references ref invoice order
-receipt cheque check mandate symbol slip document doc voucher batch file sequence seq line row index position uuid
-guid key hash trace correlation request session idempotency external channel method medium rail scheme network gateway
-provider processor platform device terminal app browser ip source origin system card brand mcc category subcategory
-branch office store shop site location region district area country city town street address zip postal postcode zone
-timezone department dept division team cost center centre project campaign product plan tier segment sku item quantity
-qty name firstname lastname surname nickname payee payer beneficiary recipient sender receiver counterparty party
-partner merchant vendor supplier customer client member owner holder user username employee emp staff personnel worker
-manager agent teller cashier clerk operator author contact email mail phone mobile tel company employer organization
-organisation org entity tenant bank iban bic swift sort routing account acct job role grade gender birth dob language
-locale nationality marital created creation updated modified entered imported exported inserted opened hire hired date
-datetime time timestamp day week month quarter year period frequency value balance bal amount gross net fee fees tax
-vat rate fx exchange hours days salary wage bonus overtime deductions pension insurance url who notiz bemerkung
-kommentar beschreibung verwendungszweck buchungstext referenz kundenreferenz mandatsreferenz gläubiger beleg
-belegnummer kanal filiale kategorie abteilung kostenstelle vorname nachname empfänger auftraggeber begünstigter
-zahlungspflichtiger zahlungsempfänger mitarbeiter personalnummer kunde konto kontonummer auftragskonto blz datum
-buchungstag buchungsdatum wertstellung valuta valutadatum uhrzeit monat saldo kontostand betrag brutto netto steuer
-gebühr libellé commentaire catégorie canal agence nom prénom compte solde montant valeur concepto descripción nota
-notas referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo descrição
-omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek glaeubiger
-beguenstigter empfaenger zahlungsempfaenger sammlerreferenz
+purpose subject particulars title info information reference references ref invoice order receipt cheque check mandate
+symbol slip document doc voucher batch file sequence seq line row index position uuid guid key hash trace correlation
+request session idempotency external device terminal app browser ip card brand mcc branch office store shop site
+location region district area country city town street address zip postal postcode zone timezone department dept
+division team cost center centre project campaign product plan tier segment sku item quantity qty name firstname
+lastname surname nickname payee payer beneficiary recipient sender receiver counterparty party partner merchant vendor
+supplier customer client member owner holder user username employee emp staff personnel worker manager agent teller
+cashier clerk operator author contact email mail phone mobile tel company employer organization organisation org entity
+tenant bank iban bic swift sort routing account acct job role grade gender birth dob language locale nationality marital
+created creation updated modified entered imported exported inserted opened hire hired date datetime time timestamp day
+week month quarter year period frequency value balance bal amount gross net fee fees tax vat rate fx exchange hours days
+salary wage bonus overtime deductions pension insurance url who notiz bemerkung kommentar beschreibung verwendungszweck
+buchungstext referenz kundenreferenz mandatsreferenz gläubiger beleg belegnummer filiale abteilung kostenstelle vorname
+nachname empfänger auftraggeber begünstigter zahlungspflichtiger zahlungsempfänger mitarbeiter personalnummer kunde
+konto kontonummer auftragskonto blz datum buchungstag buchungsdatum wertstellung valuta valutadatum uhrzeit monat saldo
+kontostand betrag brutto netto steuer gebühr libellé commentaire agence nom prénom compte solde montant valeur concepto
+descripción nota notas referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo
+descrição omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek
+glaeubiger beguenstigter empfaenger zahlungsempfaenger sammlerreferenz started initiated settlement discount afdeling
+vestiging opmerking opmerkingen functie medewerker kostenplaats kenmerk rentedatum boekdatum standort niederlassung
+funktion eintritt département établissement poste salarié departamento empleado puesto reparto filial sede dział oddział
+uwagi avdelning avdeling beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum
+bokföringsdag
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""
@@ -84,10 +107,23 @@ first last middle full pay running counter
 """)
 """The words that may accompany a descriptive word in a title. Single letters may too."""
 ID_TITLE_WORDS: Final = _parse_words("id no nr num number payment transaction txn tx trans transfer entry")
-KIND_TITLE_WORDS: Final = _parse_words("type kind class category typ art tipo kontoart")
+KIND_TITLE_WORDS: Final = _parse_words("""
+type kind class category subcategory label labels tag tags channel method medium rail scheme network gateway provider
+processor platform source origin system typ art tipo kontoart kanal kategorie catégorie canal
+""")
+"""The words of titles whose columns classify rows. A class can be `sandbox` or `Cancelled`, so values must be known."""
+WORDING_TITLE_WORDS: Final = _parse_words("name description desc text message info detail details")
+"""The descriptive words that do not say what a column is about, as in `category_name`."""
+ACCOUNT_TITLE_WORDS: Final = KIND_TITLE_WORDS | _parse_words("risk rating score industry sector occupation")
+"""The further words of titles whose columns only describe an account."""
+EXCEPTION_TITLE_WORDS: Final = _parse_words("""
+test sandbox deleted removed void voided cancelled canceled cancellation reversed reversal refunded refund returned
+failed failure error rejected declined disputed duplicate archived blocked frozen closed storniert storno gelöscht
+""")
+"""The words of titles under which "no" is known as the harmless answer."""
 VERSION_TITLE_WORDS: Final = _parse_words("version ver revision rev")
 ORIGINAL_TITLE_WORDS: Final = _parse_words(
-    "original orig foreign fx instructed presentment fremdwährung originalwährung"
+    "original orig foreign fx instructed presentment fremdwährung originalwährung ursprungswährung origine originale"
 )
 """The words that mark a currency as that of a purchase abroad, and not that of the booked amount."""
 BALANCE_TITLE_WORDS: Final = _parse_words("balance bal saldo solde kontostand zůstatek guthaben")
@@ -106,12 +142,21 @@ montante bedrag kwota belopp beløb beløp částka
 MINOR_TITLE_WORDS: Final = _parse_words(
     "cent cents minor pence pennies centimes centavos rappen öre øre paise kobo subunits"
 )
-MULTIPLE_TITLE_WORDS: Final = _parse_words("thousand thousands million millions tsd mio teur keur kusd micros millis")
+MULTIPLE_TITLE_WORDS: Final = _parse_words(
+    "k thousand thousands million millions tsd tausend mio teur keur kusd milliers miles micros millis"
+)
 """The words of titles under which even numbers with decimals are not in major units."""
+HEADING_AMOUNT_WORDS: Final = _parse_words("amounts figures values beträge angaben werte montants importes bedragen")
+"""The words with which a line above the header speaks of all amounts."""
+HEADING_FILLERS: Final = _parse_words("all are shown stated expressed currency unit units alle sind tous les sont en")
 
-CHANNEL_WORDS: Final = _parse_words("""
-web online internet app mobile ios android api pos atm branch teller counter phone ussd sms kiosk ecommerce card cash
-cheque wire ach sepa swift bacs chaps fps pix upi bank visa mastercard amex paypal contactless
+_TRANSFER_CHANNEL_WORDS: Final = _parse_words("""
+web online internet app mobile ios android api branch phone partner shop store wire ach sepa swift bacs chaps fps pix
+upi bank bankieren
+""")
+CHANNEL_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
+pos atm teller counter ussd sms kiosk ecommerce card cash cheque visa mastercard amex paypal contactless stripe adyen
+ideal geldautomaat
 """)
 """The values that say only how a payment was made."""
 PAYMENT_WORDS: Final = CHANNEL_WORDS | _parse_words("""
@@ -119,17 +164,20 @@ payment transfer purchase sale fee fees charge interest salary payroll wage rent
 withdrawal topup top up payout direct debit credit standing order bill internal external incoming outgoing instant
 domestic international cashback bonus loan repayment subscription invoice income expense p lastschrift gutschrift
 überweisung dauerauftrag kartenzahlung entgelt zinsen gehalt virement prélèvement carte transferencia bonifico
-ueberweisung folgelastschrift overschrijving incasso betaalautomaat
+ueberweisung folgelastschrift overschrijving incasso betaalautomaat verzamelbetaling storting diversen ba ov gt ic id gm
+vz dv dd so fpi fpo bgc tfr chq sales food groceries dining restaurants housing utilities bills transport travel fuel
+shopping clothing entertainment health insurance education gift gifts savings services supplies software marketing
+office household leisure taxes expenses transfers payments general other and miete lebensmittel versicherung sonstiges
 """)
-"""The values that name a kind of payment. They are harmless only if something else gives each row's direction."""
+"""The values that name a kind of payment or its purpose. They are harmless only if the direction is given elsewhere."""
 REFUND_WORDS: Final = _parse_words(
     "refund reversal return chargeback erstattung rückerstattung remboursement reembolso"
 )
-PAY_WORDS: Final = CHANNEL_WORDS | _parse_words("""
+PAY_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
 salary wage wages bonus overtime commission expenses allowance pension regular monthly weekly hourly employee
-contractor full part time permanent payment transfer gehalt lohn salaire
+contractor full part time permanent payment transfer direct deposit gehalt lohn salaire überweisung virement
 """)
-"""The values that name a kind of pay."""
+"""The values that name a kind of pay that is made by transfer. Pay in cash or by cheque would be made twice."""
 WITHHOLDING_NOTES: Final = frozenset(
     {
         *("on hold", "do not pay", "cancelled", "canceled", "rejected", "blocked", "deleted", "voided"),

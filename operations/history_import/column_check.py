@@ -14,6 +14,7 @@ from operations.history_import.rows import CACHED_ACCOUNTS_MAX, AccountDirectory
 from operations.history_import.tables import Chunk, FileFormats, Table
 
 _TEXT_FIELDS = ("description", "reference", "name")
+_OVERRULED_FIELDS = ("status", "expires_at")
 _ROW_KINDS = {FileKind.ACCOUNTS: RowKind.ACCOUNTS, FileKind.HOLDS: RowKind.HOLDS}
 _AMOUNT_FIELDS = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}
 
@@ -45,8 +46,8 @@ class _TableView:
     def build(self) -> CheckedTable:
         table, layout, sources = self._table, self._layout, self._layout.sources
         text_titles, understood_titles = set[str](), set[str]()
-        if "status" in sources and not sources["status"].titles:  # A fixed status overrules the file's own column.
-            understood_titles.add("status")
+        # A fixed status or deadline overrules the file's own column.
+        understood_titles.update(field for field in _OVERRULED_FIELDS if field in sources and not sources[field].titles)
         has_own_sides = layout.has_two_amounts or self._account_field == "debit"
         for field, source in sources.items():
             if field == "side" and has_own_sides:  # The import does not apply this field to such rows.
@@ -77,6 +78,7 @@ class _TableView:
             account_titles=sources["account"].titles if "account" in sources else (),
             side_lines=list(self._list_side_lines()) if direction is Direction.ACCOUNTS else (),
             names=table.names,
+            heading=table.read_heading(),
         )
 
     def _choose_direction(self) -> Direction:
@@ -89,7 +91,7 @@ class _TableView:
         return Direction.SIDE if "reverses" in layout.sources else Direction.ACCOUNTS
 
     def _list_side_lines(self) -> Iterator[str]:
-        yield '# The side "debit" books a row from `debit` to `credit`, and the side "credit" turns it around.'
+        yield '# Write "debit" if the row already lists its payer under `debit`. "credit" turns a row around.'
         for field, side in (("account", "debit"), ("counterparty", "credit")):
             if source := self._layout.sources.get(side):
                 yield f"{field} = {quote_toml(source.column)}  # in place of `{side}`"

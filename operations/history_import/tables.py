@@ -15,6 +15,7 @@ from operations.files.csv_tables import (
     HeaderRow,
     SplitAmountDetector,
     list_header_candidates,
+    read_heading,
     require_heading_currency,
 )
 from operations.files.decoding import decode_file
@@ -178,6 +179,10 @@ class Table:
         """Yield the line number and one field of each row."""
         for chunk in self.read_chunks(lambda _: None, LineTally()):
             yield from zip(chunk.lines, chunk.read(field), strict=True)
+
+    def read_heading(self) -> list[str]:
+        """Return the lines above the header."""
+        return [] if self._parquet else read_heading(self._text, self._header)
 
     def require_currency(self, currency: str) -> None:
         """Refuse a file whose text above the header names only other currencies."""

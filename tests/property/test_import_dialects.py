@@ -85,9 +85,12 @@ def add_columns(generator: random.Random, payments: list[Payment]) -> ExtraColum
             ([""], times),
             (["9999-12-31"], times),
             (["EUR"], ["KES", "USD"]),
+            ([f"{words[0]} auth {8100 + number}" for number in range(60)], [f"{words[1]} ref 8099"]),
             (["Booked and paid out"], ["Sent back by the bank"]),
         )
     )
+    if generator.random() < 0.2:
+        title, good, bad = generator.choice(("category", "payment_method", "source")), ["web", "card"], words
     harmless = generator.sample(sorted(HARMLESS_COLUMNS), generator.randint(0, 3))
     rows, has_other_rows = [(payment, generator.choice(good)) for payment in payments], generator.random() < 0.8
     for number in range(generator.randint(1, 9) * has_other_rows):

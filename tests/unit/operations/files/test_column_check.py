@@ -94,6 +94,22 @@ def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, t
         ("type", ["payment", "refund"]),
         ("channel", ["posted", "expired"]),
         ("", ["", "x"]),
+        ("Freigabe", ["Von HR freigegeben", "Wartet auf Freigabe", "Vom Leiter abgelehnt"]),
+        (
+            "processor_response",
+            [f"{'Approved auth' if number else 'Declined ref'} 81{number:02}" for number in range(30)],
+        ),
+        ("processor_message", ["Approved auth 8100", "Declined ref 8101"]),
+        ("Vastaus", ["OK-8100", "NOK-8101", "OK-8102"]),
+        ("status", [f"ok {number}" for number in range(9000)] + ["failed 9000"]),
+        ("category", ["Salary", "Cancelled"]),
+        ("Category name", ["Salary", "Storno"]),
+        ("channel", ["web", "sandbox"]),
+        ("livemode", ["false", "false"]),
+        ("tuotanto", ["false", "false"]),
+        ("sztornó_dátuma", ["2026-04-10", "2026-04-11"]),
+        ("peruttu", ["1775815200", "1775901600"]),
+        ("reversal_id", ["R-100234", "R-100871"]),
         ("category", ["sale", "Refund"]),
         ("Salary", ["yes", "no"]),
         ("replaced_by", ["", "TX-1000234"]),
@@ -110,20 +126,103 @@ def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None
     columns = {
         "Notes": ("", "call Bo", "ok"),
         "Channel": ("partner", "partner", "shop"),
-        "via": ("web", "ATM", "web"),
+        "via": ("web", "App", "web"),
         "Cost center": ("10", "10", "20"),
         "is_test": ("false", "false", "false"),
         "deleted_at": ("", "", ""),
         "is_active": ("1", "1", "1"),
         "version": ("1", "1", "1"),
         "Měna": ("EUR", "€", "eur"),
+        "Afdeling": ("IT", "Verkoop", "IT"),
+        "Tilinumero": ("NL91ABNA0417164300", "DE89370400440532013000", "NL20INGB0001234567"),
         "Original currency": ("USD", "", ""),
-        "Kirjattu": ("2024-03-14 10:00", "2024-03-14 11:00", "2024-03-14 11:00"),
+        "Started date": ("2024-03-14 10:00", "2024-03-14 11:00", "2024-03-14 11:00"),
         "Arkistotunnus": ("A-100234", "A-100871", "A-100902"),
-        "Saaja": ("Ann Berg", "Bo Lund", "Oy Kala ja Liha"),
+        "Payee": ("Ann Berg", "Bo Lund", "Oy Kala ja Liha"),
     }
     text = build_file(";".join(columns), list(map(";".join, zip(*columns.values(), strict=True))))
     assert read(tmp_path, text) == [100, 200, 300]
+
+
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [
+        ("Category", ["Salary", "Deduction"]),
+        ("Payment method", ["Bank transfer", "Cash"]),
+        ("Payment method", ["SEPA", "Cheque"]),
+        ("Paid on", ["2026-12-18", "2026-12-19"]),
+    ],
+)
+def test_payroll_stops_at_lines_that_are_not_to_be_paid_by_transfer(tmp_path: Path, title: str, cells) -> None:
+    assert f"{cells[1]!r} under {title!r}" in refuse(read_payments, tmp_path, build_file(title, cells[1:]))
+    assert read_payments(
+        tmp_path, build_file(title, cells), f'skip."{title}" = {cells[1:]}\nkeep."{title}" = true'
+    ) == [100]
+
+
+@ALL_READERS
+@pytest.mark.parametrize(
+    "heading", ["All amounts in thousands", "Figures in lakhs", "Unit: TEUR", "Statement (in 000s)"]
+)
+def test_heading_that_gives_a_unit_is_refused(tmp_path: Path, read: Reader, heading: str) -> None:
+    text = build_file("note", [""])
+    output = refuse(read, tmp_path, f"{heading}\n{text}")
+    assert repr(heading) in output
+    assert read(tmp_path, f"{heading}\n{text}", find_line(output, "keep")) == [100]
+    assert read(tmp_path, f"Thousand Oaks Ltd\nLimit 5,000\nAll amounts in EUR\n{text}") == [100]
+
+
+def test_advice_fits_the_contents_of_the_column(tmp_path: Path) -> None:
+    output = refuse(
+        read_payments, tmp_path, build_file("note", [""], (), "Pay (thousands)"), 'amount = "Pay (thousands)"'
+    )
+    assert "Write the full amounts" in output and "minor" not in output
+    output = refuse(read_history, tmp_path, build_file("deleted_at", ["2026-04-10", "2026-04-11"]))
+    assert "skip.deleted_at = true" in output and "side =" not in output
+    text = build_file("livemode", ["true", "false"])
+    assert read_history(tmp_path, text, find_line(refuse(read_history, tmp_path, text), "skip")) == [100]
+    assert "skip.tuotanto = true" not in refuse(read_history, tmp_path, build_file("tuotanto", ["true", "false"]))
+    text = "id,date,debit,credit,amount,type\n1,2024-03-04,bank,ann,5,deposit\n2,2024-03-05,bank,ann,2,auth\n"
+    assert 'deposit = "?"' in find_line(refuse(read_history, tmp_path, text), "side =")
+
+
+@pytest.mark.parametrize("cells", [("Income", "Expense"), ("Money in", "Money out")])
+@pytest.mark.parametrize("title", ["Category", "Details"])
+def test_words_for_the_direction_never_leave_expenses_positive(tmp_path: Path, title: str, cells) -> None:
+    text = f"Date,Amount,{title}\n2026-12-16,250.00,{cells[0]}\n2026-12-17,40.00,{cells[1]}\n"
+    assert [line.amount for line in statement_files.read(tmp_path, text)[0].lines] == [25000, -4000]
+    assert repr(cells[1]) in refuse(read_statement, tmp_path, text, f'text = "{title}"')
+    assert "No amount is negative" in refuse(statement_files.read, tmp_path, text.replace(cells[1], "Meno"))
+
+
+def test_harmless_columns_of_old_mappings_need_no_decision(tmp_path: Path) -> None:
+    text = build_file("Af Bij;Code;Mutatiesoort", ["Af;BA;Betaalautomaat", "Bij;GT;Online bankieren"])
+    assert read_statement(tmp_path, text, 'side = "Af Bij"') == [-100, 200]
+    text = build_file("Category", ["Sales", "Groceries"], ["1.00", "-2.00"])
+    assert read_statement(tmp_path, text) == [100, -200]
+    assert import_books(tmp_path / "data", accounts="id,risk_rating\na,Low\nb,High\n", is_dry_run=True).accounts == 2
+
+
+def test_fixed_currency_overrules_only_a_column_of_original_currencies(tmp_path: Path) -> None:
+    rule, rows = 'currency = "EUR"', ["EUR;11.00", "USD;13.00", "GBP;16.00"]
+    for titles in ("Local currency;Local amount", "Currency;Balance"):
+        assert read_statement(tmp_path, build_file(titles, rows), rule) == [100, 200, 300]
+    for titles in ("Currency;Local amount", "Currency;Balance"):
+        assert "is in USD" in refuse(read_statement, tmp_path, build_file(titles, ["EUR;11.00", "USD;2.00"]), rule)
+
+
+def test_proposal_follows_the_running_balance(tmp_path: Path) -> None:
+    text = "Date,Amount,Fee,Balance\n2026-12-16,100.00,0.00,100.00\n2026-12-18,-50.00,1.00,49.00\n"
+    assert 'gross = "Amount"' in refuse(statement_files.read, tmp_path, text)
+    assert 'net = "Amount"' in refuse(statement_files.read, tmp_path, text.replace("49.00", "50.00"))
+    text = "Date;Selite;Amount;Saldo\n2026-12-16;Acme;250,00;250,00\n2026-12-17;ICA;-40,00;210,00\n"
+    assert [line.text for line in statement_files.read(tmp_path, text)[0].lines] == ["Acme", "ICA"]
+    assert "'ICA' under 'Selite'" in refuse(statement_files.read, tmp_path, text.replace("210,00", "250,00"))
+
+
+def test_column_that_marks_pending_rows_counts_as_a_status(tmp_path: Path) -> None:
+    text = "Datum;Betrag;Info\n2026-12-16;-2,50;Umsatz gebucht\n2026-12-17;-1,00;Umsatz vorgemerkt\n"
+    assert "no status column" not in str(statement_files.read(tmp_path, text)[0].skipped_checks)
 
 
 @pytest.mark.parametrize("read", [read_statement, read_payments])
@@ -196,7 +295,7 @@ def test_currency_of_each_row_must_be_that_of_its_account(tmp_path: Path) -> Non
 
 def test_ignored_parquet_columns_may_have_any_type(tmp_path: Path) -> None:
     columns = {"id": [1], "date": ["2024-03-04"], "debit": ["bank"], "credit": ["ann"], "amount": [5]}
-    assert read_history(tmp_path, write_parquet(columns | {"tags": [["a"]], "rate": [1e300]})) == [500]
+    assert read_history(tmp_path, write_parquet(columns | {"notes": [["a"]], "rate": [1e300]})) == [500]
     assert "under 'test'" in refuse(read_history, tmp_path, write_parquet(columns | {"test": [True]}))
 
 
