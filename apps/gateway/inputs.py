@@ -35,6 +35,7 @@ from postingengine import DESTINATIONS_MAX
 TRANSFERS_PER_REQUEST_MAX: Final = 1000
 """Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
 ACCOUNTS_PER_REQUEST_MAX: Final = 1000
+CONDITIONS_MAX: Final = 100
 OTHER_CHAINS_MAX: Final = 15
 """Most further chains in one refund, because each costs a lookup."""
 PAGE_ITEMS_MAX: Final = 1000
@@ -175,6 +176,19 @@ class NewAnnotations(TransferChange, kw_only=True):
     """The keys to remove. They need not exist."""
 
 
+class Condition(Input):
+    """A bound on an account's balance, which is credits minus debits. Send either `at_least` or `at_most`."""
+
+    account: Id
+    """The account. It must be in the ledger of the request's first transfer, and must not be split."""
+    at_least: SignedAmount | None = None
+    """The lowest balance that meets the condition."""
+    at_most: SignedAmount | None = None
+    """The highest balance that meets the condition. With "-0.01", the account must have a debt."""
+    available: bool = False
+    """Whether to subtract the reserved debits from the balance, and to add the overdraft of a `limit` on debits."""
+
+
 class TransferInput(Input, kw_only=True):
     """The fields that every kind of transfer has."""
 
@@ -218,6 +232,8 @@ class NewTransfer(TransferWithAccounts, kw_only=True):
 
     amount: Amount
     """The amount as a decimal string. A JSON number is rejected, because parsers round numbers."""
+    conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
+    """The balances that the request requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
 
 
 class NewHold(NewTransfer, kw_only=True):
@@ -297,6 +313,8 @@ class NewTransfers(Input):
     strict_order: bool = False
     """Give every account's outcomes and statement the order of a batch, which takes longer on several groups. A chain
     always keeps its order."""
+    conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
+    """The balances that a chain requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
 
 
 class DerivedChainInput(TransferInput, kw_only=True):
@@ -305,6 +323,8 @@ class DerivedChainInput(TransferInput, kw_only=True):
     keyed_legs: bool = False
     """Whether every leg gets the placement key of `id`, such as `key:alice~order-17`, so that the payer's group can
     check all ids. A retry must repeat this field."""
+    conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
+    """The balances that the request requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
 
 
 class NewPayment(DerivedChainInput, kw_only=True):

@@ -60,6 +60,8 @@ class Feature(StrEnum):
     """Annotations and redactions of transfers. `draw_features` never turns them on."""
     DESTINATIONS = auto()
     """Payments to several destinations, and their backward refunds. Only `add_lending` turns them on."""
+    CONDITIONS = auto()
+    """Conditions on the balances of accounts that are never split. Only `add_lending` turns them on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -75,7 +77,7 @@ FIRST_CONTROL_SEED: Final = 10_000
 """The first seed with account controls. Lower seeds have none, because tests rely on their histories."""
 FIRST_LENDING_SEED: Final = 60_000
 """The first seed with the features of `_LENDING`, for the same reason."""
-_LENDING: Final = (Feature.DESTINATIONS,)
+_LENDING: Final = (Feature.DESTINATIONS, Feature.CONDITIONS)
 FOCUS_CHANCE: Final = 0.85
 """The probability that the generator uses the focus feature wherever it has the choice."""
 

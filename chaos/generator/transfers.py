@@ -12,7 +12,17 @@ from typing import Any, Final, NamedTuple, Protocol
 from chaos.generator.features import FOCUS_CHANCE, Feature, FeatureSet
 from chaos.generator.limits import AMOUNT_LIMITS, draw_size
 from chaos.generator.operations import Batch, Chain, Leg, Opening, build_request, legs_of
-from postingengine import AMOUNT_ALL, Destination, Flag, Id, Kind, Transfer, legs_to_destinations
+from postingengine import (
+    AMOUNT_ALL,
+    Condition,
+    Destination,
+    Flag,
+    Id,
+    Kind,
+    Transfer,
+    legs_to_destinations,
+    with_conditions,
+)
 
 EXPIRY_PERIOD_S: Final = 1000
 """The unit of generated timeouts. It outlasts all requests of a history, so only `Expire` ends a reservation."""
@@ -146,6 +156,25 @@ class TransferGenerator:
     # Chains.
 
     def _draw_chain(self) -> Chain:
+        legs = self._draw_unconditional_chain()
+        if legs[0].kind == Kind.ADJUST or not self.uses(Feature.CONDITIONS, 0.25):
+            return legs
+        return (*(self._draw_condition(legs[0]) for _ in range(self.rng.choice((1, 1, 2)))), *legs)
+
+    def _draw_condition(self, first_leg: Leg) -> Leg:
+        """Return a condition that an account probably just meets or just misses, as the client builds it."""
+        unsplit_names = self.plain[2:] if Feature.SPLITS in self.features.enabled else self.plain
+        rng, name = self.rng, self.rng.choice(unsplit_names)
+        is_available, is_upper = rng.random() < 0.4, rng.random() < 0.5
+        estimate = self.ledger.estimate_account(name)
+        bound = estimate.available if is_available and self.accounts[name].limit == "debits" else estimate.balance
+        bound += rng.choice((-1, 0, 0, 0, 3)) * (1 if is_upper else -1)
+        condition = Condition(1, None if is_upper else bound, bound if is_upper else None, is_available)
+        leg, _ = with_conditions([condition], [Transfer(2, 3, 1, 1, id=1)])
+        other = first_leg.debit if first_leg.credit == name else first_leg.credit
+        return Leg(Kind.POST, name, other, int(leg.amount), self.new_id(), flags=leg.flags, code=leg.code)
+
+    def _draw_unconditional_chain(self) -> Chain:
         rng = self.rng
         if self.uses(Feature.DESTINATIONS, 0.25):
             return self._refund_backwards() or self._pay_to_destinations()
@@ -200,6 +229,10 @@ class TransferGenerator:
 
     def _mirror(self, chain: Chain) -> Chain:
         """Return a chain that uses the same hot accounts in the opposite order."""
+        if chain[0].kind == Kind.POST and chain[0].flags & Flag.KEEP_REST:  # This changes the condition's account.
+            accounts = self.rng.sample((chain[0].debit, self._draw_counterparty(chain[0].debit, 0.5)), 2)
+            payment = self.build_leg(Kind.POST, accounts[0], accounts[1], self.rng.randint(1, 4))
+            return (self._draw_condition(payment), payment) if self.rng.random() < 0.5 else (payment,)
         legs = [replace(leg, id=self.new_id(), day=0) for leg in reversed(chain)]
         if any(leg.flags & Flag.REMAINDER for leg in chain):
             return tuple(

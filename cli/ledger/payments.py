@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import click
 import grpc
 
+from cli.ledger.conditions import conditions_option
 from cli.ledger.new_ids import BuildLegs, generate_chain_id
 from cli.ledger.submit import (
     accounts_ledger_option,
@@ -33,6 +34,7 @@ from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import (
     AMOUNT_ALL,
+    Condition,
     Destination,
     Id,
     InvalidItem,
@@ -52,6 +54,7 @@ from postingengine import (
     release_legs,
     split_by_percentages,
     split_by_shares,
+    with_conditions,
 )
 from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
@@ -105,6 +108,7 @@ class _Submission(NamedTuple):
     """The value of `--id`. Without it, the command is no retry."""
     fields: dict[str, Any]
     """The `Transfer` fields that the options set on every leg."""
+    conditions: Sequence[Condition]
     has_keyed_legs: bool
     with_balances: bool
     as_json: bool
@@ -129,6 +133,7 @@ class _Submission(NamedTuple):
         legs = key_legs(legs) if self.has_keyed_legs else legs
         if self.given_id is None and not (self.as_json and as_id(legs[0].id) == chain_id):
             click.echo(f"id {id_text(chain_id)}", err=True)
+        legs = with_conditions(self.conditions, legs)
         results = post_legs(self.server, legs, chain_id, with_balances=self.with_balances)
         print_chain_results(self.server, legs, results, as_json=self.as_json)
         require_posted(self.server, legs, results)
@@ -156,6 +161,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         reference: Reference,
         description: str,
         metadata: dict[str, str],
+        conditions: Sequence[Condition],
         keyed_legs: bool,
         balances: bool,
         as_json: bool,
@@ -169,7 +175,9 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         }
         given_fields = {name: value for name, value in fields.items() if value}
         try:
-            command(_Submission(server, transfer_id, given_fields, keyed_legs, balances, as_json), **arguments)
+            command(
+                _Submission(server, transfer_id, given_fields, conditions, keyed_legs, balances, as_json), **arguments
+            )
         except InvalidItem as fault:  # Only the builders of the legs raise it, before anything is sent.
             raise click.UsageError(fault.message) from fault
 
@@ -183,6 +191,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
     options = (
         id_option,
         keyed_legs_option,
+        conditions_option,
         code_option,
         reference_option("Your business reference"),
         description_option,

@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from cli.ledger.conditions import conditions_option
 from cli.ledger.new_ids import generate_transfer_id
 from cli.ledger.submit import (
     accounts_ledger_option,
@@ -15,6 +16,7 @@ from cli.ledger.submit import (
     id_option,
     parse_amount_argument,
     post_legs,
+    print_chain_results,
     require_posted,
     reserve_option,
     resolve_ledger,
@@ -27,7 +29,7 @@ from operations.common.references import Reference
 from operations.common.values import id_text
 from operations.options.common import ID, TIME, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
-from postingengine import AMOUNT_ALL, Flag, Kind, Transfer
+from postingengine import AMOUNT_ALL, Condition, Flag, Kind, Transfer, with_conditions
 from postingengine.ids import NO_ID
 
 DEPENDENT_KINDS: Final = {
@@ -93,6 +95,7 @@ class _AmountCommand(click.Command):
     help="Allow --effective to lie in a closed business day. This changes that day's value-dated balances and "
     "interest, but not its report.",
 )
+@conditions_option
 @code_option
 @accounts_ledger_option
 @reference_option("Your business reference")
@@ -115,6 +118,7 @@ def post(
     limit_exempt: bool,
     effective_at_ns: int,
     late: bool,
+    conditions: tuple[Condition, ...],
     code: int,
     code_or_number: str | None,
     reference: Reference,
@@ -153,7 +157,12 @@ def post(
     )
     if transfer_id is None and not as_json:
         click.echo(f"id {id_text(id)}", err=True)
-    (result,) = post_legs(server, [transfer], id, with_balances=balances)
+    legs = with_conditions(conditions, [transfer])
+    results = post_legs(server, legs, id, with_balances=balances)
+    result = results[-1]
+    if conditions and result.refused:  # The reason may be in the result of a condition.
+        print_chain_results(server, legs, results, as_json=as_json)
+        require_posted(server, legs, results)
     if as_json:
         print_json(result_to_json(result))
     else:

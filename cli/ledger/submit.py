@@ -128,6 +128,8 @@ def require_posted(server: Server, legs: Sequence[Transfer], results: Sequence[R
     if refusals:
         leg, result = min(refusals, key=lambda pair: pair[1].outcome == Outcome.CHAIN_FAILED)
         detail = describe_remaining_limit(server, result.outcome, as_id(leg.debit), as_id(leg.credit))
+        if result.outcome == Outcome.CONDITION_FAILED:
+            detail = f"condition {legs.index(leg) + 1}, on the account {id_text(as_id(leg.debit))}, is not met"
         raise build_transfer_refusal(as_id(leg.id), result.outcome, detail)
 
 

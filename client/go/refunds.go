@@ -53,7 +53,7 @@ func buildRefund(
 ) (reversals []Transfer, err error) {
 	var legs []*StoredTransfer
 	for _, leg := range chain {
-		if leg == nil || leg.Kind != KindRelease {
+		if leg == nil || leg.Kind != KindRelease && !isCondition(leg.Transfer) {
 			legs = append(legs, leg)
 		}
 	}

@@ -29,6 +29,7 @@ const (
 	AccountCreated     Outcome = "ACCOUNT_CREATED"
 	InsufficientFunds  Outcome = "INSUFFICIENT_FUNDS"
 	ReservationExpired Outcome = "RESERVATION_EXPIRED"
+	ConditionFailed    Outcome = "CONDITION_FAILED"
 	ChainFailed        Outcome = "CHAIN_FAILED"
 	DebitsBlocked      Outcome = "DEBITS_BLOCKED"
 	CreditsBlocked     Outcome = "CREDITS_BLOCKED"

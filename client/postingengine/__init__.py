@@ -35,6 +35,7 @@ from postingengine.balances import TransferBalances
 from postingengine.books import BookSettings, ChartCode, FinancialLine, FinancialStatements
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.chain_amounts import amounts_moved
+from postingengine.conditions import Condition, with_conditions
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
 from postingengine.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
@@ -111,6 +112,7 @@ __all__ = [
     "ChainState",
     "ChartCode",
     "Client",
+    "Condition",
     "Consistency",
     "ControlChanges",
     "DayReport",
@@ -191,4 +193,5 @@ __all__ = [
     "split_by_shares",
     "token_credentials",
     "whole_units",
+    "with_conditions",
 ]

@@ -31,6 +31,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from postingengine.amounts import AMOUNT_ALL, Amount, whole_units
+from postingengine.conditions import is_condition
 from postingengine.faults import invalid
 from postingengine.ids import Id, as_id
 from postingengine.shares import leg_id, to_minor_units
@@ -143,12 +144,12 @@ def _build_refund(
 
 
 def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[Transfer, int] | None:
-    """Return a leg's transfer and the minor units that it moved, or None for a release, which paid nothing."""
+    """Return a leg's transfer and the minor units that it moved, or None for a release or a condition."""
     transfer = leg.transfer if isinstance(leg, StoredTransfer) else leg
     if not isinstance(transfer, Transfer):
         problem = f"legs must be transfers or stored transfers; got a {type(leg).__name__}"
         raise invalid(f"{problem}. Pass the result of `chain` or `transfers`", "legs")
-    if transfer.kind == Kind.RELEASE:
+    if transfer.kind == Kind.RELEASE or is_condition(transfer):
         return None
     name = f"the leg {uuid.UUID(bytes=as_id(transfer.id))}"
     if transfer.kind not in (Kind.POST, Kind.COMMIT):

@@ -84,7 +84,7 @@ class Flag(IntFlag):
     """Skip balance limits, maximum balances, velocity limits and blocks.
     If roles are enforced, this requires the role `force`."""
     KEEP_REST = 16
-    """COMMIT only: keep the remaining amount reserved for further commits."""
+    """COMMIT: keep the remaining amount reserved for further commits. `with_conditions` also sets it."""
     LATE = 32
     """Book the transfer in the open business day even if `effective_at` lies in a closed day."""
     LIMIT_EXEMPT = 64

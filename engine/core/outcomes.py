@@ -78,6 +78,9 @@ class Outcome(IntEnum):
     DEBITS_BLOCKED = 78
     """The account that would be debited has a block on debits. For a REVERSE, that is the record's credit account."""
     CREDITS_BLOCKED = 79
+    CONDITION_FAILED = 80
+    """The leg is a condition (`engine.core.conditions`) that its account's balance does not meet."""
+    CONDITION_ON_SPLIT_ACCOUNT = 81
 
     FOLLOWED_MISSING = 100
     """No reservation or transfer with the `followed` id took effect in this group."""
@@ -193,6 +196,8 @@ PRECEDENCE: Final = (
     Outcome.AMOUNT_EXCEEDS_RESERVATION,
     Outcome.AMOUNT_EXCEEDS_ORIGINAL,
     Outcome.AMOUNT_ALREADY_COMMITTED,
+    Outcome.CONDITION_ON_SPLIT_ACCOUNT,
+    Outcome.CONDITION_FAILED,
     Outcome.DEBIT_ACCOUNT_CLOSED,
     Outcome.CREDIT_ACCOUNT_CLOSED,
     Outcome.DEBIT_ACCOUNT_FROZEN,

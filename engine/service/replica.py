@@ -81,6 +81,7 @@ class Replica(ReplicaCore):
         self.recalls = Recalls(self, BucketScanner(machine))
         self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets
         self.batcher.context.allows_level_11 = partial(self.gate.allows, LEVEL_11)
+        self.batcher.context.require_level_11 = partial(self.gate.require, level=LEVEL_11)
         self._in_doubt = InDoubtResolver(
             machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls, self.prepare_gate
         )

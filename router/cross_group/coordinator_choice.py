@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
+from engine.core.conditions import is_condition
 from engine.core.cross_group.bounded_legs import find_bounded_legs, list_variable_legs
 from engine.core.cross_group.plan import (
     LEG_SUMMARY,
@@ -124,7 +125,7 @@ def _find_obstacles(transaction: PlannedTransaction, coordinator: int) -> set[_O
             for index, account in enumerate((event.debit, event.credit)):
                 if side[index] == group and account in used_accounts:
                     obstacles.update(_list_checks(event, index))
-                if side[index] == group and leg in bounded_legs:
+                if side[index] == group and leg in bounded_legs and not is_condition(event):
                     used_accounts.add(account)
     return obstacles
 
@@ -149,7 +150,7 @@ def _list_spread_obstacles(
     for event, side in zip(events, transaction.plan.sides, strict=True):
         for account, group in zip((event.debit, event.credit), side, strict=True):
             groups_by_account.setdefault(account, set()).add(group)
-    for event in (events[leg] for leg in variable_legs):
+    for event in (events[leg] for leg in variable_legs if not is_condition(events[leg])):
         for account, balancing_flag in zip((event.debit, event.credit), _BALANCING_FLAGS, strict=True):
             if len(groups_by_account[account]) > 1:
                 yield _Obstacle() if event.flags & balancing_flag else _Obstacle(account, sum(_BALANCE_LIMITS))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from chaos.generator.operations import Split, Totals, Update, legs_of
-from postingengine import Flag
+from postingengine import Flag, Kind
 from tests.checker.scenario import Command
 
 
@@ -56,10 +56,11 @@ def _uses_split_account(mismatch: Mismatch) -> bool:
 
 
 def _balances_inside_chain(mismatch: Mismatch) -> bool:
-    """Return whether a chain has a balancing leg, and is not a payment from several sources."""
-    legs = legs_of(mismatch.command)
+    """Return whether a chain has a balancing leg, and is not a payment with one leg per source or destination."""
+    legs = [leg for leg in legs_of(mismatch.command) if not (leg.kind == Kind.POST and leg.flags & Flag.KEEP_REST)]
+    debts = [leg.credit for leg in legs if leg.flags & Flag.BALANCING_CREDIT]
     is_balancing = any(leg.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for leg in legs)
-    return is_balancing and not legs[-1].flags & Flag.REMAINDER
+    return is_balancing and (len(set(debts)) < len(debts) or not legs[-1].flags & Flag.REMAINDER)
 
 
 def _list_concurrent_updates(mismatch: Mismatch) -> list[Update]:

@@ -77,7 +77,9 @@ def variables(cluster: Cluster, accounts: Accounts, observer: Client, scenario: 
     return accounts._asdict() | addresses | {"promo": promo, "empty": empty, "code": next(UNUSED_CODES)}
 
 
-@for_each_scenario(*RELEASED_TOPICS, "options", "faults", "annotations", "audits", "keys", "chains", "destinations")
+@for_each_scenario(
+    *RELEASED_TOPICS, "options", "faults", "annotations", "audits", "keys", "chains", "destinations", "conditions"
+)
 def test_scenario(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)
 

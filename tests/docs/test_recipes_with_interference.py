@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 RECIPES: Final = [
     page
     for page in sorted(ROOT.glob("docs/recipes/*.md"))
-    if all(example.language == "python" for example in read_examples(page))
+    if page.stem == "lending" or all(example.language == "python" for example in read_examples(page))
 ]
 WRITES: Final = (
     *(
@@ -79,7 +79,7 @@ class RecipeRun:
             patch.setattr(
                 postingengine, "id_of_name", lambda name, key=None: id_of_name(f"{self.salt}/{name}", key=key)
             )
-            run_examples(read_examples(self.page), self.cluster, {})
+            run_examples([block for block in read_examples(self.page) if block.language == "python"], self.cluster, {})
 
     def read_end_state(self) -> list[object]:
         """Return each account's balances, which include its voucher's, and the states of its disputes."""

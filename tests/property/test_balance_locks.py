@@ -7,6 +7,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from engine.core.conditions import AVAILABLE, CONDITION_CODE_MIN, CONDITION_FLAGS, NEGATIVE
 from engine.core.cross_group.model.steps import ModelStepResult
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step, StepCommand
@@ -65,6 +66,33 @@ class BalancingHistory(StepHistory):
         return legs, sides
 
 
+class ConditionalHistory(BalancingHistory):
+    """Often puts conditions before a local chain or a cross-group payment."""
+
+    def _draw_condition(self, account_id: bytes, other: bytes) -> Event:
+        account, code = self.model.accounts.get(account_id), CONDITION_CODE_MIN + self.random.randrange(NEGATIVE)
+        bound = self.random.choice((-1, 0, 0, 1))
+        if account is not None:
+            bound += (
+                account.available_to_debit() if code & AVAILABLE else account.credits.posted - account.debits.posted
+            )
+        condition = Event(self.random.randbytes(16), Kind.POST, account_id, other, min(abs(bound), (1 << 127) - 1))
+        return condition._replace(ledger=1, flags=CONDITION_FLAGS | Flag.LINKED, code=code + NEGATIVE * (bound < 0))
+
+    def unit(self) -> list[Event]:
+        if self.chance(2):
+            return super().unit()
+        payment = Event(self.random.randbytes(16), Kind.POST, *self.random.sample(HERE, 2), 3, ledger=1)
+        return [self._draw_condition(*self.random.sample(HERE, 2)), payment]
+
+    def _draw_payment(self) -> tuple[list[Event], list[LegGroups]]:
+        direction, account = self.random.choice((1, 1, -1)), self.random.choice(HERE)
+        sides = LegGroups(*(OURS, self.far[0])[::direction])
+        condition = self._draw_condition(*(account, FAR_ACCOUNTS[0])[::direction])
+        payment = Event(self.random.randbytes(16), Kind.POST, condition.debit, condition.credit, 2, ledger=1)
+        return [condition, payment], [sides, sides]
+
+
 class OvertakingHistory(AdjustingControlHistory):
     """Often updates an account that has prepared legs, or forces a payment on it."""
 
@@ -117,6 +145,9 @@ class LockTwins(StoredTwins):
         self.events["single transfer fenced"] += (
             Outcome.WITHDRAWN in self.responses.entries["reason"][is_single_decision]
         )
+        self.events["condition failed"] += any(
+            stored.outcome == Outcome.CONDITION_FAILED for stored in self.model.history.values()
+        )
         self.events.update(f"lock column {column}" for _, column in self.model.locks)
         self.compare_locks()
         return result
@@ -159,3 +190,12 @@ def test_model_kernel_and_store_agree_on_locks_and_withdrawn_single_transfers() 
 def test_model_kernel_and_store_agree_on_controls_that_wait_for_prepared_legs() -> None:
     events = sum((play_history(seed, OvertakingHistory, ROUTE_RULES) for seed in range(8)), Counter[str]())
     assert events["step waits for prepared legs"]
+
+
+@pytest.mark.long
+def test_model_kernel_and_store_agree_on_conditions() -> None:
+    types = [
+        type(base.__name__, (ConditionalHistory, base), {}) for base in (WithdrawalHistory, AdjustingControlHistory)
+    ]
+    events = sum((play_history(seed, types[seed % 2], ROUTE_RULES + 1) for seed in range(12)), Counter[str]())
+    assert events["condition failed"] and events["restarted with locks"]

@@ -16,6 +16,7 @@ from apps.gateway.problems import (
     ProblemError,
     invalid_field,
     locate_in_item,
+    problem_of_refusal,
     request_error,
     require_finished,
 )
@@ -29,6 +30,7 @@ from apps.gateway.values import (
     format_optional_id,
     format_time,
     parse_amount,
+    parse_balance,
     parse_id,
     parse_reference,
     parse_time,
@@ -36,6 +38,7 @@ from apps.gateway.values import (
 from postingengine import (
     AMOUNT_ALL,
     ChainState,
+    Condition,
     Fault,
     Flag,
     InvalidItem,
@@ -53,6 +56,7 @@ from postingengine import (
     key_legs,
     original_of,
     second_source_id,
+    with_conditions,
 )
 
 _NO_METADATA: Final = Metadata()
@@ -131,6 +135,8 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
     """
     id, parties = call.choose_id(body.id), await _parse_parties(call, body)
     posting = prepare_posting(id, Kind.POST, parties, body, body.amount)
+    if body.conditions:
+        return await _post(call, posting, body.conditions)
     # `post` costs much less CPU time than `post_transfer`.
     result = await call.session.client.post(
         parties.debit,
@@ -156,7 +162,9 @@ async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
     """
     id, parties = call.choose_id(body.id), await _parse_parties(call, body)
     return await _post(
-        call, prepare_posting(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s)
+        call,
+        prepare_posting(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s),
+        body.conditions,
     )
 
 
@@ -210,23 +218,38 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
 
     Either all transfers take effect or none does. If the chain is refused, `field` names the transfer that caused this.
     """
-    return await post_chain(call, await _prepare_legs(call, body.transfers), has_listed_legs=True)
+    return await post_chain(call, await _prepare_legs(call, body.transfers), body.conditions, has_listed_legs=True)
 
 
 async def post_chain(
-    call: Call, postings: list[Posting], *, has_listed_legs: bool, has_listed_sources: bool = False
+    call: Call,
+    postings: list[Posting],
+    conditions: list[inputs.Condition],
+    *,
+    has_listed_legs: bool,
+    has_listed_sources: bool = False,
 ) -> outputs.ChainReceipt:
     """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer.
 
     `has_listed_sources` says whether the request has a list `sources` with the debit account of each leg.
     """
     transfers, balances = _convert_all(postings)
+    if conditions:
+        transfers = with_conditions(_parse_conditions(conditions, postings[0].parties.ledger), transfers)
     try:
-        results = await call.session.client.post_chain(transfers, balances=balances)
+        all_results = await call.session.client.post_chain(transfers, balances=balances)
     except Fault as fault:
+        if fault.item is not None and fault.item < len(conditions):
+            raise _locate_condition(call.session.describe_fault(fault), fault.item) from None
         if has_listed_legs:
-            raise _locate_fault(call, fault) from None
+            raise _locate_fault(call, fault, len(conditions)) from None
         raise
+    results = all_results[len(conditions) :]
+    if not any(result.conflict and result.outcome not in _CAUSED_BY_ANOTHER_LEG for result in results):
+        for index, result in enumerate(all_results[: len(conditions)]):
+            hides_conflict = not result.conflict and any(other.conflict for other in all_results)
+            if result.refused and result.outcome not in _CAUSED_BY_ANOTHER_LEG and not hides_conflict:
+                raise _locate_condition(problem_of_refusal(result), index)
     refused = [index for index, result in enumerate(results) if result.refused]
     if refused:
         # A conflict comes first, because it means that an earlier request with that id may have moved money.
@@ -251,7 +274,7 @@ async def post_derived_chain(
             raise invalid_field("id", message) from None
         postings = [Posting(as_id(leg.id), *posting[1:]) for posting, leg in zip(postings, legs, strict=True)]
     return await post_chain(
-        call, postings, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
+        call, postings, body.conditions, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
     )
 
 
@@ -293,6 +316,8 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
         raise invalid_field(
             IDEMPOTENCY_KEY, "cannot identify the transfers of a batch: give each transfer its own id instead"
         )
+    if body.conditions:
+        raise invalid_field("conditions", "cannot apply to a batch, which is not atomic: send a chain instead")
     for index, leg in enumerate(body.transfers):
         if leg.id is None:
             message = "is required, so that the batch is safe to resend"
@@ -325,9 +350,28 @@ def _convert_all(postings: list[Posting]) -> tuple[list[Transfer], bool]:
     return [posting.to_transfer() for posting in postings], any(posting.wants_balances for posting in postings)
 
 
-def _locate_fault(call: Call, fault: Fault) -> ProblemError:
+def _locate_fault(call: Call, fault: Fault, condition_count: int = 0) -> ProblemError:
     problem = call.session.describe_fault(fault)
-    return ProblemError(problem if fault.item is None else locate_in_item(problem, fault.item))
+    return ProblemError(problem if fault.item is None else locate_in_item(problem, fault.item - condition_count))
+
+
+def _locate_condition(problem: outputs.Problem, index: int) -> ProblemError:
+    problem.field = f"conditions[{index}]"
+    return ProblemError(problem)
+
+
+def _parse_conditions(conditions: list[inputs.Condition], ledger: Ledger) -> list[Condition]:
+    parsed = []
+    for index, condition in enumerate(conditions):
+        field = f"conditions[{index}]"
+        at_least, at_most = (
+            None if text is None else parse_balance(text, ledger, f"{field}.{name}")
+            for name, text in (("at_least", condition.at_least), ("at_most", condition.at_most))
+        )
+        parsed.append(
+            Condition(parse_id(condition.account, f"{field}.account"), at_least, at_most, condition.available)
+        )
+    return parsed
 
 
 async def _parse_parties(call: Call, body: inputs.TransferWithAccounts) -> Parties:
@@ -460,7 +504,9 @@ def _parse_flags(body: inputs.TransferInput) -> Flag:
     return flags
 
 
-async def _post(call: Call, posting: Posting) -> outputs.Receipt:
+async def _post(call: Call, posting: Posting, conditions: list[inputs.Condition] | None = None) -> outputs.Receipt:
+    if conditions:
+        return (await post_chain(call, [posting], conditions, has_listed_legs=False)).transfers[0]
     result = await call.session.client.post_transfer(posting.to_transfer(), balances=posting.wants_balances)
     return await _require_posted(call, posting, result)
 

@@ -113,7 +113,10 @@ const (
 	// POST, RESERVE and REVERSE: skips balance limits, maximum balances, velocity limits and blocks, for payments that
 	// have already happened, such as card advices. If roles are enforced, the caller needs the role `force`.
 	TransferFlag_TRANSFER_FLAG_FORCE TransferFlag = 8
-	// COMMIT only: keeps the remaining amount reserved for further commits.
+	// COMMIT: keeps the remaining amount reserved for further commits. On a POST with BALANCING_DEBIT and LINKED, it makes
+	// the leg a condition, which moves nothing and must precede the other legs of its chain. The debit account's balance
+	// must then be at least the amount. The leg's code is 65528, plus 1 for "at most", plus 2 to test the available instead
+	// of the posted balance, plus 4 for a negative bound.
 	TransferFlag_TRANSFER_FLAG_KEEP_REST TransferFlag = 16
 	// Books the transfer in the open business day even if its effective_at lies in a closed day.
 	TransferFlag_TRANSFER_FLAG_LATE TransferFlag = 32

@@ -95,6 +95,10 @@ class Outcome(IntEnum):
     """The account that would be debited has a block on debits, which only commits and transfers with FORCE pass."""
     CREDITS_BLOCKED = 79
     """The account that would be credited has a block on credits, which only commits and transfers with FORCE pass."""
+    CONDITION_FAILED = 80
+    """This leg is a condition, and the balance of its account does not meet it."""
+    CONDITION_ON_SPLIT_ACCOUNT = 81
+    """This leg is a condition on a split account, whose balance no single group knows."""
     FOLLOWED_MISSING = 100
     """The original reservation or transfer, named by `followed`, does not exist or was refused."""
     FOLLOWED_OF_WRONG_KIND = 101

@@ -10,6 +10,8 @@ export { amountsMoved } from "./chain-amounts.js";
 export type { Kind, Metadata } from "./checks.js";
 export { PostingClient } from "./client.js";
 export type { Options } from "./client.js";
+export { withConditions } from "./conditions.js";
+export type { Condition } from "./conditions.js";
 export type { BalanceRule, ControlChanges, Controls } from "./controls.js";
 export type { BusinessDay, BusinessDays, DayReport, TrialBalanceLine } from "./days.js";
 export { legsToDestinations } from "./destinations.js";

@@ -2,6 +2,7 @@
 
 import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
+import { isCondition } from "./conditions.js";
 import type { Found } from "./finding.js";
 import { hasPlacementKey, idFor, legId } from "./ids.js";
 import { following, type Transfer } from "./transfers.js";
@@ -73,7 +74,7 @@ function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, i
   refuse(unknown, "a refund");
   halvesOf(amount, "amount");
   halvesOf(refundedBefore, "refundedBefore");
-  const legs = sortByMoneyFlow(chain.filter(({ kind }) => kind !== "RELEASE"));
+  const legs = sortByMoneyFlow(chain.filter((leg) => leg.kind !== "RELEASE" && !isCondition(leg)));
   if (new Set(legs.map(({ ledger }) => ledger)).size !== 1 || legs.some(({ kind }) => kind !== "POST" && kind !== "COMMIT")) {
     throw new TypeError("legs must be one or more stored posts and commits of a single ledger");
   }

@@ -52,6 +52,7 @@ class Fault(IntEnum):
     LEDGER_ZERO = 34
     REMAINDER_WITHOUT_PAYMENT = 35
     ADJUST_IN_CHAIN = 36
+    CONDITION_INVALID = 37
 
 
 FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
@@ -133,6 +134,11 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
         "A REMAINDER leg must follow a balancing leg of the same chain, with the same kind, ledger and amount.",
     ),
     Fault.ADJUST_IN_CHAIN: ("flags", "An adjustment cannot be a leg of a chain: send it by itself."),
+    Fault.CONDITION_INVALID: (
+        "flags",
+        "A condition must precede the other legs of a chain, and have a code from 65528, an amount below 2^127 and no "
+        "further flags except LATE: build it with a client.",
+    ),
 }
 """Maps each fault to the API field that it concerns and a one-sentence message.
 

@@ -9,7 +9,7 @@ took, which no reservation protects.
 1. A balancing leg takes a FLOOR lock. A transfer waits if it would overdraw that side, which needs FORCE or an account
    without a limit.
 2. A variable leg that the account has cut short takes a CEILING lock, even if the leg moves nothing. A transfer waits
-   if it could add to what that side has available.
+   if it could add to what that side has available. A condition takes this lock on both sides of its account.
 3. A commit, a release or a lowered reservation takes a SETTLING lock. The side's reserved amounts then count as
    undecided (`engine.core.cross_group.kernel.in_doubt`), because the coordinator may have posted or returned them
    already.
@@ -30,6 +30,7 @@ prepared. Each decision now waits for the other sweep's CEILING lock. One sweep 
 from collections.abc import Iterator
 from typing import Final
 
+from engine.core.conditions import is_condition
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.states import TransactionState
 from engine.core.formats.record_objects import unpack
@@ -59,6 +60,8 @@ def list_locks(prepared: TransactionState, group: int) -> Iterator[tuple[bytes, 
                 continue
             if event.kind in (Kind.COMMIT, Kind.RELEASE) or (event.kind == Kind.ADJUST and not amount):
                 yield account, SETTLING + side
+            elif is_condition(event):
+                yield from () if side else ((account, CEILING), (account, CEILING + 1))
             elif is_variable(event):
                 if is_balancing := event.flags & (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)[side]:
                     yield account, FLOOR + side

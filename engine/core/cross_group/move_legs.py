@@ -29,6 +29,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from engine.core.conditions import is_condition
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind
@@ -73,7 +74,7 @@ class Move(NamedTuple):
 
 
 def list_effects(chain: PlannedTransaction, limits_credits: Mapping[bytes, bool]) -> dict[bytes, list[Effect]]:
-    """Return the effects of a resolved chain's legs on some limited accounts. Move legs have none.
+    """Return the effects of a resolved chain's legs on some limited accounts. Move legs and conditions have none.
 
     `limits_credits` says for each account whether its limit is on the credit side.
     """
@@ -82,7 +83,7 @@ def list_effects(chain: PlannedTransaction, limits_credits: Mapping[bytes, bool]
     for leg, (event, groups) in enumerate(zip(unpack(chain.rows), chain.plan.sides, strict=True)):
         amount, returned = resolved_legs[leg][2:] if leg in resolved_legs else (event.amount, 0)
         for is_credit, account, group in ((False, event.debit, groups.debit), (True, event.credit, groups.credit)):
-            if account not in effects:
+            if account not in effects or is_condition(event):
                 continue
             is_spender = is_credit == (limits_credits[account] != (event.kind == Kind.REVERSE))
             if not is_spender and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):

@@ -16,6 +16,7 @@ from numba import types
 from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.checks.validation import faults_of
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
+from engine.core.conditions import CONDITION_FLAGS
 from engine.core.cross_group.digests import HEAD_WORDS, digest_encodings
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, PLAN_VERSION, RESOLVED_PLAN_VERSION
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
@@ -44,6 +45,7 @@ _LAST_STEP: Final = int(max(Step))
 _LINKED: Final = int(Flag.LINKED)
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _WITHOUT_REMAINDER: Final = ~(np.uint64(Flag.REMAINDER) << FLAGS_SHIFT)
+_WITHOUT_KEEP_REST: Final = ~(np.uint64(Flag.KEEP_REST) << FLAGS_SHIFT)
 _ALL_ONES: Final = ~np.uint64(0)
 _HALF_BITS: Final = np.uint64(32)
 _HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
@@ -322,6 +324,10 @@ def _encode_transactions(
                 transfers[row_count, word] = rows[row, word]
             if step > Step.DECIDE:  # A refusal may list only a chain's unused ids, without the leg before a REMAINDER.
                 transfers[row_count, LAST_WORD] &= _WITHOUT_REMAINDER
+                if read_kind_and_flags(rows, row)[1] & CONDITION_FLAGS == CONDITION_FLAGS:
+                    # A refusal or a query may also list a condition without its chain. It is checked like a payment.
+                    transfers[row_count, LAST_WORD] &= _WITHOUT_KEEP_REST
+                    transfers[row_count, AMOUNT] |= np.uint64(1)
             row_count += 1
         start, resolved_count = ends[count], 0
         end = _encode_legs(rows, sides, first_row, end_row, encodings, start + 2)

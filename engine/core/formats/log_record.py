@@ -86,7 +86,8 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
     row, the timeouts of its reservations count from the prepare. Records with `UNCLAIMED` transfers have this
     version too, unless they hold only runs. Such a transfer stores nothing under an id that has a claim
     (`engine.core.cross_group.id_claims`). So has a CHANGE that suspends deadlines
-    (`engine.core.cross_group.suspended_deadlines`).
+    (`engine.core.cross_group.suspended_deadlines`), and every record with a condition. The rules need not test the
+    version for conditions, because earlier leaders reject their flags (`engine.core.conditions`).
 """
 
 import struct

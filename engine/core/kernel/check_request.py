@@ -11,6 +11,7 @@ from numba import types
 
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
+from engine.core.conditions import CONDITION_CODE_MIN, CONDITION_FLAGS
 from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
@@ -43,6 +44,7 @@ from engine.core.kernel.constants import (
     FAULT_BALANCING_OF_WRONG_KIND,
     FAULT_CHAIN_INVALID,
     FAULT_CHAIN_OPEN,
+    FAULT_CONDITION_INVALID,
     FAULT_CREDIT_ACCOUNT_ALL_ONES,
     FAULT_CREDIT_ACCOUNT_UNEXPECTED,
     FAULT_CREDIT_ACCOUNT_ZERO,
@@ -85,6 +87,9 @@ _COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
 _OTHER_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.LATE)
 _RESERVE_FLAGS: Final = _OTHER_FLAGS | FLAG_REMAINDER
 _POST_FLAGS: Final = _RESERVE_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
+_CONDITION_FLAGS: Final = np.uint64(CONDITION_FLAGS)
+_CONDITION_CODE_MIN: Final = np.uint64(CONDITION_CODE_MIN)
+_LATE: Final = np.uint64(Flag.LATE)
 _RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
@@ -182,8 +187,23 @@ def _check_transfer_flags(row: U64Array) -> I64:
 
 
 @helper
+def _is_condition(row: U64Array) -> bool:
+    return bool(_read_kind(row) == KIND_POST and _read_flags(row) & _CONDITION_FLAGS == _CONDITION_FLAGS)
+
+
+@helper
+def _check_condition_fields(row: U64Array) -> I64:
+    has_valid_flags = _read_flags(row) & ~_LATE == _CONDITION_FLAGS | FLAG_LINKED
+    if not has_valid_flags or row[LAST_WORD] & LOW_16_MASK < _CONDITION_CODE_MIN or row[AMOUNT + 1] >= TOP_BIT:
+        return FAULT_CONDITION_INVALID
+    return FAULT_TIMEOUT_UNEXPECTED if row[LEDGER] >> SHIFT_32 != ZERO else _check_original_id(row)
+
+
+@helper
 def _check_transfer_fields(row: U64Array) -> I64:
     fault = _check_account_ids(row)
+    if fault == FAULT_NONE and _is_condition(row):
+        return _check_condition_fields(row)
     if fault == FAULT_NONE:
         fault = _check_amount_field(row)
     if fault == FAULT_NONE:
@@ -275,7 +295,8 @@ def _continues_payment(previous_leg: U64Array, leg: U64Array) -> bool:
     differing_bits |= ((previous_leg[LEDGER] ^ leg[LEDGER]) & LOW_32_MASK) | (
         _read_kind(previous_leg) ^ _read_kind(leg)
     )
-    return bool(differing_bits == ZERO and _read_flags(previous_leg) & _BALANCING != ZERO)
+    is_balancing = _read_flags(previous_leg) & _BALANCING != ZERO and not _is_condition(previous_leg)
+    return bool(differing_bits == ZERO and is_balancing)
 
 
 @helper
@@ -305,6 +326,9 @@ def _check_chain(
             faults[record_index] = FAULT_REMAINDER_WITHOUT_PAYMENT
         if faults[record_index] == FAULT_NONE and _read_kind(batch[record_index]) == KIND_ADJUST:
             faults[record_index] = FAULT_ADJUST_IN_CHAIN
+        follows_transfer = record_index > start and not _is_condition(batch[record_index - 1])
+        if faults[record_index] == FAULT_NONE and follows_transfer and _is_condition(batch[record_index]):
+            faults[record_index] = FAULT_CONDITION_INVALID
         has_fault |= faults[record_index] != FAULT_NONE or (
             record_index == end - 1 and _read_flags(last_leg) & FLAG_LINKED != ZERO
         )

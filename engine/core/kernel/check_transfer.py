@@ -122,6 +122,7 @@ from engine.core.kernel.stored_records import (
     extract_kind,
     extract_outcome,
     find_in_batch,
+    is_condition,
     is_payment,
     read_stored_last_word,
     read_stored_state,
@@ -199,7 +200,9 @@ def check_without_amount(tables: LedgerTables, work: WorkArrays, record_index: I
     if refusal != ACCEPTED or work.debit_rows[record_index] == LEG_REMOTE:
         return refusal
     refusal = _check_accounts(tables, work, record_index, True)
-    return refusal if refusal != ACCEPTED else _check_account_status(tables, work, record_index)
+    if refusal != ACCEPTED or is_condition(work.batch[record_index, LAST_WORD]):
+        return refusal
+    return _check_account_status(tables, work, record_index)
 
 
 @helper

@@ -10,6 +10,7 @@ import numpy as np
 
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG
 from engine.core.compiler.jit import helper, outlined
+from engine.core.conditions import CONDITION_FLAGS
 from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
@@ -62,6 +63,7 @@ RELEASE: Final = np.uint64(Kind.RELEASE)
 REVERSE: Final = np.uint64(Kind.REVERSE)
 UPDATE_ACCOUNT: Final = np.uint64(Kind.UPDATE_ACCOUNT)
 _SETS_LIMITS: Final = np.uint64(SETS_LIMITS_FLAG)
+_CONDITION_FLAGS: Final = np.uint64(CONDITION_FLAGS)
 
 
 @helper
@@ -352,3 +354,9 @@ def find_id_conflict(work: WorkArrays, record_index: I64, stored_index: I64) -> 
     if record[EFFECTIVE_AT] != stored_record[EFFECTIVE_AT]:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT
     return OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN if flags != ZERO else ZERO
+
+
+@helper
+def is_condition(last_word: U64) -> bool:
+    """Return whether a valid transfer is a condition (`engine.core.conditions`)."""
+    return bool(extract_flag_bits(last_word) & _CONDITION_FLAGS == _CONDITION_FLAGS)

@@ -30,6 +30,7 @@ from engine.core.accounts.velocity_limits import (
     sets_controls,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
+from engine.core.conditions import is_condition, is_met
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES, ROUTE_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import (
@@ -439,7 +440,21 @@ class LedgerRules:
 
     def measure_leg(self, event: Event) -> tuple[Refusal | None, int]:
         """Check the status of a variable leg's accounts, and cap its amount by its balancing sides in this group."""
+        if is_condition(event):
+            return self._check_condition(event), 0
         return self._check_account_status(event) or self._check_balancing_sides(event), self.amount_to_move(event)
+
+    def _check_condition(self, event: Event) -> Refusal | None:
+        """Test the balance of a condition's account, unless another group has that account."""
+        account = self.accounts[event.debit]
+        if account.flags & AccountFlag.TRANSIT:
+            return None
+        if account.is_head:
+            return Outcome.CONDITION_ON_SPLIT_ACCOUNT
+        if any(self.sum_undecided(event.debit)):
+            return InDoubt(Outcome.INSUFFICIENT_FUNDS)
+        posted = account.credits.posted - account.debits.posted
+        return None if is_met(event, posted, account.available_to_debit()) else Outcome.CONDITION_FAILED
 
     def check_leg_amount(self, event: Event, amount: int) -> Refusal | None:
         """Check a variable leg against velocity and balance limits, as if it had the fixed amount `amount`."""

@@ -312,6 +312,20 @@ def test_http_chain_is_atomic_but_transfers_in_an_http_batch_have_independent_ou
     assert books.balances() == ("90.00", "90.00")
 
 
+def test_http_refusal_names_the_condition_that_is_not_met(books: Books) -> None:
+    met, unmet = ({"account": books.id("customer"), bound: "0"} for bound in ("at_least", "at_most"))
+    for path in ("transfers", "holds"):
+        problem = books.post(f"/v1/{path}", books.payment(path, "1", conditions=[met, unmet]), 422)
+        assert (problem["code"], problem["field"]) == ("CONDITION_FAILED", "conditions[1]")
+    chain = {"transfers": [books.payment("small", "1"), books.payment("large", "500")], "conditions": [met]}
+    assert books.post("/v1/chains", chain, 422)["field"] == "transfers[1].amount"
+    assert books.post("/v1/batches", chain, 400)["field"] == "conditions"
+    assert books.post("/v1/transfers", books.payment("paid", "1", conditions=[met]))["amount"] == "1.00"
+    books.post("/v1/transfers", books.payment("paid", "1", conditions=[unmet]), 409)
+    books.post("/v1/transfers", books.payment("paid", "1"), 409)
+    assert books.balances() == ("99.00", "99.00")
+
+
 def test_http_retry_of_a_modified_split_payment_or_refund_conflicts_and_names_the_field(books: Books) -> None:
     parts = [{"credit": books.id("shop"), "share": "9"}, {"credit": books.id("bank"), "share": "1"}]
     split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "10", "ledger": "EUR", "parts": parts}

@@ -42,6 +42,7 @@ from engine.core.kernel.stored_records import (
     UPDATE_ACCOUNT,
     extract_flag_bits,
     extract_kind,
+    is_condition,
 )
 from engine.core.kernel.u128 import I64, TOP_BIT, U64, ZERO, is_less
 
@@ -76,6 +77,10 @@ def count_leg_locks(
             continue
         if kind == COMMIT or kind == RELEASE or (kind == KIND_ADJUST and low | high == ZERO):
             tables.locks[account_row, SETTLING + side] += change
+        elif is_condition(last_word):
+            if not side:
+                _count_balance_lock(tables, account_row, CEILING, change)
+                _count_balance_lock(tables, account_row, CEILING + 1, change)
         elif kind <= RESERVE and flags & _VARIABLE_FLAGS != ZERO:
             is_balancing, is_bound = (
                 flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO,

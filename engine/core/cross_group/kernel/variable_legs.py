@@ -16,6 +16,7 @@ from engine.core.kernel.accounts import ACCEPTED, has_velocity_rows
 from engine.core.kernel.arrays import GROUP, LEG_REMOTE, LedgerTables, StepArrays, WorkArrays
 from engine.core.kernel.check_amount import cap_balancing_amount, check_balance_limits, check_velocity_limits
 from engine.core.kernel.check_transfer import check_without_amount
+from engine.core.kernel.conditions import check_condition
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
@@ -23,7 +24,14 @@ from engine.core.kernel.constants import (
     OUTCOME_CREDIT_ACCOUNT_OVERFLOW,
     OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
 )
-from engine.core.kernel.stored_records import RESERVE, extract_flag_bits, extract_kind, extract_leg, is_payment
+from engine.core.kernel.stored_records import (
+    RESERVE,
+    extract_flag_bits,
+    extract_kind,
+    extract_leg,
+    is_condition,
+    is_payment,
+)
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO, add, is_less, subtract
 from engine.core.outcomes import build_precedence_ranks
 from engine.core.split.kernel.marks import UNDERFUNDED_BIT
@@ -78,6 +86,8 @@ def _measure(tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64
     refusal = check_without_amount(tables, work, record_index)
     if refusal != ACCEPTED or work.debit_rows[record_index] == LEG_REMOTE:
         return refusal, low, high
+    if is_condition(work.batch[record_index, LAST_WORD]):
+        return check_condition(tables, work, record_index), ZERO, ZERO
     return cap_balancing_amount(tables, work, record_index, low, high)
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from engine.core.conditions import is_condition
 from engine.core.cross_group.bounded_legs import find_exact_legs, is_variable
 from engine.core.cross_group.model.legs import LegRules, StepLeg
 from engine.core.formats.record_objects import Event
@@ -25,9 +26,9 @@ class VariableLegRules(LegRules):
         """Return the first reason to refuse a POST or RESERVE leg that does not depend on its amount."""
         refusal: Refusal | None = self.check_business_day(leg.event)
         if refusal is None and self.group in leg.side:
-            refusal = self._check_leg_accounts(leg.event, leg.side, True) or self._check_account_status(
-                self._localize(leg, 0)
-            )
+            refusal = self._check_leg_accounts(leg.event, leg.side, True)
+            if refusal is None and not is_condition(leg.event):
+                refusal = self._check_account_status(self._localize(leg, 0))
         return refusal
 
     def prepare_variable_leg(self, leg: StepLeg, wanted_amount: int) -> tuple[Refusal | None, int, int]:
@@ -66,7 +67,9 @@ class VariableLegRules(LegRules):
         amount = wanted_amount if bound_reason else min(wanted_amount, leg.amount)
         refusal = self.check_leg_without_amount(leg)
         if refusal is None and self.group in leg.side:
-            refusal, amount = self.measure_leg(self._localize(leg, amount))
+            refusal, amount = self.measure_leg(
+                self._localize(leg, leg.event.amount if is_condition(leg.event) else amount)
+            )
         if refusal is not None:
             return refusal, amount
         if self.group in leg.side:

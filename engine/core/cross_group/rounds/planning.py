@@ -50,7 +50,8 @@ NO_CLAIM: Final = -1
 
 _LOCAL, _RUN, _STEPS, _DRIVER = map(int, Carrier)
 _CLAIM, _START = int(Phase.CLAIM), int(Phase.START)
-_BALANCING_CREDIT: Final = int(Flag.BALANCING_CREDIT)
+_OTHER_THAN_SOURCE: Final = int(Flag.BALANCING_CREDIT | Flag.KEEP_REST)
+"""The flags of a POST that fills its credit account, or that is a condition."""
 _AMOUNT_HIGH_MAX: Final = np.uint64((1 << 63) // LEGS_MAX)
 """Below this upper word, the amounts of a chain add up without overflow."""
 _HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
@@ -95,7 +96,7 @@ def _pays_from_sources(rows: Words, sides: Sides, start: int, end: int) -> bool:
     is_payment = True
     for row in range(start, end):
         kind, flags = read_kind_and_flags(rows, row)
-        is_payment &= kind == Kind.POST and not flags & _BALANCING_CREDIT and sides[row, 1] == sides[start, 1]
+        is_payment &= kind == Kind.POST and not flags & _OTHER_THAN_SOURCE and sides[row, 1] == sides[start, 1]
         is_payment &= _has_same_id(rows, row, CREDIT, start, CREDIT)
         is_payment &= not _has_same_id(rows, row, DEBIT, start, CREDIT)
         for earlier_row in range(start, row):

@@ -46,6 +46,12 @@ type command struct {
 		Credit pe.ID
 		Cap    *pe.Decimal
 	}
+	Conditions []struct {
+		Account   pe.ID
+		AtLeast   *pe.Decimal `json:"at_least"`
+		AtMost    *pe.Decimal `json:"at_most"`
+		Available bool
+	}
 	Backwards                                    bool
 	RemainderTo                                  *pe.ID     `json:"remainder_to"`
 	RefundedBefore                               pe.Decimal `json:"refunded_before"`
@@ -237,6 +243,8 @@ func (c command) run(ctx context.Context) (object, error) {
 		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
 	case "post_to":
 		return c.postTo(ctx)
+	case "post_if":
+		return c.postIf(ctx)
 	case "commit_from":
 		if c.Metadata != nil || c.Balances || c.KeyedLegs {
 			return c.postLegs(ctx)(client.NewCommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
@@ -300,6 +308,25 @@ func (c command) postTo(ctx context.Context) (object, error) {
 		return c.postLegs(ctx)(pe.LegsToDestinations(destinations, c.Transfer.parse(), scale))
 	}
 	return formatChain(client.PostTo(ctx, destinations, c.Transfer.parse()))
+}
+
+func (c command) postIf(ctx context.Context) (object, error) {
+	var conditions []pe.Condition
+	for _, fields := range c.Conditions {
+		condition := pe.Condition{Account: fields.Account, Available: fields.Available}
+		if fields.AtLeast != nil {
+			condition.AtLeast = *fields.AtLeast
+		}
+		if fields.AtMost != nil {
+			condition.AtMost = *fields.AtMost
+		}
+		conditions = append(conditions, condition)
+	}
+	var legs []pe.Transfer
+	for _, fields := range c.Transfers {
+		legs = append(legs, fields.parse())
+	}
+	return c.postLegs(ctx)(pe.WithConditions(conditions, legs...))
 }
 
 func (c command) refund(ctx context.Context) (object, error) {

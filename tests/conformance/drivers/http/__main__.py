@@ -174,6 +174,11 @@ class Commands:
         del transfer["credit"]
         return {"results": self._call("/v1/allocations", transfer | fields)["transfers"]}
 
+    def post_if(self, conditions: list[Json], transfers: list[Json]) -> Json:
+        if len(transfers) == 1:
+            return {"results": [self._call("/v1/transfers", transfers[0] | {"conditions": conditions})]}
+        return {"results": self._call("/v1/chains", {"transfers": transfers, "conditions": conditions})["transfers"]}
+
     def commit_from(self, hold: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/commit", fields)["transfers"]}
 

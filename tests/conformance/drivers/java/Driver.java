@@ -86,6 +86,18 @@ public class Driver {
             "parent", entry.parent())).toList());
   }
 
+  static class ConditionFields {
+    UUID account;
+    @SerializedName("at_least") BigDecimal atLeast;
+    @SerializedName("at_most") BigDecimal atMost;
+    boolean available;
+
+    Condition parse() {
+      Condition condition = atMost == null ? Condition.atLeast(account, atLeast) : Condition.atMost(account, atMost);
+      return available ? condition.available() : condition;
+    }
+  }
+
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
     String debit, leg, by, description, at, kind = "POST";
@@ -93,6 +105,7 @@ public class Driver {
     UUID hold;
     List<UUID> sources;
     List<Part> parts, destinations;
+    List<ConditionFields> conditions;
     boolean backwards;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
@@ -193,6 +206,8 @@ public class Driver {
             ? postLegs(client.newPaymentFrom(sources, transfer.parse().asReservation(Duration.ZERO)))
             : client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
         case "post_to" -> formatChain(this::postTo);
+        case "post_if" -> formatChain(() -> postLegs(Condition.withConditions(
+            conditions.stream().map(ConditionFields::parse).toList(), transfers.stream().map(TransferFields::parse).toList())));
         case "commit_from" -> formatChain(this::commitFrom);
         case "release_from" -> formatChain(() -> metadata != null || balances || keyedLegs
             ? postLegs(client.newReleaseFrom(Ids.parse(id), hold))

@@ -23,6 +23,7 @@ from postingengine import (
     AsyncClient,
     Basis,
     Client,
+    Condition,
     Consistency,
     ControlChanges,
     Destination,
@@ -46,6 +47,7 @@ from postingengine import (
     split_by_percentages,
     split_by_shares,
     whole_units,
+    with_conditions,
 )
 from postingengine.ids import NAMED_PREFIXES, parse_named_id
 
@@ -226,6 +228,11 @@ class Commands:
             Destination(parse_id(item["credit"]), item.get("cap") and Decimal(item["cap"])) for item in destinations
         ]
         return format_results(self.client.post_to(destinations=parsed, **parse_transfer(transfer), **options))
+
+    def post_if(self, conditions: list[Json], transfers: list[Json]) -> Json:
+        parsers = {"account": parse_id, "available": bool}
+        parsed = [Condition(**{name: parsers.get(name, Decimal)(item[name]) for name in item}) for item in conditions]
+        return self._post_chain(with_conditions(parsed, [Transfer(**parse_transfer(leg)) for leg in transfers]))
 
     def commit_from(self, id: str, hold: str, amount: str | None = None, **fields: Any) -> Json:
         part = Decimal(amount) if amount else AMOUNT_ALL

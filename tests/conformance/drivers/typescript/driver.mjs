@@ -6,7 +6,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
 import { Fault, formatAmount, idFor, idOfKeyedName, idOfName, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
-import { amountsMoved, refundBackwards, refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
+import { amountsMoved, refundBackwards, refundInProportion, splitByPercentages, splitByShares, withConditions } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
 const SCALE = 2;
@@ -142,6 +142,10 @@ const commandsFor = (client) => ({
   async post_to({ destinations, transfer, keyed_legs }) {
     const parsed = destinations.map(({ credit, cap }) => (cap ? { account: credit, cap: minorUnits(cap, SCALE) } : credit));
     return { results: await client.postTo(parsed, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };
+  },
+  async post_if({ conditions, transfers }) {
+    const parsed = conditions.map(({ account, at_least, at_most, available }) => ({ account, atLeast: parseBalance(at_least), atMost: parseBalance(at_most), available }));
+    return { results: await client.postChain(withConditions(parsed, transfers.map(parseTransfer))) };
   },
   async commit_from({ id, hold, amount, metadata, balances, keyed_legs: keyedLegs }) {
     return { results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE), metadata, balances, keyedLegs }) };

@@ -10,7 +10,18 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_for, id_of_name, legs_from_sources, new_id
+from postingengine import (
+    Account,
+    AccountFlag,
+    Client,
+    InvalidItem,
+    Kind,
+    Transfer,
+    id_for,
+    id_of_name,
+    legs_from_sources,
+    new_id,
+)
 from postingengine.testing import Engine
 
 LIMITED = ("promo", "cash", "escrow", "ann", "ben", "fees")
@@ -222,3 +233,16 @@ def test_pay_fills_debts_and_caps_in_order_and_refund_runs_backwards(shell: Shel
     assert shell.client.balance(shell.id("loan")).posted == -50
     assert isinstance(shell.run("refund 11.01 @order --backwards").exception, EngineStopped)
     assert shell.run("pay 1 --from @cash --fill @loan --to @ben --reserve").exit_code == ExitCode.USAGE
+
+
+def test_commands_post_only_if_their_conditions_are_met(shell: Shell) -> None:
+    assert shell.json("post @cash @ann 1 --if @cash:available>=50 --if @bank:balance<=-60.00")["moved"] == 100
+    for line in ("post @cash @ann 1", "pay 1 --from @cash --to @ann"):
+        refusal = shell.run(f"{line} --if @ann:balance>=1 --if @cash:balance>=49.01").exception
+        assert "CONDITION_FAILED" in str(refusal) and "condition 2" in str(refusal)
+    assert shell.run("post @cash @ann 1 --if @cash>=1").exit_code == ExitCode.USAGE
+    shell.json("pay 12 --from @promo --from @cash --to @ben --if @ben:balance<=0 --id @order")
+    with pytest.raises(InvalidItem, match="several sources"):
+        shell.client.reverse(shell.id("order"))
+    shell.json("refund 3 @order --backwards")
+    assert shell.balances() == {"promo": 100, "cash": 4900, "ann": 100, "ben": 900}

@@ -165,7 +165,8 @@ def test_refusal_precedence_lists_each_reason_once_and_each_has_a_golden_case() 
     refusals = {o for o in Outcome if o and not took_effect(o) and not is_conflict(o)}
     assert len(set(PRECEDENCE)) == len(PRECEDENCE)
     assert refusals - set(PRECEDENCE) == {Outcome.CHAIN_FAILED, Outcome.CHAIN_ABORTED, Outcome.WITHDRAWN}
-    assert set(PRECEDENCE) - {case.outcome for case in cases()} == set()
+    outcomes_of_chains = {Outcome.CONDITION_FAILED, Outcome.CONDITION_ON_SPLIT_ACCOUNT}  # A case has one transfer.
+    assert set(PRECEDENCE) - {case.outcome for case in cases()} == outcomes_of_chains
 
 
 CHANGES: dict[str, Any] = {

@@ -58,6 +58,7 @@ INVALID: tuple[tuple[Fault, Event], ...] = (
     (Fault.FOLLOWED_ITSELF, COMMIT._replace(followed=COMMIT.id)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=128)) for event in (COMMIT, RELEASE, REVERSE)),
     *((Fault.REMAINDER_WITHOUT_PAYMENT, event._replace(flags=Flag.REMAINDER)) for event in (POST, RESERVE)),
+    (Fault.CONDITION_INVALID, POST._replace(flags=Flag.BALANCING_DEBIT | Flag.KEEP_REST, code=0xFFF8)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=64)) for event in (RESERVE, COMMIT, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.KEEP_REST)) for event in (POST, RESERVE, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.FORCE)) for event in (COMMIT, RELEASE)),
@@ -155,5 +156,5 @@ def test_validation_accepts_read_only_and_empty_batches() -> None:
 
 
 def test_validation_error_codes_keep_their_numeric_values() -> None:
-    assert [fault.value for fault in Fault] == list(range(37))
+    assert [fault.value for fault in Fault] == list(range(38))
     assert (Fault.KIND_UNKNOWN, Fault.AMOUNT_ZERO, Fault.CHAIN_INVALID, Fault.LEDGER_ZERO) == (1, 12, 33, 34)

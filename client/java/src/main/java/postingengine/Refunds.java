@@ -72,7 +72,8 @@ public final class Refunds {
 
   private static List<Transfer> build(UUID id, List<StoredTransfer> chain, BigDecimal amount,
       BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt, boolean isBackward) {
-    List<StoredTransfer> paid = chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList();
+    List<StoredTransfer> paid = chain.stream()
+        .filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE && !Condition.isCondition(leg.transfer())).toList();
     List<StoredTransfer> legs = sortByMoneyFlow(isBackward ? sortByDestination(paid) : paid);
     List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
     if (originals.stream().map(Transfer::ledger).distinct().count() != 1

@@ -28,6 +28,11 @@ def leg(number: int, flags: int, kind: Kind = Kind.POST, amount: int = 9, ledger
     return pack(Event(bytes([number]) * 16, kind, ALICE, BOB, amount, ledger=ledger, flags=flags))
 
 
+def condition(number: int, flags: int = 0, code: int = 0xFFF8, amount: int = 9) -> bytes:
+    flags |= Flag.BALANCING_DEBIT | Flag.KEEP_REST | Flag.LINKED
+    return pack(Event(bytes([number]) * 16, Kind.POST, ALICE, BOB, amount, ledger=1, flags=flags, code=code))
+
+
 @pytest.mark.parametrize(
     ("rows", "fault"),
     [
@@ -168,3 +173,18 @@ def test_kernel_matches_the_model_on_random_chains_with_variable_amount_legs(see
     cases = count_cases(seeds)
     expected_cases = ("POSTED", "HELD", "REFUSED", "TOMBSTONE", "RELEASED", "COMMITTED with a bound", "local remainder")
     assert [case for case in expected_cases if not cases[case]] == []
+
+
+@pytest.mark.parametrize(
+    ("rows", "fault"),
+    [
+        (condition(1, amount=0) + condition(2, code=0xFFFF) + leg(3, 0), Fault.NONE),
+        (leg(1, Flag.LINKED) + condition(2) + leg(3, 0), Fault.CONDITION_INVALID),
+        (condition(1, code=0xFFF7) + leg(2, 0), Fault.CONDITION_INVALID),
+        (condition(1, Flag.FORCE) + leg(2, 0), Fault.CONDITION_INVALID),
+        (condition(1, amount=1 << 127) + leg(2, 0), Fault.CONDITION_INVALID),
+        (condition(1) + leg(2, NEXT), Fault.REMAINDER_WITHOUT_PAYMENT),
+    ],
+)
+def test_conditions_are_valid_only_at_the_start_of_a_chain(rows: bytes, fault: Fault) -> None:
+    assert set(faults_of(as_words(rows)).tolist()) - {Fault.CHAIN_INVALID} == {fault}
