@@ -363,7 +363,8 @@ class SearchHandlers:
         if not histories:  # The transfer may be in a group that did not respond.
             raise CallFailed(fault_by_group[min(missing_groups or fault_by_group)])
         events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
-        events.sort(key=lambda event: (event.timestamp, event.group, event.position))
+        # A participant that catches up with its coordinator's time commits at exactly the time of the decision.
+        events.sort(key=lambda event: (event.timestamp, event.step, event.group, event.position))
         merged_record, _ = merge_transfer_records(
             [history.transfer for history in histories], self._directory.placement, missing_groups
         )
