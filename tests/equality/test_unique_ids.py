@@ -37,10 +37,10 @@ def turn_on_setting(cluster: SplitCluster) -> None:
         node.replica.update_groups(msgspec.structs.replace(node.place.config, unique_ids=True))
 
 
-def find_id(cluster: SplitCluster, is_wanted: Callable[[int], bool]) -> str:
+def find_id(cluster: SplitCluster, is_wanted: Callable[[int], bool], prefix: str = "id") -> str:
     """Return an id whose claim group is wanted."""
     placement = cluster.buckets()._directory.placement
-    return next(name for name in map("id{}".format, range(99)) if is_wanted(placement.home_group(id_of(name))))
+    return next(name for name in map(f"{prefix}{{}}".format, range(99)) if is_wanted(placement.home_group(id_of(name))))
 
 
 def build_request(line: str, *, is_shared: bool = False) -> PostTransfersRequest:
@@ -167,6 +167,11 @@ def test_outage_of_the_group_checking_id_uniqueness_blocks_only_the_affected_cal
         cluster.simulated.be_late(2, math.inf)
         request = build_request(line, is_shared=is_shared)
         fault = f"{NO_ANSWER}: {Reason.GROUP_UNREACHABLE}"
+        if is_shared:  # A round's claim may still succeed, and the router would then post the transfer.
+            assert await send_briefly(cluster, request, 3.0) == f"POSTED, {NO_ANSWER}: {Reason.FATE_UNKNOWN}, POSTED"
+            await asyncio.sleep(2)  # The router now knows that the group does not respond.
+            later_line = line.replace(f"id={ids[1]} ", f"id={find_id(cluster, (2).__eq__, 'later')} ")
+            request = build_request(later_line, is_shared=True)
         assert await send_briefly(cluster, request, 3.0) == (f"POSTED, {fault}, POSTED" if is_shared else fault)
         cluster.simulated.be_late(2, 0)
         assert await cluster.send_with_retries(line, OTHER_ROUTER) == "POSTED, POSTED, POSTED"
