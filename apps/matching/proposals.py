@@ -2,13 +2,14 @@
 
 from contextlib import suppress
 from datetime import date
+from typing import Final
 
 from apps.matching.balances import BalanceStep, count_consistent_steps
 from operations.files.amounts import AmountParser
 from operations.files.csv_tables import HeaderRow, quote_toml
 from operations.files.proposals import Proposal, Role, is_minor_title
 
-_SAMPLE_SCALE = 8
+_SAMPLE_SCALE: Final = 8
 
 
 def propose_mapping(header: HeaderRow) -> Proposal:

@@ -23,7 +23,7 @@ from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.reading.paging import TokenCount, convert_token_state
 
 SCAN_PAGE_SIZE_MIN: Final = 256
-SEARCH_SHARE_OF_DEADLINE: Final = 0.5
+SEARCH_TIME_SHARE: Final = 0.5
 SEARCH_S_MAX: Final = 5.0
 
 
@@ -63,7 +63,7 @@ class OwnerSearch:
             page = await self._list_page(self._query)
             return _replace_transfers(page, await self._select(page.transfers, deadline_s), page.next_page_token)
         request, arguments, loop = self._request, token_arguments(self._request), asyncio.get_running_loop()
-        until_s = loop.time() + min(SEARCH_S_MAX, SEARCH_SHARE_OF_DEADLINE * (deadline_s - loop.time()))
+        until_s = loop.time() + min(SEARCH_S_MAX, SEARCH_TIME_SHARE * (deadline_s - loop.time()))
         progress, size = _Progress(), resolve_page_size(request.page_size)
         if request.page_token:
             state = read_token(request.page_token, arguments)

@@ -75,7 +75,7 @@ class RequestKind(IntEnum):
 
 
 # The columns of `calls`.
-DEADLINE_RANK: Final = 0
+URGENCY_RANK: Final = 0
 """A number that orders the calls by their deadlines."""
 ABORT_NS: Final = 1
 
@@ -205,7 +205,7 @@ def sort_due_work(
             for index in range(first, ends[key]):
                 sends[index, 0], sends[index, 1] = due[order[index], _TRANSACTION], due[order[index], _INDEX]
                 call = entries[sends[index, 0], CALL]
-                if calls[call, DEADLINE_RANK] < calls[earliest_call, DEADLINE_RANK]:
+                if calls[call, URGENCY_RANK] < calls[earliest_call, URGENCY_RANK]:
                     earliest_call = call
             request, first = requests[request_count], ends[key]
             request[0], request[1], request[2], request[3] = key // group_count, key % group_count, first, earliest_call

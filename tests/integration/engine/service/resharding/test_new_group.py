@@ -251,7 +251,7 @@ async def test_only_one_cutover_can_be_pending_at_a_time(tmp_path: Path) -> None
 async def test_subscribing_to_a_group_unknown_to_the_router_is_a_retryable_error(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     directory = cast(Any, SimpleNamespace(groups=[0], added_groups={1}, ensure_current=AsyncMock()))
-    context = cast(Any, SimpleNamespace(time_remaining=lambda: None))
+    context = cast(Any, SimpleNamespace(time_remaining=lambda: None, invocation_metadata=tuple, peer=str))
     with pytest.raises(CallFailed) as refused:
         await SubscribeHandler(directory, config.limits).stream_events(SubscribeRequest(groups=[1]), context)
     assert refused.value.fault.code == UNAVAILABLE
