@@ -78,7 +78,7 @@ class Gathering:
     def end_call(self, batch: Batch, queued: Batch) -> None:
         """Record that a call has ended. Call this before the batch's remaining futures are resolved."""
         if len(batch) > FEW_TRANSFERS_MAX:
-            is_small = len(batch) < GATHERED_TRANSFERS_MAX  # A large batch's call ends with its partial response.
+            is_small = len(batch) < GATHERED_TRANSFERS_MAX
             self._had_partial_response = is_small and any(waiter.done() for waiter in batch.waiters)
         if batch is not self._latest_call:
             return
