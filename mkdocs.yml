@@ -60,6 +60,7 @@ nav:
       - recipes/personal-data.md
       - recipes/month-end.md
       - recipes/back-office.md
+      - recipes/tenants.md
   - Operating:
       - operating/sizing.md
       - performance.md

@@ -73,7 +73,7 @@ def explain_unusual_day(day: date, closed: date, today: date) -> str:
 
 async def has_started(client: AsyncClient, job: Job) -> bool:
     """Return whether the job was started before."""
-    return (await client.accounts([job.derive_key(INPUT_NOTE)]))[0] is not None
+    return (await client.accounts([job.derive_note_id(INPUT_NOTE)]))[0] is not None
 
 
 async def mark_ended(client: AsyncClient, job: Job) -> None:
@@ -121,7 +121,7 @@ async def record_input(client: AsyncClient, job: Job, summary: str, digest: str)
     if result.posted and (not result.replayed or (is_new and now_s() - sent_s >= RETRY_THRESHOLD_S)):
         return True
     if result.conflict:
-        stored_description = (await client.account(job.derive_key(INPUT_NOTE))).description
+        stored_description = (await client.account(job.derive_note_id(INPUT_NOTE))).description
         if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
             message = f"the job was started as {stored_description!r}, but its input is now {input_description!r}"
             advice = (
@@ -143,7 +143,9 @@ async def is_only_run(client: AsyncClient, jobs: Iterable[Job]) -> bool:
     If so, their first start posted all of their transfers.
     """
     return not any(
-        await client.accounts([job.derive_key(purpose) for job in jobs for purpose in (RESTART_NOTE, REPLACED_NOTE)])
+        await client.accounts(
+            [job.derive_note_id(purpose) for job in jobs for purpose in (RESTART_NOTE, REPLACED_NOTE)]
+        )
     )
 
 
@@ -152,9 +154,17 @@ async def _create_note(client: AsyncClient, job: Job, purpose: str, text: str) -
 
     Raise `MatchingError` if the engine refuses it for any reason other than a conflict.
     """
-    id = job.derive_key(purpose)
+    id = job.derive_note_id(purpose)
+    # The role `manage` opens only accounts that cannot go negative.
+    flags = AccountFlag.FROZEN | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS if job.owner else AccountFlag.FROZEN
     note = Account(
-        id, job.ledger, flags=AccountFlag.FROZEN, reference=JOB_NOTE_PREFIX + job.kind, description=text, kept_by="job"
+        id,
+        job.ledger,
+        flags=flags,
+        reference=JOB_NOTE_PREFIX + job.kind,
+        description=text,
+        kept_by="job",
+        owner=job.owner,
     )
     result = await client.create_account(note)
     if result.posted or result.conflict:

@@ -63,6 +63,8 @@ class Job(NamedTuple):
     """Distinguishes jobs of the same kind and day."""
     period: str = ""
     """The period that the job covers, for messages. If it is empty, the job's day is shown."""
+    owner: str = ""
+    """The tenant that runs the job and owns its notes, or empty."""
 
     def __str__(self) -> str:
         """Describe the job, as in "payroll bonus of 2026-12-24"."""
@@ -73,6 +75,13 @@ class Job(NamedTuple):
         """Derive a 16-byte id that is unique to this job and `purpose`."""
         identity = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, purpose])
         return custom(hashlib.sha256(_JOB_HASH_PREFIX + identity.encode()).digest())
+
+    def derive_note_id(self, purpose: str) -> bytes:
+        """Derive the id of a note. Each tenant has its own notes.
+
+        The ids of transfers do not depend on the owner, so the bank and a tenant cannot both pay the same job.
+        """
+        return self.derive_key(f"{purpose}\0{self.owner}" if self.owner else purpose)
 
     def derive_mask(self, nth: int) -> bytes:
         """Return the XOR mask that turns an account's id into the id of its nth transfer in this job, counting

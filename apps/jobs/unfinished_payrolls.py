@@ -133,7 +133,7 @@ async def find_follow_up_payroll(
     Such a payroll exists if a user made a separate list of the remaining payments. Only payrolls dated within a month
     are considered.
     """
-    (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
+    (note,) = await client.accounts([job.derive_note_id(INPUT_NOTE)])
     if not (own_payroll := note and parse_input_note(job, note)):
         return None
     later_payrolls = (
@@ -201,7 +201,8 @@ async def _list_other_payrolls(client: AsyncClient, job: Job) -> list[tuple[Star
         ids.add(bytes(note.id))
         if payroll := parse_input_note(job, note):
             payrolls.append(payroll)
-    return sorted((payroll, payroll.job.derive_key(ENDED_NOTE) in ids) for payroll in payrolls if payroll.job != job)
+    others = (payroll for payroll in payrolls if payroll.job._replace(owner=job.owner) != job)
+    return sorted((payroll, payroll.job.derive_note_id(ENDED_NOTE) in ids) for payroll in others)
 
 
 def parse_input_note(template: Job, note: AccountState) -> StartedPayroll | None:
@@ -213,11 +214,11 @@ def parse_input_note(template: Job, note: AccountState) -> StartedPayroll | None
     match = _INPUT_NOTE_PATTERN.fullmatch(note.description)
     if match is None:
         return None
-    job = template._replace(day=date.fromisoformat(match["day"]), name=match["name"] or "")
+    job = template._replace(day=date.fromisoformat(match["day"]), name=match["name"] or "", owner=note.owner)
     payroll = StartedPayroll(
         job, int(match["count"]), int(match["sum"].replace(".", "")), match["payer"] or "", note.created_at
     )
-    return payroll if job.derive_key(INPUT_NOTE) == note.id else None
+    return payroll if job.derive_note_id(INPUT_NOTE) == note.id else None
 
 
 async def load_payroll_results(
@@ -231,7 +232,7 @@ async def load_payroll_results(
     first_attempts = {as_id(attempt.transfer.id): attempt for attempt in known or ()}
     if known is None or len(first_attempts) < payments:
         masks = {int.from_bytes(job.derive_mask(nth)) for nth in range(payments)}
-        since_ns = (await client.account(job.derive_key(INPUT_NOTE))).created_at - CLOCK_SKEW_NS_MAX
+        since_ns = (await client.account(job.derive_note_id(INPUT_NOTE))).created_at - CLOCK_SKEW_NS_MAX
         pages = client.transfer_pages(account=payer, side=Side.DEBIT, from_time=since_ns, refusals=True)
         async with aclosing(pages):
             async for page in pages:

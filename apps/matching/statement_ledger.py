@@ -30,6 +30,7 @@ from apps.matching.repair_checks import OpenAmount
 from apps.matching.suggestions import ExhaustiveSumSearch, SumSearch, SumTerm
 from operations.files.errors import MatchingError
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
+from postingengine.accounts import AccountState
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
@@ -87,13 +88,13 @@ class StatementLedger:
     A note is a transfer of one minor unit whose description records a fact. Reversing the transfer deletes the note.
     """
 
-    def __init__(self, client: Client, account: bytes, read_page: ReadPage, until_ns: int = 0) -> None:
+    def __init__(self, client: Client, account: bytes, read_page: ReadPage, until_ns: int = 0, owner: str = "") -> None:
         """Derive the ids of the internal accounts in which imported statement lines and their metadata are recorded.
 
         `read_page` fetches a page of entries. `until_ns` reads the state as of that time, or the current state if it is
-        0.
+        0. `owner` becomes the owner of the internal accounts, unless they exist.
         """
-        self._client, self.account, self._read_page = client, account, read_page
+        self._client, self.account, self._read_page, self._owner = client, account, read_page, owner
         self._to_ns = until_ns and until_ns + 1
         self.statements = id_of_name(f"statements of {uuid.UUID(bytes=account)}").bytes
         """The id of the internal account whose entries are the imported statement lines, with the bank's signs.
@@ -119,11 +120,17 @@ class StatementLedger:
         self.withdrawn: dict[bytes, StoredLine] = {}
         """The statement lines whose import was undone, keyed by id, as of the last call to `load_lines`."""
 
+    def _load_statements_account(self) -> AccountState | None:
+        (account,) = self._client.accounts([self.statements])
+        if account is not None:
+            self._owner = account.owner
+        return account
+
     def load_money_in_side(self) -> Side | None:
         """Return the side (debit or credit) on which the reconciled account receives money, or None before the first
         import.
         """
-        (account,) = self._client.accounts([self.statements])
+        account = self._load_statements_account()
         if account is None:
             return None
         return (
@@ -153,7 +160,7 @@ class StatementLedger:
         """Return the number of the internal ledger that stores imported statement lines, or None before the first
         import.
         """
-        (account,) = self._client.accounts([self.statements])
+        account = self._load_statements_account()
         return None if account is None else account.ledger
 
     def create_accounts(self, ledger: int, money_in_side: Side) -> None:
@@ -171,6 +178,7 @@ class StatementLedger:
                 reference=self.account,
                 description=description,
                 kept_by=ACCOUNT_OWNER,
+                owner=self._owner,
             ),
             Account(
                 self._matches_account,
@@ -178,12 +186,14 @@ class StatementLedger:
                 reference=self.account,
                 description="which entries lines were said to be",
                 kept_by=ACCOUNT_OWNER,
+                owner=self._owner,
             ),
             Account(
-                _shared_counter_account_id(ledger),
+                _shared_counter_account_id(ledger, self._owner),
                 ledger,
                 description="the other side of all statements",
                 kept_by=ACCOUNT_OWNER,
+                owner=self._owner,
             ),
         ]
         _require_posted(self._client.create_accounts(accounts).results())
@@ -224,7 +234,7 @@ class StatementLedger:
             description = str(uuid.UUID(bytes=entry))
             transfers.append(
                 Transfer(
-                    _shared_counter_account_id(ledger),
+                    _shared_counter_account_id(ledger, self._owner),
                     self._matches_account,
                     1,
                     ledger,
@@ -234,7 +244,9 @@ class StatementLedger:
                 )
             )
         for match in (note for entry, note in previous_matches.items() if entry not in entries):
-            note_transfer = Transfer(_shared_counter_account_id(ledger), self._matches_account, 1, ledger, id=match.id)
+            note_transfer = Transfer(
+                _shared_counter_account_id(ledger, self._owner), self._matches_account, 1, ledger, id=match.id
+            )
             transfers.append(_build_reversal(note_transfer))
         for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
@@ -336,6 +348,7 @@ class StatementLedger:
             reference=self.account,
             description="which statements were taken",
             kept_by=ACCOUNT_OWNER,
+            owner=self._owner,
         )
         _require_posted(self._client.create_accounts([account]).results())
         reversed_ids = self._load_notes(self._notes_account)[1]
@@ -345,7 +358,7 @@ class StatementLedger:
                 reversed_ids,
             )
             note_transfer = Transfer(
-                _shared_counter_account_id(ledger),
+                _shared_counter_account_id(ledger, self._owner),
                 self._notes_account,
                 1,
                 ledger,
@@ -376,7 +389,9 @@ class StatementLedger:
 
     def _delete_notes(self, ids: Iterable[bytes], ledger: int) -> None:
         for id in ids:
-            note_transfer = Transfer(_shared_counter_account_id(ledger), self._notes_account, 1, ledger, id=id)
+            note_transfer = Transfer(
+                _shared_counter_account_id(ledger, self._owner), self._notes_account, 1, ledger, id=id
+            )
             _require_posted([self._client.post_transfer(_build_reversal(note_transfer))])
 
     def load_files(self) -> LineIdsByFile:
@@ -399,6 +414,7 @@ class StatementLedger:
             reference=self.account,
             description="which lines each file told",
             kept_by=ACCOUNT_OWNER,
+            owner=self._owner,
         )
         _require_posted(self._client.create_accounts([account]).results())
         reversed_ids, spans = self._load_notes(self._files_account)[1], list(encode_spans(lines, self._posting_order))
@@ -411,7 +427,7 @@ class StatementLedger:
             )
             transfers.append(
                 Transfer(
-                    _shared_counter_account_id(ledger),
+                    _shared_counter_account_id(ledger, self._owner),
                     self._files_account,
                     1,
                     ledger,
@@ -430,7 +446,9 @@ class StatementLedger:
                 [
                     self._client.post_transfer(
                         _build_reversal(
-                            Transfer(_shared_counter_account_id(ledger), self._files_account, 1, ledger, id=id)
+                            Transfer(
+                                _shared_counter_account_id(ledger, self._owner), self._files_account, 1, ledger, id=id
+                            )
                         )
                     )
                 ]
@@ -490,7 +508,9 @@ class StatementLedger:
         if not candidates:
             description = f"the other side of what the bank says of {uuid.UUID(bytes=self.account)}"
             (id,) = self._client.ids_near(self.statements)
-            account = Account(id, ledger, reference=self.statements, description=description, kept_by=ACCOUNT_OWNER)
+            account = Account(
+                id, ledger, reference=self.statements, description=description, kept_by=ACCOUNT_OWNER, owner=self._owner
+            )
             _require_posted(self._client.create_accounts([account]).results())
             candidates = self._list_counter_accounts(ledger)
         self._counter_account = min(candidates)[1]
@@ -513,8 +533,8 @@ class StatementLedger:
             )
 
 
-def _shared_counter_account_id(ledger: int) -> bytes:
-    return id_of_name(f"banks of ledger {ledger}").bytes
+def _shared_counter_account_id(ledger: int, owner: str) -> bytes:
+    return id_of_name(f"banks of ledger {ledger}" + (owner and f" for {owner}")).bytes
 
 
 def _build_line_transfer(line: StoredLine, statements: bytes, counter_account: bytes, ledger: int) -> Transfer:

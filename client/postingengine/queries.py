@@ -64,10 +64,18 @@ def not_found(what: str, id: Id) -> NotFound:
 
 
 def _request_accounts(
-    reads: Reader, ids: Iterable[Id], freshness: Freshness, deadline_s: float, *, only_balances: bool = False
+    reads: Reader,
+    ids: Iterable[Id],
+    freshness: Freshness,
+    deadline_s: float,
+    hidden_as_missing: bool,
+    *,
+    only_balances: bool = False,
 ) -> Awaitable[api.GetAccountsResponse]:
     id_bytes = [as_id(account_id, "account") for account_id in ids]
     request = api.GetAccountsRequest(ids=id_bytes, only_balances=only_balances)
+    if hidden_as_missing:
+        request.hidden_as_missing = True
     if freshness is not Consistency.LINEARIZABLE:  # That is the servers' default.
         request.consistency.CopyFrom(reads.consistency(freshness))
         request.return_partial_success = freshness is Consistency.PARTIAL
@@ -104,21 +112,30 @@ class Queries(ABC):
         ids: Iterable[Id],
         *,
         consistency: Freshness = Consistency.LINEARIZABLE,
+        hidden_as_missing: bool = False,
         timeout_s: float | None = None,
     ) -> list[AccountState | None]:
-        """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None."""
-        return await self._read_accounts(ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s))
+        """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None.
+
+        A caller with roles for owners is denied unused ids and those of other owners. With `hidden_as_missing`, it gets
+        None for both.
+        """
+        return await self._read_accounts(
+            ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s), hidden_as_missing
+        )
 
     async def _read_accounts(
-        self, ids: Iterable[Id], freshness: Freshness, deadline_s: float
+        self, ids: Iterable[Id], freshness: Freshness, deadline_s: float, hidden_as_missing: bool = False
     ) -> list[AccountState | None]:
         reads = self._get_reader()
-        response = await _request_accounts(reads, ids, freshness, deadline_s)
+        response = await _request_accounts(reads, ids, freshness, deadline_s, hidden_as_missing)
         return await reads.decode_accounts(response.accounts[:], deadline_s)
 
-    async def _read_balances(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[Balance | None]:
+    async def _read_balances(
+        self, ids: Iterable[Id], freshness: Freshness, deadline_s: float, hidden_as_missing: bool = False
+    ) -> list[Balance | None]:
         reads = self._get_reader()
-        response = await _request_accounts(reads, ids, freshness, deadline_s, only_balances=True)
+        response = await _request_accounts(reads, ids, freshness, deadline_s, hidden_as_missing, only_balances=True)
         balances: list[Balance | None] = []
         for item in response.accounts[:]:
             state = item.state
@@ -147,10 +164,16 @@ class Queries(ABC):
         ids: Iterable[Id],
         *,
         consistency: Freshness = Consistency.LINEARIZABLE,
+        hidden_as_missing: bool = False,
         timeout_s: float | None = None,
     ) -> list[Balance | None]:
-        """Read the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as None."""
-        return await self._read_balances(ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s))
+        """Read the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as None.
+
+        `accounts` explains `hidden_as_missing`.
+        """
+        return await self._read_balances(
+            ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s), hidden_as_missing
+        )
 
     async def balance(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
@@ -274,13 +297,15 @@ class Queries(ABC):
         *,
         account: Id | None = None,
         consistency: Freshness = Consistency.LINEARIZABLE,
+        hidden_as_missing: bool = False,
         timeout_s: float | None = None,
     ) -> Listed[StoredTransfer | None]:
         """Read up to 8190 transfers with their outcomes, in the order of `ids`. An unknown id is returned as None.
 
         Refused transfers are included. The `read_at` attribute of the list gives the read point of each group that
         responded. If you name an `account` of the transfers, the lookup usually needs only that account's group, and
-        then reports no `duplicates`. Transfers of other accounts are still found.
+        then reports no `duplicates`. Transfers of other accounts are still found. `accounts` explains
+        `hidden_as_missing`.
         """
         deadline_s, reads = self._admit_read(wire.GET_TRANSFERS, timeout_s), self._get_reader()
         request = api.GetTransfersRequest(
@@ -288,6 +313,8 @@ class Queries(ABC):
         )
         if account is not None:
             request.account = as_id(account, "account")
+        if hidden_as_missing:
+            request.hidden_as_missing = True
         response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, deadline_s)
         transfers = [
             stored_transfer(item.stored, item.duplicates) if item.HasField("stored") else None

@@ -92,3 +92,12 @@ def require_accounts_exist(server: Server, ids: Collection[bytes]) -> None:
 def _is_account_not_found(answer: AccountAnswer) -> bool:
     fault = fault_from_status(answer.fault) if answer.HasField("fault") else None
     return fault is not None and fault.reason == Reason.ACCOUNT_NOT_FOUND
+
+
+def fetch_tenant(server: Server, account: bytes) -> str:
+    """Return the owner to give to the accounts that a command keeps for this account, or "" unless a tenant runs it."""
+    if not server.is_tenant:
+        return ""
+    (answer,) = read_accounts(server, [account])
+    require_all_available(server, [answer], [account])
+    return answer.state.account.owner

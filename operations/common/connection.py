@@ -32,6 +32,7 @@ from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from operations.common.account_names import add_name_reader, add_rename_hint, remove_name_reader
 from operations.common.credentials import speaks_tls
+from operations.common.tenant_clients import TenantClient
 from postingengine import Client, NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error, option_ignored
@@ -181,6 +182,7 @@ class Server:
         self.address = address
         self._unverified_cluster_id, self._is_closed = cluster_id, False
         self._codes = LedgerCache[dict[int, LedgerInfo]]({})
+        self._granted_owners: tuple[str, ...] = ()
         self.deadline_s = deadline_s
         self.identity = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         """The client's TLS credentials, or None for a plaintext connection."""
@@ -234,7 +236,7 @@ class Server:
 
     def read_account_names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
         """Return account names by id. The read may be stale, so that any replica can serve it."""
-        request = GetAccountsRequest(ids=accounts, consistency=STALE)
+        request = GetAccountsRequest(ids=accounts, consistency=STALE, hidden_as_missing=True)
         records = (result.state.account for result in self.call(self.posting.GetAccounts, request).accounts)
         return {account.id: account.name for account in records if account.name}
 
@@ -249,14 +251,16 @@ class Server:
         self.verify_cluster()
         return self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
 
-    def build_client(self, *, verifies_cluster: bool = True) -> Client:
+    def build_client(self, *, verifies_cluster: bool = True, hidden_as_missing: bool = False) -> Client:
         """Return a `Client` for the same server, deadline and credentials. Raises `EngineStopped`.
 
-        A caller that turns `verifies_cluster` off must complete a `call` before it uses the client.
+        A caller that turns `verifies_cluster` off must complete a `call` before it uses the client. With
+        `hidden_as_missing`, a tenant's lookups return None instead of being denied.
         """
         if verifies_cluster:
             self.verify_cluster()
-        return Client(self.address, credentials=self.identity, timeout_s=self.deadline_s)
+        client_type = TenantClient if hidden_as_missing and self.is_tenant else Client
+        return client_type(self.address, credentials=self.identity, timeout_s=self.deadline_s)
 
     def verify_cluster(self) -> None:
         """Raise `EngineStopped` unless the server belongs to the expected cluster. A success is remembered."""
@@ -348,17 +352,20 @@ class Server:
             self._codes.store(self._read_ledgers())
         return self._codes.ledgers
 
+    @property
+    def is_tenant(self) -> bool:
+        """Whether the caller's role `read` is limited to owners."""
+        return bool(self.ledgers and self._granted_owners)
+
     def refresh_expired_ledgers(self) -> None:
         """Read old ledgers again, so that a long-running command notices a rename. A failure keeps the cached codes."""
         if self._codes.is_expired:
             self._codes.refresh_blocking(self._read_ledgers, EngineStopped)
 
     def _read_ledgers(self) -> dict[int, LedgerInfo]:
-        ledgers = (
-            ledger
-            for page in read_pages(self, self.posting.ListLedgers, ListLedgersRequest())
-            for ledger in page.ledgers
-        )
+        pages = list(read_pages(self, self.posting.ListLedgers, ListLedgersRequest()))
+        self._granted_owners = tuple(pages[0].caller_owners)
+        ledgers = (ledger for page in pages for ledger in page.ledgers)
         return {ledger.ledger: LedgerInfo(ledger.ledger, ledger.code, ledger.scale) for ledger in ledgers}
 
     def forget_ledgers(self) -> None:

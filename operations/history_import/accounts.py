@@ -4,8 +4,8 @@ An account is always created open, because its history must pass the ledger rule
 updates*, which set the states and the changed fields. If a run has transfers for an account that an earlier run froze
 or blocked, or whose overdraft has risen, it starts with an *opening update* that lets those transfers pass.
 
-No update can change an account's code, reference or opening time, remove its limit, or reopen it. Such a change
-makes the run write the whole history again, with a new creation of that account.
+No update can change an account's code, reference or opening time, remove its limit, or reopen it. Such a change, or
+another owner, makes the run write the whole history again, with a new creation of that account.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -45,6 +45,7 @@ class AccountFields(msgspec.Struct, frozen=True, gc=False):
     status: str
     debit_block: str
     credit_block: str
+    owner: str = ""
 
 
 class _History(msgspec.Struct, gc=False):
@@ -62,6 +63,7 @@ class _Creation(NamedTuple):
     """The row with the file's opening time."""
     text: bytes
     name: str
+    owner: str
     state: AccountState = OPEN_STATE
 
     def decode(self) -> AccountFields:
@@ -69,7 +71,9 @@ class _Creation(NamedTuple):
         key = event.reference
         texts = resolve_reference(key, {key: self.text}) if self.text else ResolvedReference(NO_ID, "", "")
         numbers = event.ledger, event.code, event.flags, event.amount, event.timestamp
-        return AccountFields(*numbers, texts.reference, texts.description, dict(texts.metadata), self.name, *self.state)
+        return AccountFields(
+            *numbers, texts.reference, texts.description, dict(texts.metadata), self.name, *self.state, self.owner
+        )
 
 
 class AccountChanges:
@@ -82,25 +86,32 @@ class AccountChanges:
         self._wanted: dict[bytes, AccountFields] = {}
         self.names: dict[bytes, str] = {}
         """The name that each new creation or update sets, by the id of that row."""
+        self._owners: dict[bytes, str] = {}
+        """The owner that each new creation sets, by the account's id."""
         self.numbers: dict[bytes, int] = {}
         """The number of the row that gives each changed or new account its state."""
         self.changed_numbers: list[int] = []
         """The numbers of the rows that differ from an earlier run."""
 
-    def add_earlier(self, rows: Words, texts: Sequence[bytes], names: Mapping[bytes, str]) -> None:
+    def add_earlier(
+        self, rows: Words, texts: Sequence[bytes], names: Mapping[bytes, str], owners: Mapping[bytes, str]
+    ) -> None:
         """Record the creations among the rows of an earlier run, shape (n, 16), which have their files' times."""
         for index in (as_records(rows)["kind"] == Kind.CREATE_ACCOUNT).nonzero()[0].tolist():
             row = rows[index].tobytes()
-            self._creations[row[:ID_BYTES]] = _Creation(row, texts[index], names.get(row[:ID_BYTES], ""))
+            id = row[:ID_BYTES]
+            self._creations[id] = _Creation(row, texts[index], names.get(id, ""), owners.get(id, ""))
 
     def add(self, encoded: EncodedRows, file_fields: Collection[str], first_number: int) -> None:
         """Record accounts of this run. A field that is not among the `file_fields` keeps its earlier value."""
         rows = encoded.rows.view(f"V{RECORD_BYTES}").ravel().tolist()
-        creations = map(_Creation, rows, encoded.row_texts, encoded.names, encoded.states)
+        creations = map(_Creation, rows, encoded.row_texts, encoded.names, encoded.owners, encoded.states)
         for number, creation in enumerate(creations, first_number):
             if (id := creation.row[:ID_BYTES]) not in self._creations:
                 if creation.name:
                     self.names[id] = creation.name
+                if creation.owner:
+                    self._owners[id] = creation.owner
                 if creation.state != OPEN_STATE:
                     self._wanted[id], self.numbers[id] = creation.decode(), number
             elif creation != self._creations[id] or id in self._histories:
@@ -120,7 +131,7 @@ class AccountChanges:
             old = self._find_current(id)
             new = self._wanted.get(id, old)
             is_same = (old.code, old.opened_at, old.reference) == (new.code, new.opened_at, new.reference)
-            if not is_same or old.limit not in (0, new.limit) or old.status == "closed":
+            if not is_same or old.owner != new.owner or old.limit not in (0, new.limit) or old.status == "closed":
                 return id
         return None
 
@@ -154,6 +165,9 @@ class AccountChanges:
         self.names = {id: creation.name for id, creation in self._creations.items()} | self.names
         self.names |= {id: history.fields.name for id, history in self._histories.items()}
         self.names = {id: name for id, name in self.names.items() if name}
+        owners = {id: creation.owner for id, creation in self._creations.items()} | self._owners
+        owners |= {id: history.fields.owner for id, history in self._histories.items()}
+        self._owners = {id: owner for id, owner in owners.items() if owner}
 
     def build_opening_updates(self, used_accounts: Collection[bytes]) -> EncodedRows:
         """Return the updates that let the new transfers of these accounts pass."""
@@ -166,8 +180,9 @@ class AccountChanges:
         return self._encode_updates(self._wanted)
 
     def save(self, batch: BatchFiles) -> None:
-        """Save the names for the batch's rows, and the accounts' histories for the next run."""
+        """Save the names and owners for the batch's rows, and the accounts' histories for the next run."""
         write_sections(batch.names, [msgspec.msgpack.encode(self.names)])
+        write_sections(batch.owners, [msgspec.msgpack.encode(self._owners)])
         write_sections(batch.account_histories, [msgspec.json.encode(self._histories)])
 
     def _find_current(self, id: bytes) -> AccountFields:

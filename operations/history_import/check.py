@@ -185,14 +185,14 @@ class BatchCheck:
         ledgers = self._directory.ledgers_by_number
         for batch in batches:
             self._directory.padded_numbers |= msgspec.msgpack.decode(b"".join(read_sections(batch.padded_numbers)))
-            names = batch.read_names()
+            names, owners = batch.read_names(), batch.read_owners()
             for rows, texts in _read_original_rows(batch):
                 self._reversed_ids += list_reversed_ids(rows)
                 if len(accounts := as_records(rows)[as_records(rows)["kind"] == Kind.CREATE_ACCOUNT]):
                     self._directory.ledgers |= {
                         id: ledgers[number] for id, number in accounts[["id", "ledger"]].tolist()
                     }
-                    self._accounts.add_earlier(rows, msgspec.msgpack.decode(texts), names)
+                    self._accounts.add_earlier(rows, msgspec.msgpack.decode(texts), names, owners)
 
     def _read_files(self, *kinds: FileKind) -> int:
         """Read all files of some kinds, and return the number of rows so far."""

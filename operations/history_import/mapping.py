@@ -35,7 +35,16 @@ _PAYMENT_FIELDS: Final = (
 STATE_FIELDS: Final = ("status", "debit_block", "credit_block")
 ID_FIELDS: Final = frozenset({"id", "entry", "debit", "credit", "account", "counterparty", "reverses"})
 FIELDS: Final = {
-    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft", "overdraft_minor", *STATE_FIELDS),
+    FileKind.ACCOUNTS: (
+        *_SHARED_FIELDS,
+        "name",
+        "owner",
+        "opened_at",
+        "limit",
+        "overdraft",
+        "overdraft_minor",
+        *STATE_FIELDS,
+    ),
     FileKind.TRANSFERS: (*_PAYMENT_FIELDS, "reverses", "linked"),
     FileKind.ENTRIES: (
         "entry",

@@ -92,13 +92,13 @@ class GroupWriter:
             return summarize_group(machine.ledger_state)
 
     def _encode_blocks(self, journal: ImportedJournal, advance: Advance) -> Iterator[bytes]:
-        start_ns, names = self._summary.start_ns, self._batch.read_names()
+        start_ns, names, owners = self._summary.start_ns, self._batch.read_names(), self._batch.read_owners()
         if not self._start.log_index:
             yield journal.encode_genesis(start_ns)
         for time_ns, payload in enumerate(read_sections(self._batch.locate_texts(self._group)), start_ns + 1):
             yield journal.encode_texts(payload, time_ns)
         for rows in map(as_words, read_sections(self._batch.rows)):
-            yield from journal.encode_rows(rows, names)
+            yield from journal.encode_rows(rows, names, owners)
             advance(len(rows))
 
     def _build_views(self, folder: DataFolder, head: JournalHead) -> None:

@@ -12,6 +12,7 @@ from engine.core.bounds import TIMEOUT_S_MAX
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_records
 from engine.core.formats.texts import encode_description, encode_reference_text
+from engine.core.roles import check_owner
 from engine.core.settings import Ledger, Settings
 from operations.common.values import id_text
 from operations.files.csv_tables import SIGN_BY_SIDE
@@ -79,6 +80,7 @@ class EncodedRows(NamedTuple):
     names: Sequence[str] = ()
     """The name of each new account."""
     states: Sequence[AccountState] = ()
+    owners: Sequence[str] = ()
     are_debits: npt.NDArray[np.bool_] | None = None
     """For the rows of a statement, whether each debits the statement's account."""
 
@@ -186,7 +188,11 @@ class RowEncoder:
         fields = as_records(encoded.rows)
         fields["kind"], fields["flags"] = Kind.CREATE_ACCOUNT, choose_values(_LIMIT_FLAGS, limits, "limit")
         fields["ledger"] = [ledger.ledger for ledger in ledgers]
-        encoded = encoded._replace(names=_clean_texts(names, "name", texts.NAME_BYTES_MAX), states=_parse_states(chunk))
+        encoded = encoded._replace(
+            names=_clean_texts(names, "name", texts.NAME_BYTES_MAX),
+            states=_parse_states(chunk),
+            owners=_parse_owners(chunk),
+        )
         for account_id, cell, ledger, name in zip(ids, chunk.read("id"), ledgers, encoded.names, strict=True):
             self._directory.add_account(account_id, cell, ledger)
             if name:
@@ -350,6 +356,15 @@ def _parse_code(text: str) -> int:
     if text and not (text.isdecimal() and int(text) <= CODE_MAX):
         raise ValueError(f"the code {text!r} is not a number from 0 to {CODE_MAX}: translate it with --mapping")
     return int(text) if text else 0
+
+
+def _parse_owners(chunk: Chunk) -> Column:
+    owners = chunk.read("owner")
+    for owner in dict.fromkeys(filter(None, owners)):
+        if (problem := check_owner(owner)) is not None:
+            advice = 'if this column names no tenant, write `owner = { value = "" }` in the mapping'
+            raise ValueError(f"{problem}: {advice}")
+    return owners
 
 
 def _parse_states(chunk: Chunk) -> list[AccountState]:

@@ -85,6 +85,7 @@ class BatchFiles:
         """The text that each of those rows refers to, as lists in msgpack."""
         self.ids = folder / "ids"
         """The id and a hash of each new row, in one section per partition."""
+        self.owners = folder / "owners"
         self.names = folder / "names"
         """The name that each creation or update of an account sets, by the id of that row."""
         self.account_histories = folder / "account-histories"
@@ -98,6 +99,12 @@ class BatchFiles:
     def read_names(self) -> dict[bytes, str]:
         """Return the names of the batch's accounts by id."""
         return msgspec.msgpack.decode(b"".join(read_sections(self.names)), type=dict[bytes, str])
+
+    def read_owners(self) -> dict[bytes, str]:
+        """Return the owners of the batch's accounts by id. The batches of release 0.3.0 have none."""
+        if not self.owners.exists():
+            return {}
+        return msgspec.msgpack.decode(b"".join(read_sections(self.owners)), type=dict[bytes, str])
 
     def locate_texts(self, group: int) -> Path:
         """Return the file with the payloads of a group's blocks of texts."""

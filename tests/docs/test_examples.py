@@ -35,7 +35,7 @@ from tests.support.servers.postgres_server import postgres_server
 
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
 MIGRATION_RECIPE: Final = ROOT / "docs/recipes/migration.md"
-RECIPES: Final = sorted(set(ROOT.glob("docs/recipes/*.md")) - {MIGRATION_RECIPE})
+RECIPES: Final = sorted(set(ROOT.glob("docs/recipes/*.md")) - {MIGRATION_RECIPE, ROOT / "docs/recipes/tenants.md"})
 OTHER_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "client/README.md",

@@ -14,7 +14,7 @@ from apps.jobs.runs.client import translate_job_errors
 from apps.jobs.runs.payroll import PayrollRun, pay_payroll, preview_payroll, read_payroll_file
 from apps.jobs.transfers import Job
 from engine.host.paths import exists
-from operations.common.account_reads import fetch_account_ledger
+from operations.common.account_reads import fetch_account_ledger, fetch_tenant
 from operations.common.connection import Server
 from operations.common.output import print_note
 from operations.common.values import parse_id
@@ -146,7 +146,7 @@ def command(
     if payroll.refused_ids is None and chosen.unserved and exists(chosen.unserved) and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")
     _report_ignored(file, payroll)
-    job = Job("payroll", day, ledger, name)
+    job = Job("payroll", day, ledger, name, owner=fetch_tenant(server, payer))
     run = PayrollRun(job, payer, code, payroll, late=late, corrected=corrected, anyway=anyway)
     if dry_run:
         print_preview(job, server.code(ledger), preview_payroll(server, run), as_json=chosen.as_json)

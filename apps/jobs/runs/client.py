@@ -9,6 +9,7 @@ import click
 
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
+from operations.common.tenant_clients import AsyncTenantClient
 from operations.files.errors import MatchingError
 from postingengine import AsyncClient, Fault, InvalidRequest, NotAllowed
 
@@ -28,12 +29,18 @@ def with_client(
             return await operation(client)
 
     server.verify_cluster()
+    if server.is_tenant:
+        client_type = _adapt_to_tenant(client_type)
     # Use one event loop per command, because gRPC prints a traceback if a new loop finds leftovers of an earlier one.
     context = click.get_current_context().find_root()
     if _LOOP_META_KEY not in context.meta:
         context.meta[_LOOP_META_KEY] = context.with_resource(asyncio.Runner())
     with translate_job_errors(server):
         return context.meta[_LOOP_META_KEY].run(run())
+
+
+def _adapt_to_tenant(client_type: type[AsyncClient]) -> type[AsyncClient]:
+    return type(client_type.__name__, (AsyncTenantClient, client_type), {})
 
 
 @contextmanager

@@ -97,7 +97,7 @@ async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job
 
     When older versions billed the first closed month, they also charged for all earlier payments.
     """
-    for note in await client.accounts([job.derive_key(INPUT_NOTE) for job in first_month_jobs]):
+    for note in await client.accounts([job.derive_note_id(INPUT_NOTE) for job in first_month_jobs]):
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None
         if match and match[1].strip("0."):
             message = (

@@ -162,7 +162,7 @@ async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> No
     """Raise `MatchingError` if the payroll with this day and name belongs to another payer, or if its payment list was
     replaced with --corrected.
     """
-    note, replaced_note = await client.accounts([job.derive_key(INPUT_NOTE), job.derive_key(REPLACED_NOTE)])
+    note, replaced_note = await client.accounts([job.derive_note_id(INPUT_NOTE), job.derive_note_id(REPLACED_NOTE)])
     if (started_payroll := note and parse_input_note(job, note)) and not started_payroll.may_have_payer(payer):
         message = f"the {job} belongs to another payer, {started_payroll.payer}, and nothing was posted"
         raise MatchingError(f"{message}: give this payroll a --name of its own, or correct --from")
@@ -185,7 +185,7 @@ async def _load_replaced_results(client: AsyncClient, job: Job, payer: bytes, li
 
     Raise `MatchingError` unless this payer started that payroll.
     """
-    (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
+    (note,) = await client.accounts([job.derive_note_id(INPUT_NOTE)])
     started_payroll = note and parse_input_note(job, note)
     if not started_payroll:
         raise MatchingError(

@@ -118,6 +118,18 @@ days.
 _CALENDAR_DESCRIPTION: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
 
 
+def _read_settings_history(server: Server) -> Any:
+    """Return the changes of the cluster's settings, or None if the caller may not read them."""
+    if server.is_tenant:
+        return None
+    try:
+        return server.call(server.admin.ReadSettings, ReadSettingsRequest()).history
+    except EngineStopped as error:
+        if not is_permission_denied(error):
+            raise
+        return None
+
+
 def load_days_before_first_close(server: Server, business_days: BusinessDays) -> list[BusinessDay]:
     """Return the business days that ended before the first day that was ever closed, in ascending order.
 
@@ -126,11 +138,9 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
     if not business_days.closed:
         return []
     first_closed_day = business_days.closed[0]
-    try:
-        calendar = find_first_calendar(server.call(server.admin.ReadSettings, ReadSettingsRequest()).history)
-    except EngineStopped as error:
-        if not is_permission_denied(error):
-            raise
+    if (history := _read_settings_history(server)) is not None:
+        calendar = find_first_calendar(history)
+    else:
         message = (
             f"days before {first_closed_day.date} use the current calendar's cutoff time, because reading the earlier "
             "calendar needs the role audit"
@@ -182,11 +192,7 @@ def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
     Raise `EngineStopped` if the request fails.
     """
     ledgers = {ledger_number: Ledger(*info) for ledger_number, info in server.ledgers.items()}
-    try:
-        history = server.call(server.admin.ReadSettings, ReadSettingsRequest()).history
-    except EngineStopped as error:
-        if not is_permission_denied(error):
-            raise
+    if (history := _read_settings_history(server)) is None:
         click.echo("ledgers are shown with their current codes: reading earlier codes needs the role audit", err=True)
         return ledgers
     for change in reversed(history):

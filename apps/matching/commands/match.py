@@ -221,7 +221,7 @@ def files(
     ):
         if is_wrong:
             raise click.UsageError(message)
-    with translate_errors(server), server.build_client() as client:
+    with translate_errors(server), server.build_client(hidden_as_missing=True) as client:
         read_options = ReadOptions(
             encoding,
             FormatHints(decimal, dates, CsvDialect(quotes, nulls, sheet)),
@@ -323,7 +323,7 @@ def repair(
     reference series, and those over 100 times the total of ITEM and similar items (over twice, if the bank labels ITEM
     as a fee or interest).
     """
-    with translate_errors(server), server.build_client() as client:
+    with translate_errors(server), server.build_client(hidden_as_missing=True) as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), grace_days))
         reconciliation = session.reconcile()
         lines, entries = reconciliation.lines, reconciliation.entries
@@ -358,7 +358,7 @@ def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: byt
     Each decision is stored as a transfer in the statement ledger, and its id is printed. Reverse that transfer to undo
     the decision.
     """
-    with translate_errors(server), server.build_client() as client:
+    with translate_errors(server), server.build_client(hidden_as_missing=True) as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), GRACE_DAYS))
         decision_ids = session.accept(session.reconcile(), line, entries)
         result = session.reconcile()

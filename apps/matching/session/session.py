@@ -57,7 +57,7 @@ from engine.core.business_days import ClosedDay
 from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.account_reads import LEDGER_SUFFIX, fetch_account_ledger
+from operations.common.account_reads import LEDGER_SUFFIX, fetch_account_ledger, fetch_tenant
 from operations.common.conflicts import format_conflict_warning
 from operations.common.connection import Server
 from operations.common.output import explain_outcome, print_note
@@ -132,7 +132,10 @@ class MatchingSession:
             read_options or ReadOptions(),
         )
         self.statement_ledger = StatementLedger(
-            client, options.account, partial(server.call, server.posting.ListEntries)
+            client,
+            options.account,
+            partial(server.call, server.posting.ListEntries),
+            owner=fetch_tenant(server, options.account),
         )
         self.money_in_side = _resolve_money_in_side(self.statement_ledger.load_money_in_side(), options.money_in_side)
         self.ledger = fetch_account_ledger(server, options.account)

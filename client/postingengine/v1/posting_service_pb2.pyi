@@ -108,18 +108,20 @@ class StreamTransfersResponse(_message.Message):
     def __init__(self, batch_number: _Optional[int] = ..., results: _Optional[_Union[PostTransfersResponse, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., rest_follows: _Optional[bool] = ...) -> None: ...
 
 class GetAccountsRequest(_message.Message):
-    __slots__ = ("ids", "consistency", "with_buckets", "only_balances", "return_partial_success")
+    __slots__ = ("ids", "consistency", "with_buckets", "only_balances", "return_partial_success", "hidden_as_missing")
     IDS_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     WITH_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     ONLY_BALANCES_FIELD_NUMBER: _ClassVar[int]
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    HIDDEN_AS_MISSING_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     consistency: _types_pb2.Consistency
     with_buckets: bool
     only_balances: bool
     return_partial_success: bool
-    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., with_buckets: _Optional[bool] = ..., only_balances: _Optional[bool] = ..., return_partial_success: _Optional[bool] = ...) -> None: ...
+    hidden_as_missing: bool
+    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., with_buckets: _Optional[bool] = ..., only_balances: _Optional[bool] = ..., return_partial_success: _Optional[bool] = ..., hidden_as_missing: _Optional[bool] = ...) -> None: ...
 
 class GetAccountsResponse(_message.Message):
     __slots__ = ("accounts",)
@@ -128,14 +130,16 @@ class GetAccountsResponse(_message.Message):
     def __init__(self, accounts: _Optional[_Iterable[_Union[_account_pb2.AccountAnswer, _Mapping]]] = ...) -> None: ...
 
 class GetTransfersRequest(_message.Message):
-    __slots__ = ("ids", "consistency", "account")
+    __slots__ = ("ids", "consistency", "account", "hidden_as_missing")
     IDS_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    HIDDEN_AS_MISSING_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     consistency: _types_pb2.Consistency
     account: bytes
-    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., account: _Optional[bytes] = ...) -> None: ...
+    hidden_as_missing: bool
+    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., account: _Optional[bytes] = ..., hidden_as_missing: _Optional[bool] = ...) -> None: ...
 
 class TransferAnswer(_message.Message):
     __slots__ = ("stored", "fault", "duplicates")

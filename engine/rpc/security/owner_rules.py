@@ -49,6 +49,8 @@ _ID_TAKEN: Final = Fault(
     "this id is taken by an account that is not yours: choose another id, such as one with your own placement key",
     field="id",
 )
+_NO_ACCOUNT: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "you have no account with this id")
+_NO_TRANSFER: Final = Fault(NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "you have no transfer with this id")
 _ASK_THE_BANK: Final = "ask a caller that has this role for all accounts"
 
 
@@ -175,18 +177,19 @@ async def _filter_accounts(
         account for account, result in zip(request.ids, response.accounts, strict=True) if result.HasField("state")
     ]
     covered = {account for account, covers in zip(found, await scope.covers_accounts(found), strict=True) if covers}
-    _deny_items(scope, response.accounts, [account in covered for account in request.ids])
+    is_visible = [account in covered for account in request.ids]
+    _hide_items(scope, response.accounts, is_visible, _NO_ACCOUNT if request.hidden_as_missing else None)
 
 
-def _deny_items(scope: OwnerScope, results: Sequence[Any], is_visible: Sequence[bool]) -> None:
-    """Replace hidden and missing results with a denial, or deny the call if no other result remains."""
+def _hide_items(scope: OwnerScope, results: Sequence[Any], is_visible: Sequence[bool], fault: Fault | None) -> None:
+    """Replace hidden and missing results with `fault`. Without one, deny them, or the call if no others remain."""
     items = [
         item for item, result in enumerate(results) if not is_visible[item] and result.fault.code in (0, NOT_FOUND)
     ]
-    _require(scope, [len(items) < len(results)])
+    _require(scope, [fault or len(items) < len(results)])
     for item in items:
         results[item].Clear()
-        results[item].fault.CopyFrom(fault_to_status(with_item_index(scope.deny(), item)))
+        results[item].fault.CopyFrom(fault_to_status(with_item_index(fault or scope.deny(), item)))
 
 
 async def _narrow_to_owners(
@@ -214,7 +217,9 @@ def _select_owners(scope: OwnerScope, owners: MutableSequence[str], ledgers: Seq
 # Transfers.
 
 
-async def _filter_transfers(scope: OwnerScope, _: Message, response: posting.GetTransfersResponse) -> None:
+async def _filter_transfers(
+    scope: OwnerScope, request: posting.GetTransfersRequest, response: posting.GetTransfersResponse
+) -> None:
     records = [
         [result.stored, *result.duplicates] if result.HasField("stored") else [] for result in response.transfers
     ]
@@ -223,7 +228,9 @@ async def _filter_transfers(scope: OwnerScope, _: Message, response: posting.Get
     for result, same_id in zip(response.transfers, visible, strict=True):
         if result.duplicates and same_id:
             result.CopyFrom(posting.TransferAnswer(stored=same_id[0], duplicates=same_id[1:]))
-    _deny_items(scope, response.transfers, list(map(bool, visible)))
+    _hide_items(
+        scope, response.transfers, list(map(bool, visible)), _NO_TRANSFER if request.hidden_as_missing else None
+    )
 
 
 async def _require_transfers(
@@ -374,7 +381,9 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
     POSTING_PREFIX + "GetAccounts": OwnerRule(
         posting.GetAccountsRequest, None, posting.GetAccountsResponse, _filter_accounts
     ),
-    POSTING_PREFIX + "GetTransfers": OwnerRule(None, None, posting.GetTransfersResponse, _filter_transfers),
+    POSTING_PREFIX + "GetTransfers": OwnerRule(
+        posting.GetTransfersRequest, None, posting.GetTransfersResponse, _filter_transfers
+    ),
     POSTING_PREFIX + "GetTransferHistory": OwnerRule(
         GetTransferHistoryRequest, _check_transfer, GetTransferHistoryResponse, _filter_history
     ),

@@ -107,6 +107,8 @@ The block of a local transfer ends after its row, and only a reversal has a dige
 """
 _PREVIOUS_HASH_OFFSET: Final = HASH_OFFSET - HASH_BYTES
 
+_NO_OWNERS: Final[Mapping[bytes, str]] = {}
+
 Groups = npt.NDArray[np.uint16]
 
 
@@ -254,11 +256,13 @@ class ImportedJournal:
         """Return a block of texts, which must precede the rows that refer to them."""
         return self._encode(RecordKind.TEXTS, b"", as_words(b""), time_ns, payload)
 
-    def encode_rows(self, rows: Words, names: Mapping[bytes, str]) -> Iterator[bytes]:
+    def encode_rows(
+        self, rows: Words, names: Mapping[bytes, str], owners: Mapping[bytes, str] = _NO_OWNERS
+    ) -> Iterator[bytes]:
         """Yield this group's blocks for new account commands, transfers and complete chains, shape (n, 16).
 
         The ledger rules must accept every row, the timestamps must come from one `assign_booking_times`, and no
-        reservation may expire before the last row. `names` holds the name that each account command sets, by its id.
+        reservation may expire before the last row. `names` and `owners` hold what each account command sets, by its id.
         """
         if _needs_claims(self._settings) and (claims := self._encode_claims(rows)):
             yield self._encode(
@@ -293,7 +297,7 @@ class ImportedJournal:
             elif is_step[start]:
                 kind, payload = RecordKind.STEPS, self._encode_step(part, is_run=False)
             elif kinds[start] >= Kind.CREATE_ACCOUNT:
-                payload = _encode_names(part.stored, names)
+                payload = _encode_labels(part.stored, {"name": names, "owner": owners})
                 version = ISOLATION_RULES if payload or kinds[start] == Kind.UPDATE_ACCOUNT else version
             yield self._encode(kind, part.requests.tobytes(), part.stored, time_ns, payload, version)
 
@@ -378,7 +382,9 @@ class ImportedJournal:
         return bytes(block)
 
 
-def _encode_names(accounts: Words, names: Mapping[bytes, str]) -> bytes:
-    ids = enumerate(as_records(accounts)["id"].tolist())
-    by_row = {row: encode_tagged_settings({"name": names[id]}) for row, id in ids if id in names}
+def _encode_labels(accounts: Words, values_by_label: Mapping[str, Mapping[bytes, str]]) -> bytes:
+    by_row = {}
+    for row, id in enumerate(as_records(accounts)["id"].tolist()):
+        if labels := {label: values[id] for label, values in values_by_label.items() if id in values}:
+            by_row[row] = encode_tagged_settings(labels)
     return encode_settings_payload(SettingsPayload(by_row))

@@ -29,8 +29,10 @@ def read_account(folder: Path, name: str = "ann") -> dict[str, object]:
         (index,) = machine.ledger_state.find_accounts(np.frombuffer(bytearray(id), np.uint64).reshape(1, 2))
         (row,) = machine.ledger_state.tables.accounts[index].view(ACCOUNT_DTYPE)
         controls = machine.ledger_state.tables.controls
+        labels = machine.store.account_metadata.read([id])[id]
         return {
-            "name": machine.store.account_metadata.read([id])[id].name,
+            "name": labels.name,
+            **({"owner": labels.owner} if labels.owner else {}),
             "overdraft": int(row["overdraft_low"]),
             "code": int(row["code"]),
             "flags": AccountFlag(int(row["flags"]) & 15),
@@ -53,6 +55,17 @@ def test_further_run_applies_changes_and_lets_later_transfers_pass_an_earlier_st
     assert run(accounts=changed).row_count == run(accounts="id\nann\n").row_count == 0
     assert run(transfers=HEADER + "3,2024-03-01,bank,ann,1\n").merged_rows
     assert read_account(folder) == expected
+
+
+def test_an_owner_is_imported_and_survives_further_runs_until_a_file_changes_it(tmp_path: Path) -> None:
+    run = partial(import_books, folder := tmp_path / "data")
+    run(accounts="id,owner\nbank,\nann,acme\n", transfers=DEPOSIT)
+    assert run(accounts="id,owner\nann,acme\n").row_count == 0
+    assert run(accounts="id,name\nann,Ann\n", transfers=HEADER + "2,2024-03-01,bank,ann,1\n").merged_rows
+    assert read_account(folder)["owner"] == "acme" and "owner" not in read_account(folder, "bank")
+    assert run(accounts="id,owner\nann,bolt\n").merged_rows
+    assert read_account(folder)["owner"] == "bolt"
+    assert "names no tenant" in str(list_problems(tmp_path / "other", accounts="id,owner\nann,Ann Berg\n"))
 
 
 @pytest.mark.quick_cases(2)

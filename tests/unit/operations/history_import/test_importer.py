@@ -67,9 +67,9 @@ def test_journals_of_three_groups_match_the_reference_model(tmp_path: Path) -> N
 def test_import_that_loses_a_payment_in_one_group_fails_and_cannot_start(tmp_path: Path) -> None:
     encode_rows = ImportedJournal.encode_rows
 
-    def skip_payments_in_group_1(journal, rows, names):
+    def skip_payments_in_group_1(journal, rows, *labels):
         is_kept = (as_records(rows)["kind"] != Kind.POST) | (journal._group != 1)
-        return encode_rows(journal, rows[is_kept], names) if is_kept.any() else iter(())
+        return encode_rows(journal, rows[is_kept], *labels) if is_kept.any() else iter(())
 
     with (
         mock.patch.object(ImportedJournal, "encode_rows", skip_payments_in_group_1),
