@@ -358,9 +358,10 @@ class Queries(ABC):
         transfer_pages,
         "find_transfers",
         """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
-        `metadata`, `annotations`, `codes`, `flags`, `caller` or a time range.
+        `metadata`, `annotations`, `codes`, `flags`, `caller`, `owners` or a time range.
 
         - `account`: only transfers with this account on either side.
+        - `owners`: only transfers with an account of one of these owners.
         - `reference`: only transfers that have this reference, or inherit it from their original transfer.
         - `metadata`: only transfers whose own metadata contains all of these pairs.
         - `annotations`: only transfers whose current annotations contain all of these pairs.
