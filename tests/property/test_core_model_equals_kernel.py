@@ -16,7 +16,8 @@ from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 SEEDS = (9, 10, 50, 103, 202, 203, 232, 259, 329, 752, 953)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
-NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN}
+NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CONDITION_INVALID}
+"""Conditions have their own cases in `test_balance_locks.py` and `test_variable_legs.py`."""
 KINDS = CALLER_TRANSFER_KINDS - {Kind.ADJUST}
 """Adjustments have their own histories in `test_core_adjustments_model_equals_kernel.py`."""
 NOT_YET = {

@@ -1,5 +1,6 @@
 """Tests listing accounts while the apply thread adds accounts that are not yet in the journal."""
 
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -32,6 +33,8 @@ def test_account_is_listed_only_after_it_is_in_the_journal(tmp_path: Path) -> No
 
 def test_account_scan_terminates_if_the_table_grows_concurrently(tmp_path: Path) -> None:
     class Growing:
+        kernel_lock = threading.Lock()
+
         def __init__(self, rows: Words) -> None:
             self.rows, self.tables = rows, SimpleNamespace(accounts=rows[: ACCOUNTS // 2])
 

@@ -46,8 +46,8 @@ async def test_in_doubt_transfer_does_not_delay_others_in_a_shared_batch(
                 answer = await node.posting.PostTransfers(request, timeout=LONG_S)
             assert [one.outcome for one in answer.results] == outcomes
             fault = fault_from_status(answer.results[0].fault)
-            assert fault is not None and (fault.reason, fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)
-            assert "group 1 has not decided yet" in fault.message
+            assert fault is not None and (fault.reason, fault.logged) == (Reason.ROUTER_REQUIRED, Logged.NO)
+            assert "must wait for another group" in fault.message
 
 
 @pytest.mark.long
