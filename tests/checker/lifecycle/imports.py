@@ -150,7 +150,9 @@ def import_history(
             tables.setdefault(kind, []).append(row)
         for number, leg in enumerate(item, 1) if isinstance(item, tuple) else ():
             kind, row = _describe_row(leg, time_ns)
-            tables.setdefault(kind, []).append(row | {"linked": number < len(item)})
+            if kind is FileKind.TRANSFERS:  # A file of holds has no such field, and the import refuses unknown flags.
+                row["linked"] = number < len(item)
+            tables.setdefault(kind, []).append(row)
     update_ids = {id_of(name): id_of(state.id) for name, state in states.items()}
     for kind, rows in tables.items():
         paths[kind] = [cluster.folder / f"{kind}.csv"]
