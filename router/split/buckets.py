@@ -55,6 +55,8 @@ REFRESH_WAIT_S_MAX: Final = 1.0
 
 The read itself continues.
 """
+BUCKETS_PER_REQUEST_MAX: Final = 1024
+"""The maximum number of buckets that one request creates."""
 READ_S_MAX: Final = 60.0
 FIRST_READ_RETRY_S: Final = 0.1
 """The retry interval until the directory of split accounts has been read for the first time."""
@@ -145,7 +147,7 @@ class BucketManager:
             await self.refresh(deadline_s)
         unfinished_splits = [account for account in split_accounts if account not in self.map]
         if unfinished_splits:
-            await self.sync_buckets(DIRECTORY_GROUP, unfinished_splits, deadline_s)
+            await self.sync_buckets({DIRECTORY_GROUP: unfinished_splits}, deadline_s)
             await self.refresh(deadline_s)
             # The refresh may have joined a read that started before the directory was written, so read again.
             if any(account not in self.map for account in unfinished_splits):
@@ -314,16 +316,23 @@ class BucketManager:
 
     # ---- Creating buckets ----
 
-    async def sync_buckets(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
-        """Create or update a group's buckets from the accounts' current settings in their home groups.
+    async def sync_buckets(self, accounts_by_group: Mapping[int, Sequence[bytes]], deadline_s: float) -> None:
+        """Create or update the groups' buckets from the accounts' current settings in their home groups.
 
-        Raises `CallFailed`, also if a new group has copied the buckets in the meantime, because that copy would miss
-        the update.
+        Each group gets one call at a time, because a group that rejected some of many concurrent calls would reject
+        them on every retry too. Raises `CallFailed`, also if a new group has copied the buckets in the meantime,
+        because that copy would miss the update.
         """
-        epoch, reports = self._directory.placement.epoch, await self.read_at_home(accounts, deadline_s)
-        rows = [report.build_row(account) for account, report in reports.items() if report.ledger]
-        if rows:
-            await self.send_rows(group, rows, deadline_s, epoch)
+        epoch = self._directory.placement.epoch
+        reports = await self.read_at_home([*chain(*accounts_by_group.values())], deadline_s)
+        row_by_account = {account: report.build_row(account) for account, report in reports.items() if report.ledger}
+
+        async def send(group: int, accounts: Sequence[bytes]) -> None:
+            rows = [row_by_account[account] for account in dict.fromkeys(accounts) if account in row_by_account]
+            for start in range(0, len(rows), BUCKETS_PER_REQUEST_MAX):
+                await self.send_rows(group, rows[start : start + BUCKETS_PER_REQUEST_MAX], deadline_s, epoch)
+
+        await asyncio.gather(*(send(group, accounts) for group, accounts in accounts_by_group.items()))
 
     async def repair_buckets(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Give a group the buckets and ranks of those accounts that are split, after it has reported BUCKET_MISSING.
@@ -351,7 +360,7 @@ class BucketManager:
             for account, report in zip(unchecked_accounts, reports, strict=True)
             if report.presence is not AccountPresence.BUCKET
         ]
-        await self.sync_buckets(group, missing_accounts, deadline_s)
+        await self.sync_buckets({group: missing_accounts}, deadline_s)
         self._known_buckets.update((group, account) for account in unchecked_accounts)
 
     async def send_rows(

@@ -16,7 +16,7 @@ from engine.core.split.bucket_digests import SECTIONS, find_differing_sections, 
 from engine.rpc.faults import CallFailed, Reason
 from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
-from router.split.buckets import CALLER, BucketManager
+from router.split.buckets import BUCKETS_PER_REQUEST_MAX, CALLER, BucketManager
 from router.split.splitting import AccountSplitter
 
 ROUND_INTERVAL_S: Final = 15.0
@@ -30,8 +30,6 @@ BUCKET_BACKFILL_S_MAX: Final = 300.0
 
 This work continues between maintenance rounds.
 """
-BUCKETS_PER_REQUEST_MAX: Final = 1024
-"""The maximum number of buckets that one request creates."""
 LISTING_WAIT_S: Final = 0.25
 """How long a group's digests or buckets wait for those of other groups, which may show newer account versions."""
 ADVISED_ACCOUNTS_MAX: Final = 100
@@ -144,9 +142,8 @@ class SplitMaintenance:
                 if versions.get(account, 0) < newest_version and account in self._buckets.map
             ]
             for start_index in range(0, len(outdated_accounts), BUCKETS_PER_REQUEST_MAX):
-                await self._buckets.sync_buckets(
-                    group, outdated_accounts[start_index : start_index + BUCKETS_PER_REQUEST_MAX], deadline_s
-                )
+                accounts = outdated_accounts[start_index : start_index + BUCKETS_PER_REQUEST_MAX]
+                await self._buckets.sync_buckets({group: accounts}, deadline_s)
         except CallFailed as error:
             logger.info("could not create the missing buckets of group %d in this round: %s", group, error)
         return versions.keys()

@@ -227,9 +227,8 @@ class SplitAccountReader:
             for group, state in buckets.items():
                 if state.version < newest_state.version:
                     outdated_by_group[group].append(account)
-        await asyncio.gather(
-            *(self._buckets.sync_buckets(group, accounts, deadline_s) for group, accounts in outdated_by_group.items())
-        )
+        if outdated_by_group:
+            await self._buckets.sync_buckets(outdated_by_group, deadline_s)
 
     async def _read_share_ids(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
         """Return, by account and group, the ids of the system-owned *share accounts* that book moves between buckets.

@@ -228,16 +228,19 @@ class SplitAccountUpdater:
         if isinstance(reports, Fault):
             fault_by_account: dict[bytes, Fault | None] = {update.account: reports for update in applied_updates}
         else:
-            syncs = (run(partial(self._sync_other_buckets, account, deadline_s), deadline_s) for account in reports)
-            fault_by_account = dict(zip(reports, await asyncio.gather(*map(result_or_fault, syncs)), strict=True))
+            sync = partial(self._sync_other_buckets, list(reports), deadline_s)
+            fault_by_account = dict.fromkeys(reports, await result_or_fault(run(sync, deadline_s))) if reports else {}
         return [
             _partial_update_fault(fault) if is_applied and (fault := fault_by_account.get(update.account)) else result
             for update, result, is_applied in zip(updates, results, is_done, strict=True)
         ]
 
-    async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> None:
-        other_groups = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
-        await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in other_groups))
+    async def _sync_other_buckets(self, accounts: Sequence[bytes], deadline_s: float) -> None:
+        homes = {account: self._buckets.home_group(account) for account in accounts}
+        accounts_by_group = {
+            group: [account for account in accounts if homes[account] != group] for group in self._directory.groups
+        }
+        await self._buckets.sync_buckets(accounts_by_group, deadline_s)
 
 
 def _partial_update_fault(fault: Fault) -> Fault:
