@@ -70,6 +70,7 @@ from router.reading.paging import (
     split_token_state,
 )
 from router.reading.reads import READ_BARRIER_REQUEST, ReadHandlers
+from router.reading.rerouted_refusals import find_rerouted_refusals
 from router.request_context import (
     Handler,
     MessageHandler,
@@ -248,7 +249,9 @@ class SearchHandlers:
                 }.values()
             )
         snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
-        resolved_transfers, unresponsive = await self.apply_coordinator_records(transfers, query, caller, snapshot_ns)
+        resolved_transfers, unresponsive = await self.apply_coordinator_records(
+            transfers, query, caller, snapshot_ns, has_buckets=_is_search_by_account(query) and len(cursors) > 1
+        )
         response.transfers.extend(
             transfer
             for transfer in await replace_recovery_callers(
@@ -293,12 +296,16 @@ class SearchHandlers:
         query: finding_pb2.ListTransfersRequest,
         caller: CallerContext,
         snapshot_ns: int,
+        *,
+        has_buckets: bool = False,
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
         """Replace each transfer with its coordinator's record, and also return the coordinators that could not be read.
 
         A refusal is dropped if it only records a retry of a transfer that had already taken effect. Other refusals keep
         the timestamp from the group that listed them, because each group orders refusals by its own time and paging
         must not skip any. If `snapshot_ns` is not 0, commits, releases and reversals after that time are hidden.
+
+        `has_buckets` marks the list of a split account, which also drops a refusal that its coordinator lists too.
         """
         remote_indexes = [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group]
         if not remote_indexes:
@@ -316,6 +323,7 @@ class SearchHandlers:
         if snapshot_ns:
             listed = [transfers[index] for index in remote_indexes]
             await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group, self._directory)
+        refusals = dict[int, transfer_pb2.StoredTransfer]()
         for index, response in zip(remote_indexes, coordinator_response.transfers, strict=True):
             fault = faults.fault_from_status(response.fault) if response.HasField("fault") else None
             is_unconfirmed = fault is not None or not response.stored.HasField("reversed")
@@ -333,11 +341,15 @@ class SearchHandlers:
             transfers[index] = record = next(same_records, listed_transfer)
             record.asked_by = listed_transfer.asked_by
             if not took_effect(record.outcome):
+                if has_buckets and record.group != listed_transfer.group and to_group_record(record).is_refusal:
+                    refusals[index] = deepcopy(record)
                 record.timestamp = listed_transfer.timestamp
             # An id conflict stores no transfer.
             is_id_conflict = record is listed_transfer and response.HasField("stored")
             if to_group_record(listed_transfer).is_refusal and (is_id_conflict or took_effect(record.outcome)):
                 retry_refusals.add(index)
+        if refusals:
+            retry_refusals |= await find_rerouted_refusals(refusals, query, call_group, is_partial=partial)
         unresponsive = {transfers[index].coordinator for index in remote_indexes if not transfers[index].outcome}
         unresponsive -= {point.group for point in coordinator_response.read_at}
         transfers = [transfer for index, transfer in enumerate(transfers) if index not in retry_refusals]
