@@ -22,6 +22,6 @@ def test_seeds_generate_destinations_and_conditions(mode: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", LENDING_MODES)
-@pytest.mark.parametrize("seed", seeds(3, 30, first=FIRST_LENDING_SEED + 4))
+@pytest.mark.parametrize("seed", seeds(4, 30, first=FIRST_LENDING_SEED))
 def test_histories_with_lending_have_the_results_of_one_group(mode: str, seed: int) -> None:
     assert main([mode, "--seed", str(seed)]) == 0

@@ -32,7 +32,7 @@ FINDING_SEEDS = {
     "adjustment-event-lacks-change": ("wrong ADJUST event", (3,)),
     "search-ignores-moved-accounts": ("wrong search", (611,)),
     "new-group-overtakes-its-source": ("mirror", (93, 44)),
-    "lock-stays-in-first-group": ("wrong lock", (80_002, 80_003)),
+    "lock-stays-in-first-group": ("wrong result", (80_005, 80_006)),
     "promotion-ignores-cold-history": ("promote fails", (5,)),
     "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
     "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
