@@ -127,7 +127,8 @@ class Layout(NamedTuple):
         # A column still holds its field if it also selects rows.
         mapped_titles = self._replace(decisions=Decisions()).titles
         for field in FIELDS[self.kind]:
-            for title in (*_OTHER_TITLES.get(field, ()), field):
+            # An owner is permanent, and a column of that title often names a person, so only a mapping reads it.
+            for title in () if field == "owner" else (*_OTHER_TITLES.get(field, ()), field):
                 if (
                     title in titles
                     and title not in mapped_titles

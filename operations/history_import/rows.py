@@ -362,7 +362,7 @@ def _parse_owners(chunk: Chunk) -> Column:
     owners = chunk.read("owner")
     for owner in dict.fromkeys(filter(None, owners)):
         if (problem := check_owner(owner)) is not None:
-            advice = 'if this column names no tenant, write `owner = { value = "" }` in the mapping'
+            advice = "if this column names no tenant, remove `owner` from the mapping"
             raise ValueError(f"{problem}: {advice}")
     return owners
 

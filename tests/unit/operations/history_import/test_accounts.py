@@ -58,14 +58,15 @@ def test_further_run_applies_changes_and_lets_later_transfers_pass_an_earlier_st
 
 
 def test_an_owner_is_imported_and_survives_further_runs_until_a_file_changes_it(tmp_path: Path) -> None:
-    run = partial(import_books, folder := tmp_path / "data")
-    run(accounts="id,owner\nbank,\nann,acme\n", transfers=DEPOSIT)
-    assert run(accounts="id,owner\nann,acme\n").row_count == 0
-    assert run(accounts="id,name\nann,Ann\n", transfers=HEADER + "2,2024-03-01,bank,ann,1\n").merged_rows
+    run, mapping = partial(import_books, folder := tmp_path / "data"), 'accounts.owner = "owner"'
+    run(accounts="id,owner\nbank,\nann,acme\n", transfers=DEPOSIT, mapping=mapping)
+    assert run(accounts="id,owner\nann,acme\n", mapping=mapping).row_count == 0
+    assert run(accounts="id,owner\nann,Ann\n", transfers=HEADER + "2,2024-03-01,bank,ann,1\n").merged_rows
     assert read_account(folder)["owner"] == "acme" and "owner" not in read_account(folder, "bank")
-    assert run(accounts="id,owner\nann,bolt\n").merged_rows
+    assert run(accounts="id,owner\nann,bolt\n", mapping=mapping).merged_rows
     assert read_account(folder)["owner"] == "bolt"
-    assert "names no tenant" in str(list_problems(tmp_path / "other", accounts="id,owner\nann,Ann Berg\n"))
+    problems = list_problems(tmp_path / "other", accounts="id,owner\nann,Ann Berg\n", mapping=mapping)
+    assert "names no tenant" in str(problems)
 
 
 @pytest.mark.quick_cases(2)
