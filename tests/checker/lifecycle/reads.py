@@ -218,6 +218,8 @@ class ReadChecker:
                 self._model.annotations.get_state(leg.id),
             ),
         }
+        if stored.HasField("coordinator") and stored.group != stored.coordinator and not stored.HasField("reversed"):
+            del pairs["reversed"]  # An overloaded coordinator has left the lookup to a participant.
         if transfer.is_posted:
             pairs["time"] = stored.timestamp, transfer.booked_ns
         elif len(transfer.chain) == 1 and record.outcome != Outcome.CHAIN_FAILED:
