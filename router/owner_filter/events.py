@@ -227,7 +227,10 @@ class OwnerEventStream(GroupEventStream):
             await page.look_up_owners(self._directory)
         finally:
             self._unfiltered_from = None
-        return page, page.select(self._owners)
+        selection = page.select(self._owners)
+        if selection.cursor != page.cursor:  # One response cannot hold all selected events.
+            self.continue_at(selection.cursor)
+        return page, selection
 
     async def _read_shared(self) -> tuple[EventPage, Selection] | None:
         """Return the next events or progress mark from the shared feed, or None if this stream must read alone."""

@@ -125,6 +125,16 @@ async def test_tenants_share_a_feed_and_each_receives_exactly_its_events(bank, n
         assert {(event.description, event.owner) for event in follower.events} == {(f"for {owner}", ""), ("", owner)}
 
 
+async def test_a_stream_that_reads_alone_continues_after_a_full_response(bank, north, monkeypatch):
+    monkeypatch.setattr(event_pages, "RESPONSE_EVENTS_MAX", 3)
+    wallet = await open_account(bank, "north", 0)
+    transfers = [Transfer(FEES, wallet, 5, "EUR") for _ in range(10)]
+    async with Follower(north, kinds=[EventKind.POST]) as follower:
+        await bank.post_batch(transfers)
+        await follower.wait_for([transfer.id for transfer in transfers])
+    assert follower.list_posts() == sorted(transfer.id for transfer in transfers)
+
+
 async def test_a_stream_has_every_event_after_its_owner_is_set_even_from_another_group(bank, north, south):
     payer, payee = await open_account(bank, "", 0), await open_account(bank, "", 1)
     async with Follower(north) as follower, Follower(south):
