@@ -102,7 +102,7 @@ class BatchFiles:
 
     def read_owners(self) -> dict[bytes, str]:
         """Return the owners of the batch's accounts by id. The batches of release 0.3.0 have none."""
-        if not self.owners.exists():
+        if not exists(self.owners):
             return {}
         return msgspec.msgpack.decode(b"".join(read_sections(self.owners)), type=dict[bytes, str])
 

@@ -157,7 +157,7 @@ def list_http_reads() -> Iterator[Read]:
             yield Read(f"/v1/transfers/{{transfer}}{path}", {"transfer": UUID(bytes=id)})
     for name in ("hold-0", "open-1", "expired-2"):
         yield Read("/v1/holds/{hold}", {"hold": f"name:{name}"})
-    for path in ("accounts", "ledgers", "totals", "days"):
+    for path in ("accounts", "ledgers", "totals", "days", "books"):
         yield Read(f"/v1/{path}", {})
     yield Read("/v1/days/{day}/report", {"day": CLOSED_DAY})
     for path, search in (

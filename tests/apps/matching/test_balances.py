@@ -139,7 +139,7 @@ def run(session: MatchingSession, client: ListedClient, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(command, "MatchingSession", opened)
     monkeypatch.setattr(command, "translate_errors", nullcontext)
-    monkeypatch.setattr(Server, "build_client", nullcontext)
+    monkeypatch.setattr(Server, "build_client", lambda server, **_: nullcontext(server))
 
     def ran(*words: str):
         result = CliRunner().invoke(command.match, [*words, "--server", "127.0.0.1:22000"], catch_exceptions=False)

@@ -27,7 +27,7 @@ def client() -> ListedClient:
 def session(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> MatchingSession:
     monkeypatch.setattr(match_session, "fetch_account_ledger", lambda *_: 1)
     ledgers = {2: SimpleNamespace(number=2, code="EUR-STATEMENTS")}
-    server = SimpleNamespace(code=lambda _: "EUR", scale=lambda _: 2, ledgers=ledgers)
+    server = SimpleNamespace(code=lambda _: "EUR", scale=lambda _: 2, ledgers=ledgers, is_tenant=False)
     server.posting, server.call = SimpleNamespace(ListEntries=client.list_entries), lambda method, asked: method(asked)
     return MatchingSession(cast(Server, server), cast(Client, client), MatchOptions(OURS, Side.DEBIT, 3))
 

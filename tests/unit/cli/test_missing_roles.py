@@ -30,7 +30,7 @@ def raising(error: Exception) -> Any:
 def serving(ask: Any) -> Server:
     ledgers = {1: LedgerInfo(1, "EUZ", 2), 2: LedgerInfo(2, "USD", 2)}
     stubs = {"admin": SimpleNamespace(ReadSettings=1), "posting": SimpleNamespace(ListEntries=2)}
-    return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, call=ask, **stubs))
+    return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, call=ask, is_tenant=False, **stubs))
 
 
 def test_day_report_omits_unmatched_items_without_the_read_role(capsys: pytest.CaptureFixture[str]) -> None:
