@@ -62,6 +62,7 @@ from router.posting.network import (
     build_origin,
 )
 from router.posting.round_call import LeftTransactions, RoundCall, RoundClaims
+from router.posting.rounds import TABLE_ROWS_MAX
 from router.posting.state import PostingState
 from router.posting.strict_order import post_in_strict_order
 
@@ -413,7 +414,7 @@ class BatchDispatcher:
     def _plan_work(self, rows: RowIndexes) -> list[PostingWork]:
         """Return the coroutines that post some complete chains: one for rounds, or else one per set of groups."""
         context = self._context
-        uses_rounds = self._claims is not None or self._is_worth_rounds(rows)
+        uses_rounds = self._claims is not None or (self._is_worth_rounds(rows) and not self._is_local_bulk(rows))
         # Only runs can be tentative between groups.
         if len(rows) and (uses_rounds or (context.is_tentative and mask_cross_group_posts(context)[rows].any())):
             groups = _find_groups(self.sides if len(rows) == len(self.sides) else self.sides[rows])
@@ -427,6 +428,10 @@ class BatchDispatcher:
             return False
         link_count = 0 if self._is_plain else np.count_nonzero(self._transfers[rows, LAST_WORD] & LINKED_BIT)
         return len(rows) - int(link_count) > FEW_TRANSACTIONS_MAX
+
+    def _is_local_bulk(self, rows: RowIndexes) -> bool:
+        """Return whether transfers would fill a table alone and need one round, so that a table would share nothing."""
+        return len(rows) > TABLE_ROWS_MAX and np.array_equal(self.sides[:, 0], self.sides[:, 1])
 
     def _plan_drivers(self, rows: RowIndexes) -> list[PostingWork]:
         if not len(rows):
