@@ -225,19 +225,22 @@ def test_in_doubt_payment_posts_when_new_funds_arrive() -> None:
 
 @pytest.mark.parametrize(
     ("beside", "its"),
-    [("", ""), (" ; post a h 1 id=beside", ", POSTED replayed"), (" ; post a hot 1 id=behind", ", POSTED")],
+    [("", ""), (" ; post a h 1 id=beside", ", POSTED"), (" ; post a hot 1 id=behind", ", POSTED")],
 )
 @pytest.mark.long
 def test_in_doubt_payment_waits_for_its_outcome_within_the_callers_deadline(beside: str, its: str) -> None:
-    """What has nothing to do with it is posted at once, and so told again; what it could spend waits behind it."""
+    """An unrelated transfer of the batch is posted at once, and a deposit that the payment could spend waits for it."""
+    reads = []
     after = f"post hot b 10 id=open\npost hot a 10 id=out{beside} => INSUFFICIENT_FUNDS{its}"
 
     def is_cut_off(one: Cluster) -> None:
         one.be_late(1, 0)
         one.nodes[1].crash()
         one.loop.call_later(17, lambda: asyncio.ensure_future(one.nodes[1].start()))
+        one.loop.call_later(15, lambda: reads.append(asyncio.ensure_future(Player(one).play_on(read_lines("read h")))))
 
     played("account h" + IN_DOUBT, after, is_cut_off)
+    assert reads[0].result()[0].startswith("posted 0/1" if "id=beside" in beside else "posted 0/0")
 
 
 @pytest.mark.long
