@@ -6,13 +6,13 @@ import numpy as np
 
 CURVE: Final[dict[int, tuple[tuple[float, float], ...]]] = {
     # groups: (crossing share, throughput ratio) of the partitioned, the tuned and the untuned layout
-    2: ((0.0, 0.98), (0.06, 0.50), (0.65, 0.42)),
-    4: ((0.0, 1.79), (0.10, 0.53), (0.85, 0.42)),
+    2: ((0.0, 1.64), (0.06, 0.50), (0.65, 0.39)),
+    4: ((0.0, 2.71), (0.10, 0.46), (0.85, 0.42)),
 }
 """The wallet mix's throughput relative to one group of the same build, by the share of transfers that cross groups.
 
 Each group has one replica, and shares one emulated core with its router. The shares of a row must ascend. The
-values are provisional, because each is from one short round of a development script. To measure them again, copy the
+values are those of "More groups" in `docs/reference/measurements.md`. To measure them again, copy the
 columns `cross-group` (as a fraction) and `measured scale-out` of this command into the table:
 
     posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --warm-up 3 --rounds 3
