@@ -202,7 +202,7 @@ def _describe_total(table: CheckedTable, name: str) -> str:
 
 
 def _names_exception(name: str) -> bool:
-    """Return whether a title such as `is_test` or `amount_refunded` is harmless in the rows in which it is not set."""
+    """Return whether a title or a value names exceptional rows, as `is_test`, `amount_refunded` and `sandbox` do."""
     fillers = known.STATUS_FILLERS | known.TITLE_FILLERS | known.WORDING_TITLE_WORDS | {"amount", "reason", "mode"}
     return consists_of(name, known.EXCEPTION_TITLE_WORDS, fillers)
 
@@ -382,7 +382,8 @@ class _ColumnCheck:
                 return [
                     value
                     for value in filled
-                    if may_refund and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
+                    if (may_refund and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS))
+                    or (has_kinds and _names_exception(value))
                 ]
         elif _names_exception(self._get_name(title)):
             return list(filter(is_set, profile.counts))

@@ -97,7 +97,7 @@ glaeubiger beguenstigter empfaenger zahlungsempfaenger sammlerreferenz started i
 vestiging opmerking opmerkingen functie medewerker kostenplaats kenmerk rentedatum boekdatum standort niederlassung
 funktion eintritt département établissement poste salarié departamento empleado puesto reparto filial sede dział oddział
 uwagi avdelning avdeling beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum
-bokföringsdag
+bokföringsdag channel kanal canal
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""

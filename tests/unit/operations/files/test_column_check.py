@@ -125,7 +125,7 @@ def test_column_that_singles_out_rows_is_refused(tmp_path: Path, read: Reader, t
 def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None:
     columns = {
         "Notes": ("", "call Bo", "ok"),
-        "Channel": ("partner", "partner", "shop"),
+        "Channel": ("partner-acme", "partner-acme", "shop"),
         "via": ("web", "App", "web"),
         "Cost center": ("10", "10", "20"),
         "is_test": ("false", "false", "false"),
