@@ -18,7 +18,7 @@ def build_unix_error(subject: str) -> EngineStopped:
 
 class _MissingModule:
     def __getattr__(self, name: str) -> NoReturn:
-        raise build_unix_error(f"this use of the command calls {name}, and therefore")
+        raise build_unix_error(f"the system call {name}, which these options use,")
 
 
 if TYPE_CHECKING or IS_UNIX:

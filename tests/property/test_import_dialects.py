@@ -68,7 +68,7 @@ def invent_word(generator: random.Random) -> str:
 
 
 def add_columns(generator: random.Random, payments: list[Payment]) -> ExtraColumns:
-    """Add harmless columns, and usually rows that only a column with an invented title tells from the payments."""
+    """Add harmless columns, and usually rows that differ from the payments only under an invented title."""
     title, words = invent_word(generator), [invent_word(generator) for _ in range(4)]
     times = [f"2025-01-{day:02} 10:00:00" for day in range(1, 29)]
     good, bad = generator.choice(

@@ -1,6 +1,6 @@
 """The rules of the role `manage`, with which a tenant controls its accounts within the bounds that the bank has set.
 
-**The problem.** An account has one value per control, whoever has set it. A tenant must be able to unfreeze a card that
+**The problem.** An account has one value per control, for both sides. A tenant must be able to unfreeze a card that
 it has frozen itself, but not a card that the bank has frozen.
 
 **The steps.**

@@ -68,7 +68,7 @@ FIRST_EXTREME_SEED: Final = 2_000
 FIRST_COMPLETE_SEED: Final = 3_000
 """From this seed on, histories also have the `STORAGE_HAZARDS`, all background tasks and every kind of caller."""
 LARGE_EVERY: Final = 25
-"""Of those seeds, the multiples of this number have requests of the largest size."""
+"""From `FIRST_COMPLETE_SEED` on, each seed that is a multiple of this number has requests of the largest size."""
 LARGE_FLOWS: Final = 2
 YEAR_S: Final = 365 * 86_400
 CLOCK_ERRORS_S: Final = (0.001, 0.2, 4, 30, 90, 3600, 3600, 86_400, YEAR_S, YEAR_S)

@@ -50,7 +50,7 @@ def test_group_adopts_only_a_newer_roles_version() -> None:
     [
         (Roles(1, Policy.TRIAL), "no caller would have the admin role, so roles could no longer be granted"),
         (with_roles(1, Grant("bob", Role.ADMIN, 1)), "the admin role cannot be limited to one ledger"),
-        (with_roles(1, *(Grant(f"{one}", Role.READ) for one in range(GRANTS_MAX))), "more than 80000 roles"),
+        (with_roles(1, *(Grant(f"{index}", Role.READ) for index in range(GRANTS_MAX))), "more than 80000 roles"),
     ],
     ids=["no administrator", "an administrator of one ledger", "too many"],
 )
