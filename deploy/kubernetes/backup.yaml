@@ -24,7 +24,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: posting-engine:0.3.0
+          image: posting-engine:0.4.0
           args: [backup, /var/lib/posting-engine/archive, --follow, --folder, /etc/posting-engine]
           resources:
             requests: {cpu: 250m, memory: 1Gi}

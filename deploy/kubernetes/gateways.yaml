@@ -33,7 +33,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: posting-engine:0.3.0
+          image: posting-engine:0.4.0
           # Without tokens, the gateway accepts only IP addresses and the names in `--host`.
           args: [gateway, --server, "posting-engine:7000", --listen, "0.0.0.0:8080", --plain, --host, posting-engine-http, --host, posting-engine-http.posting-engine, --host, posting-engine-http.posting-engine.svc, --host, posting-engine-http.posting-engine.svc.cluster.local]
           # secure: args: [gateway, --server, "posting-engine:7443", --listen, "0.0.0.0:8080", --ca, /etc/posting-engine/gateway/ca.pem, --tls-cert, /etc/posting-engine/gateway/gateway.pem, --tls-key, /etc/posting-engine/gateway/gateway.key]

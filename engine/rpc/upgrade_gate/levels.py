@@ -5,7 +5,7 @@ from typing import Final
 LEVEL_10: Final = 10
 """The format level of 0.3.0, which added log record 21."""
 LEVEL_11: Final = 11
-"""The format level that added log record 22."""
+"""The format level of 0.4.0, which added log record 22."""
 PREVIOUS_LEVEL: Final = LEVEL_10
 """The lowest level of a process that may run in one cluster with this release."""
 FORMAT_LEVEL: Final = LEVEL_11
