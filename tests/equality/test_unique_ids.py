@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable
+from unittest import mock
 
 import grpc
 import msgspec
@@ -10,6 +11,9 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
+from engine.service.cross_group.api.parts import ClaimsPart, build_invalid_part_error
+from engine.service.writing.batcher import Batcher
+from engine.service.writing.submission import MustWait
 from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -24,6 +28,7 @@ from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scen
 HOMES = {"ann": 0, "amy": 0, "bob": 1, "ben": 1, "cy": 2, "shop": 2}
 ACCOUNTS = "\n".join(f"account {name}" for name in HOMES)
 OTHER_PAYER = "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT"
+REJECTIONS = {"accepted": None, "must wait": MustWait(), "unknown part": build_invalid_part_error("unknown kind")}
 
 
 async def send_in_turn(cluster: SplitCluster, lines: list[str]) -> list[str]:
@@ -175,6 +180,38 @@ def test_outage_of_the_group_checking_id_uniqueness_blocks_only_the_affected_cal
         assert await send_briefly(cluster, request, 3.0) == (f"POSTED, {fault}, POSTED" if is_shared else fault)
         cluster.simulated.be_late(2, 0)
         assert await cluster.send_with_retries(line, OTHER_ROUTER) == "POSTED, POSTED, POSTED"
+
+    run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True)
+
+
+@pytest.mark.parametrize("rejection", REJECTIONS.values(), ids=REJECTIONS)
+def test_batch_of_one_caller_claims_in_the_lanes_unless_a_group_rejects_that_part(
+    rejection: Exception | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def batch(accounts: str, first_id: int) -> str:
+        return " ; ".join(f"post {accounts} 1 id=b{number}" for number in range(first_id, first_id + 20))
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        await cluster.send(batch("ann cy", 100))  # Each group logs the setting with its first claim.
+        if rejection is None:
+            monkeypatch.delattr(Batcher, "log_claims")
+        else:
+            monkeypatch.setattr(ClaimsPart, "_submit", mock.Mock(side_effect=rejection))
+        return await send_in_turn(cluster, [batch("ann cy", 0), batch("bob ben", 10), batch("ann cy", 0)])
+
+    responses = [response.split(", ") for response in run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True)]
+    assert responses == [["POSTED"] * 20, [OTHER_PAYER] * 10 + ["POSTED"] * 10, ["POSTED replayed"] * 20]
+
+
+def test_batch_of_one_caller_posts_nothing_while_a_claim_in_a_lane_has_no_response() -> None:
+    line = " ; ".join(f"post ann amy 1 id=b{number}" for number in range(20))
+
+    async def scenario(cluster: SplitCluster) -> None:
+        cluster.simulated.be_late(2, math.inf)
+        assert await send_briefly(cluster, build_request(line), 3.0) == f"{NO_ANSWER}: {Reason.GROUP_UNREACHABLE}"
+        cluster.simulated.be_late(2, 0)
+        assert (await cluster.send("read ann")).startswith("posted 0/0")
+        assert await cluster.send_with_retries(line, OTHER_ROUTER) == ", ".join(["POSTED"] * 20)
 
     run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True)
 
