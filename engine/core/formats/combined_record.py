@@ -21,6 +21,7 @@ from typing import Final
 
 import xxhash
 
+from engine.core.bounds import BATCH_BYTES_MAX
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
 from engine.core.formats.log_record import (
     CALLER,
@@ -36,18 +37,21 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, KIND_BYTE, RECORD_BYTES
 
-PART_BYTES_MAX: Final = 256 << 10
-"""A larger record stays on its own, because copying it would cost more than a second record."""
+PARTS_BYTES_MAX: Final = BATCH_BYTES_MAX
+"""The most bytes of the records that one combined record replaces. A log record has room for these and their texts."""
 TEXTS_BYTES_MAX: Final = 32 << 10
 """More texts get their own record, because readers of a journal block copy its preamble."""
 _TRANSFER_KINDS: Final = bytes(CALLER_TRANSFER_KINDS)
 _EVENTS, _STEPS = int(RecordKind.EVENTS), int(RecordKind.STEPS)
 
 
-def can_combine(record: bytes) -> bool:
-    """Return whether a record without texts is small, and holds steps or transfers but no marks or account commands."""
+def can_combine(record: bytes, other_bytes: int = 0) -> bool:
+    """Return whether a record without texts holds steps or transfers, but no marks or account commands.
+
+    The record must also leave room for another one of `other_bytes`.
+    """
     _, _, kind, row_count, _, _, _, padding, extra_bytes, _, _ = HEADER.unpack_from(record)
-    if len(record) > PART_BYTES_MAX or padding // 8:
+    if len(record) + other_bytes > PARTS_BYTES_MAX or padding // 8:
         return False
     if kind != _EVENTS or extra_bytes:
         return bool(kind == _STEPS)
@@ -96,6 +100,8 @@ def _pack_parts(transfer_rules: int, step_rules: int, texts_bytes: int) -> int:
 
 
 def _seal(header: bytes, *pieces: bytes | bytearray | memoryview) -> bytes:
-    """Return a record with its checksum."""
-    body = b"".join((header[8:], *pieces))
-    return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
+    """Return a record with its checksum. The pieces are hashed separately, so that they are copied only once."""
+    checksum = xxhash.xxh3_64(header[8:])
+    for piece in pieces:
+        checksum.update(piece)
+    return b"".join((checksum.intdigest().to_bytes(8, "little"), header[8:], *pieces))

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.combined_record import attach_texts, can_combine, join_runs
+from engine.core.formats.combined_record import PARTS_BYTES_MAX, attach_texts, can_combine, join_runs
 from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import Kind
+from engine.core.formats.records import RECORD_BYTES, Kind
 from engine.core.formats.texts import encode_texts
 from engine.core.outcomes import Outcome
 from engine.storage.apply.state_machine import StateMachine
@@ -75,6 +75,22 @@ def test_copy_of_a_journal_with_combined_records_has_the_same_state_and_both_ver
             assert machine.store.texts.read_stored_values(TEXTS) == TEXTS
             machine.close()
     assert all(verify(path).outcomes_judged for path in paths)
+
+
+def test_largest_records_that_can_combine_post_every_row_and_pass_verify(tmp_path: Path) -> None:
+    local_count, run_count = 3000, PARTS_BYTES_MAX // RECORD_BYTES - 3000 - 3
+    posts = b"".join(build_post(number, ACCOUNTS[1]) for number in range(1, local_count + 1))
+    callers = [Caller(0, local_count, "shop", GENESIS_NS)]
+    local = encode_log_record(RecordKind.EVENTS, posts, timestamp_ns=1, callers=callers)
+    prepares = [build_post(local_count + number, FAR_ACCOUNTS[1]) for number in range(run_count)]
+    runs = encode_run_record(build_request(Run(Step.RESERVE, *OUT, prepares)), GENESIS_NS)
+    assert can_combine(local, len(runs)) and not can_combine(local, len(runs) + 2 * RECORD_BYTES)
+    with opened_group(tmp_path, OURS, TINY) as machine:
+        apply_traffic(machine, 1, 20)
+        transfers, results = machine.apply(machine.applied_index + 1, 1, join_runs(local, runs))
+        assert (set(transfers["outcome"].tolist()), results.skipped.tolist()) == ({Outcome.POSTED}, [0])
+        machine.save()
+    assert verify(tmp_path).outcomes_judged
 
 
 def test_account_commands_and_marks_keep_their_own_records() -> None:
