@@ -72,7 +72,7 @@ class BackgroundCommits:
         item.final_rows, item.deadline_s = rows, loop.time() + TIMEOUT_S
         if (delayed := self._delayed.get(key)) is None:
             timer, self._delayed_since_s[key] = loop.call_later(DELAY_S, self._end_delay, key, 1, 0), loop.time()
-            delayed = self._delayed[key] = _DelayedItems(timer, key in self._timely_keys and not item.origin.is_bulk)
+            delayed = self._delayed[key] = _DelayedItems(timer, key in self._timely_keys)
             self._timely_keys.discard(key)
         delayed.items.append(item)
         delayed.rows += rows

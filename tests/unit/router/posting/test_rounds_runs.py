@@ -221,7 +221,26 @@ def test_lost_response_to_a_cross_group_batch_does_not_post_twice() -> None:
     run(work())
 
 
-def test_slow_coordinator_does_not_delay_commits_of_the_batchs_transfers_to_other_groups() -> None:
+@pytest.mark.parametrize(("small_rows_max", "request_count"), [(2, 2), (1, 1)], ids=["small", "bulk"])
+def test_only_a_bulk_call_waits_for_a_slightly_slower_participant_to_share_one_decision_request(
+    small_rows_max: int, request_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        cluster = FourGroups(Weather(late_s_max=0))
+        cluster.network.delays_s = {0: 0.005, 1: 0.04}
+        assert list_results(await post(cluster, [transfer("a", 0, 2), transfer("b", 1, 2)])) == [NEW] * 2
+        assert [group for group, _ in cluster.network.sent].count(2) == request_count
+
+    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", small_rows_max)
+    run(work())
+
+
+@pytest.mark.parametrize("small_rows_max", [15, 1], ids=["small", "bulk"])
+def test_slow_coordinator_does_not_delay_commits_of_the_batchs_transfers_to_other_groups(
+    small_rows_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", small_rows_max)
+
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.down.add(2)

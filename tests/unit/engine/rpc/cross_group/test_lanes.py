@@ -183,11 +183,13 @@ async def test_background_commit_messages_piggyback_on_the_next_batched_request_
     assert list_steps(cluster, 0) == [[Step.RESERVE], [Step.RESERVE], 2 * [Step.COMMIT] + 2 * [Step.RESERVE]]
 
 
+@pytest.mark.parametrize("small_rows_max", [1, 0], ids=["small", "bulk"])
 @pytest.mark.parametrize(("pause_delays", "separate_requests"), [(2.5, 1), (background.DELAYS_MAX + 1, 3)])
 @in_virtual_time
 async def test_background_commit_messages_wait_for_the_next_batch_only_if_batches_follow_closely(
-    cluster, pause_delays, separate_requests
+    cluster, monkeypatch, pause_delays, separate_requests, small_rows_max
 ):
+    monkeypatch.setattr("router.posting.dispatch.SMALL_CALL_ROWS_MAX", small_rows_max)
     for number in range(4):
         await asyncio.sleep(pause_delays * background.DELAY_S)
         await asyncio.gather(*(post(cluster, transfer(f"{name}{number}", 0, 1)) for name in "ab"))
