@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.id_claims import find_conflicts
 from engine.core.formats.records import Words
+from engine.storage.journal.compact_block import Indexes
 
 
 class ClaimDecision(NamedTuple):
@@ -21,34 +22,36 @@ class ClaimDecision(NamedTuple):
     """See `ClaimResults.conflicts`."""
 
 
-def decide_claims(entries: Words, key_indexes: npt.NDArray[np.int64], matches: Words) -> ClaimDecision:
-    """Decide claims in order, given the stored entries with the same keys.
+def decide_claims(
+    claims: Words, keys: npt.NDArray[np.uint64], key_indexes: Indexes, matches: Words, *, may_repeat: bool
+) -> ClaimDecision:
+    """Decide claims, shape (n, 7), in order, given the stored entries with the same keys.
 
-    `entries` has shape (n, 8). Each row of `matches` has the key of the entry at the same place in `key_indexes`.
+    Each row of `matches` has the key at the same place in `key_indexes`. `may_repeat` must be true if two of the claims
+    have the same id.
     """
-    is_first, conflicts = np.ones(len(entries), np.bool_), np.zeros(len(entries), np.uint8)
-    for rows, holders in (_find_repeated(entries), _select_same_ids(entries, key_indexes, matches)):
+    is_first, conflicts = np.ones(len(claims), np.bool_), np.zeros(len(claims), np.uint8)
+    repeated = _find_repeated(claims, keys) if may_repeat else (key_indexes[:0], claims[:0])
+    for rows, holders in (repeated, _select_same_ids(claims, key_indexes, matches[:, 1:])):
         if len(rows):  # A stored claim comes last, so that it overrules the first claim of this record.
-            is_first[rows], conflicts[rows] = False, find_conflicts(entries[rows, 1:], holders[:, 1:])
+            is_first[rows], conflicts[rows] = False, find_conflicts(claims[rows], holders)
     return ClaimDecision(is_first, conflicts)
 
 
-def _select_same_ids(
-    entries: Words, key_indexes: npt.NDArray[np.int64], matches: Words
-) -> tuple[npt.NDArray[np.int64], Words]:
-    """Drop the matches of other ids that have the same key."""
+def _select_same_ids(claims: Words, key_indexes: Indexes, holders: Words) -> tuple[Indexes, Words]:
+    """Drop the stored claims of other ids that have the same key."""
     if not len(key_indexes):
-        return key_indexes, matches
-    is_same_id = (entries[key_indexes, 1] == matches[:, 1]) & (entries[key_indexes, 2] == matches[:, 2])
-    return key_indexes[is_same_id], matches[is_same_id]
+        return key_indexes, holders
+    is_same_id = (claims[key_indexes, 0] == holders[:, 0]) & (claims[key_indexes, 1] == holders[:, 1])
+    return key_indexes[is_same_id], holders[is_same_id]
 
 
-def _find_repeated(entries: Words) -> tuple[npt.NDArray[np.int64], Words]:
-    """Return the indexes of the entries whose id occurs earlier in `entries`, and the first entry with each id."""
-    keys = np.sort(entries[:, 0])
+def _find_repeated(claims: Words, keys: npt.NDArray[np.uint64]) -> tuple[Indexes, Words]:
+    """Return the indexes of the claims whose id occurs earlier in `claims`, and the first claim of each such id."""
+    keys = np.sort(keys)
     if not (keys[1:] == keys[:-1]).any():
-        return np.empty(0, np.int64), entries[:0]
-    ids = np.ascontiguousarray(entries[:, 1:3]).view("V16").reshape(-1)
+        return np.empty(0, np.int64), claims[:0]
+    ids = np.ascontiguousarray(claims[:, :2]).view("V16").reshape(-1)
     _, first_rows, id_numbers = np.unique(ids, return_index=True, return_inverse=True)
-    rows = np.flatnonzero(first_rows[id_numbers] != np.arange(len(entries)))
-    return rows, entries[first_rows[id_numbers[rows]]]
+    rows = np.flatnonzero(first_rows[id_numbers] != np.arange(len(claims)))
+    return rows, claims[first_rows[id_numbers[rows]]]

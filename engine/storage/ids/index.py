@@ -32,7 +32,7 @@ from engine.storage.ids.entries import (
 )
 from engine.storage.ids.filter import SEGMENT_KEYS, RecentIdFilter
 from engine.storage.ids.later_legs import find_non_first_legs, number_ids
-from engine.storage.ids.memtable import MEMTABLE_ENTRIES, Memtable, sum_dependent_entries
+from engine.storage.ids.memtable import MEMTABLE_ENTRIES, ClaimMemtable, Memtable, sum_dependent_entries
 from engine.storage.ids.parts import OLD, RECENT
 from engine.storage.ids.ranges import IdRanges
 from engine.storage.ids.run_store import IdRunStore
@@ -60,7 +60,7 @@ Larger runs mean that fewer runs need searching and merging.
 _FILTERED: Final = (EntryFamily.IDS, EntryFamily.CLAIMS)
 """The kinds of entry whose keys are in the Bloom filter."""
 _ENTRY_ID_WORD: Final = 1
-"""Offset of the id in a `FOLLOWED` or `CLAIMS` entry."""
+"""Offset of the id in a `FOLLOWED` entry."""
 _ANY_SCOPE: Final = RECENT | OLD
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
@@ -164,16 +164,18 @@ class IdempotencyIndex:
         self._segment_keys, self._segment_keys_max = 0, limits.filter_keys
         self._first_segment_generation = self.stored_runs.generation
         """The first generation that has all its keys in the Bloom filter's current segment."""
-        self._memtables: dict[EntryFamily, Memtable] = {
-            family: Memtable(family, limits.newest_entries)
-            for family in (EntryFamily.IDS, EntryFamily.FOLLOWED, EntryFamily.CLAIMS)
+        self._id_memtable = Memtable(ENTRY_WORDS[EntryFamily.IDS], limits.newest_entries)
+        self._id_memtable.page_in()
+        self._dependent_memtable = Memtable(ENTRY_WORDS[EntryFamily.FOLLOWED], limits.newest_entries)
+        self._claim_memtable = ClaimMemtable(limits.newest_entries)
+        self._settled_memtable = Memtable(ENTRY_WORDS[EntryFamily.SETTLED], MEMTABLE_ENTRIES_MIN)
+        self._memtables: dict[EntryFamily, Memtable | ClaimMemtable] = {
+            EntryFamily.IDS: self._id_memtable,
+            EntryFamily.FOLLOWED: self._dependent_memtable,
+            EntryFamily.CLAIMS: self._claim_memtable,
+            EntryFamily.SETTLED: self._settled_memtable,
         }
-        self._memtables[EntryFamily.SETTLED] = Memtable(EntryFamily.SETTLED, MEMTABLE_ENTRIES_MIN)
         self._has_settled_ranges = bool(self.stored_runs.runs[EntryFamily.SETTLED])
-        self._id_memtable, self._dependent_memtable = (
-            self._memtables[EntryFamily.IDS],
-            self._memtables[EntryFamily.FOLLOWED],
-        )
         self._unused_keys = np.empty(1, np.uint64)
         self._single_scope = np.zeros(1, np.uint8)
         self._single_scope_view = self._single_scope.data
@@ -230,7 +232,7 @@ class IdempotencyIndex:
         """Index a block's COMMIT rows by range, and return a copy of `keys` with 0 for each row that is now indexed."""
         entries, keys = self._get_scratch_array(EntryFamily.SETTLED, len(keys)), keys.copy()
         if count := build_settled_entries(ranges, np.uint64(first_position), keys, entries):
-            self._memtables[EntryFamily.SETTLED].insert(entries, count)
+            self._settled_memtable.insert(entries, count)
             self._has_settled_ranges = True
         return keys
 
@@ -295,19 +297,19 @@ class IdempotencyIndex:
 
         Adding the same claims again changes nothing.
         """
-        memtable, self.has_claims = self._memtables[EntryFamily.CLAIMS], True
+        memtable, self.has_claims = self._claim_memtable, True
         if memtable.count and memtable.count + len(claims) > self._entries_max:
             self._flush_memtables(self._end_position)
         keys = np.empty(len(claims), np.uint64)
         fingerprint_ids(copy_word_pairs(claims, 0), self._claim_seed, keys)
-        entries, hits = (
-            np.ascontiguousarray(np.column_stack((keys, claims))),
-            self._filter.probe(keys, should_insert=True),
-        )
-        decision = decide_claims(entries, *self._search(EntryFamily.CLAIMS, entries, keys, hits, _ENTRY_ID_WORD))
-        new_entries = entries if decision.is_first.all() else entries[decision.is_first]
-        memtable.insert(new_entries, len(new_entries))
-        self._ranges.record(new_entries, _ENTRY_ID_WORD)
+        scopes = self._filter.probe(keys, should_insert=True)
+        may_repeat = bool(scopes.any())  # The filter has each key by the time that its id occurs again.
+        matches = self._search(EntryFamily.CLAIMS, claims, keys, scopes)
+        decision = decide_claims(claims, keys, *matches, may_repeat=may_repeat)
+        if np.count_nonzero(decision.is_first) < len(claims):
+            keys, claims = keys[decision.is_first], claims[decision.is_first]
+        memtable.append(keys, claims)
+        self._ranges.record(claims)
         return decision
 
     def flush(self) -> None:

@@ -23,6 +23,9 @@ _PREFETCH_DISTANCE: Final = 16
 _OVERFLOW_SLOTS: Final = 4096
 """Extra slots at the end of the hash table for colliding entries, because linear probing never wraps around."""
 
+_INDEX_WORDS: Final = 2
+"""The width of an entry that holds a key and a number, as `Memtable.insert_ids` writes it."""
+
 _WORDS_TYPE: Final = "u8[:, ::1]"
 _ENDED_MASK: Final = np.uint64(0xFF)
 
@@ -167,15 +170,20 @@ _insert_ids_unchecked: Final = skip_type_checks(_insert_ids)
 class Memtable:
     """A hash table that holds the newest id index entries of one kind until they are flushed as a sorted run."""
 
-    def __init__(self, family: EntryFamily, entries_max: int = MEMTABLE_ENTRIES) -> None:
-        """Allocate room for `entries_max` entries, a power of two. The table grows if one journal block needs more."""
+    def __init__(self, width: int, entries_max: int = MEMTABLE_ENTRIES) -> None:
+        """Allocate room for `entries_max` entries of `width` words. The table grows if one journal block needs more.
+
+        `entries_max` must be a power of two.
+        """
         self.entries_max = entries_max
         self.count = 0
-        self._width = ENTRY_WORDS[family]
+        self._width = width
         self._home_slots = 2 * entries_max
         self._slots = self._allocate_slots()
-        if family is EntryFamily.IDS:
-            self._slots.fill(0)  # Otherwise the first posts would wait while every replica pages the table in.
+
+    def page_in(self) -> None:
+        """Touch the memory of the empty table, so that the first inserts do not wait for page faults."""
+        self._slots.fill(0)
 
     def insert(self, entries: Words, count: int) -> None:
         """Add the first `count` rows of `entries`, shape (>= count, width), to the table."""
@@ -231,3 +239,45 @@ class Memtable:
         self._home_slots *= 2
         self._slots = self._allocate_slots()
         _insert(self._slots, self._shift, entries, len(entries))
+
+
+class ClaimMemtable:
+    """Holds the newest `CLAIMS` entries in the order of their arrival, behind a hash table of their keys and indexes.
+
+    A hash table of whole entries would have four times the size, and each flush would scan and clear all of it.
+    """
+
+    def __init__(self, entries_max: int = MEMTABLE_ENTRIES) -> None:
+        """Allocate room for `entries_max` entries, a power of two. The table grows if one journal block needs more."""
+        self._indexes = Memtable(_INDEX_WORDS, entries_max)
+        self._entries = np.empty((entries_max, ENTRY_WORDS[EntryFamily.CLAIMS]), np.uint64)
+
+    @property
+    def count(self) -> int:
+        """The number of entries."""
+        return self._indexes.count
+
+    def append(self, keys: npt.NDArray[np.uint64], claims: Words) -> None:
+        """Add claims, shape (n, 7), under their nonzero keys, which must be a C-contiguous array of shape (n,)."""
+        start, end = self.count, self.count + len(keys)
+        if end > len(self._entries):
+            self._entries = np.resize(self._entries, (2 * end, self._entries.shape[1]))
+        self._entries[start:end, 0], self._entries[start:end, 1:] = keys, claims
+        self._indexes.insert_ids(keys, start)
+
+    def find(
+        self, keys: npt.NDArray[np.uint64], key_indexes: npt.NDArray[np.int64], matches: Words, match_count: int
+    ) -> int:
+        """Do the work of `Memtable.find`."""
+        indexes = np.empty((len(matches), _INDEX_WORDS), np.uint64)
+        end = self._indexes.find(keys, key_indexes, indexes, match_count)
+        if end > match_count:
+            matches[match_count:end] = self._gather(indexes[match_count:end])
+        return end
+
+    def drain(self) -> Words:
+        """Empty the table and return its entries sorted by key, shape (count, 8)."""
+        return self._gather(self._indexes.drain())
+
+    def _gather(self, indexes: Words) -> Words:
+        return self._entries.take(indexes[:, 1].view(np.int64), axis=0)

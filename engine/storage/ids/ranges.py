@@ -20,7 +20,7 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Words
 from engine.core.formats.words import BYTE_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.storage.ids.entries import RANGE_WORDS, EntryFamily, fingerprint, has_own_id
+from engine.storage.ids.entries import RANGE_WORDS, fingerprint, has_own_id
 from engine.storage.ids.memtable import Memtable, raise_greatest_id
 from engine.storage.ids.parts import OLD
 from engine.storage.jit import entry, helper
@@ -124,7 +124,7 @@ class IdRanges:
     def drain(self, generation: int) -> Words:
         """End the current generation, and return one entry per range that it used, sorted by key."""
         self._entries[: self._count, 3] = generation
-        table = Memtable(EntryFamily.RANGES, 1 << self._count.bit_length())
+        table = Memtable(RANGE_WORDS, 1 << self._count.bit_length())
         table.insert(self._entries, self._count)
         self._count = 0
         return table.drain()

@@ -6,7 +6,7 @@ import mmap
 import numpy as np
 import pytest
 
-from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.filter import WORDS_PER_BLOCK, RecentIdFilter, insert_keys, probe_segments, select_bit
 from engine.storage.ids.memtable import Memtable
 
@@ -46,7 +46,8 @@ def test_bloom_filter_finds_a_key_of_the_previous_generation_and_adds_it_to_the_
 
 
 def test_first_ids_find_the_filter_and_the_memtable_in_memory():
-    id_filter, memtable = RecentIdFilter(), Memtable(EntryFamily.IDS)
+    id_filter, memtable = RecentIdFilter(), Memtable(ENTRY_WORDS[EntryFamily.IDS])
+    memtable.page_in()
     assert all(is_resident(table) for table in (id_filter._current, id_filter._next, memtable._slots))
 
 

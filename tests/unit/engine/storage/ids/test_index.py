@@ -15,7 +15,7 @@ from engine.storage.environment import open_environment
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.filter import RecentIdFilter
 from engine.storage.ids.index import LaterSteps
-from engine.storage.ids.memtable import Memtable
+from engine.storage.ids.memtable import ClaimMemtable, Memtable
 from engine.storage.ids.parts import encode_part, pad_part
 from engine.storage.ids.run_store import DATABASE, KEY, REBUILD_FILE
 from tests.support.storage.id_index import TINY, Ids, entries_address, flip_bit, ordered_rows, rows_of
@@ -222,12 +222,25 @@ def test_zero_key_never_matches_the_recent_id_filter() -> None:
 
 
 def test_memtable_grows_for_an_oversized_block_and_is_reusable_after_a_drain() -> None:
-    newest = Memtable(EntryFamily.IDS, 64)
+    newest = Memtable(ENTRY_WORDS[EntryFamily.IDS], 64)
     entries = np.random.default_rng(2).integers(1, 1 << 64, (5000, ENTRY_WORDS[EntryFamily.IDS]), dtype=np.uint64)
     newest.insert(entries, len(entries))
     assert newest.drain().tolist() == sorted(entries.tolist())
     newest.insert(entries, 3)
     assert newest.drain().tolist() == sorted(entries[:3].tolist())
+
+
+def test_claim_memtable_grows_finds_each_claim_of_a_key_and_drains_them_in_the_order_of_their_keys() -> None:
+    newest, entries = ClaimMemtable(64), np.random.default_rng(2).integers(1, 1 << 64, (500, 8), dtype=np.uint64)
+    entries[400, 0] = entries[7, 0]
+    for part in (entries[:50], entries[50:]):
+        newest.append(part[:, 0].copy(), part[:, 1:])
+    keys, key_indexes, matches = entries[[9, 7], 0], np.zeros(4, np.int64), np.zeros((4, 8), np.uint64)
+    assert newest.find(keys, key_indexes[:2], matches[:2], 1) == newest.find(keys, key_indexes, matches, 1) == 4
+    assert (key_indexes[1:].tolist(), matches[1:].tolist()) == ([0, 1, 1], entries[[9, 7, 400]].tolist())
+    assert newest.drain().tolist() == entries[entries[:, 0].argsort(kind="stable")].tolist()
+    newest.append(entries[:1, 0].copy(), entries[1:2, 1:])
+    assert newest.drain()[:, 1:].tolist() == entries[1:2, 1:].tolist()
 
 
 def test_next_bloom_filter_segment_is_paged_in_before_rotation() -> None:
