@@ -279,13 +279,13 @@ class Cluster:
         """Return the applied index of each responsive replica."""
         return {name: one["applied_index"] for name, one in self.described().items()}
 
-    def heads(self, *, outcomes: bool = True) -> set[tuple[int, str]]:
-        """Verify the stopped replicas of group 0, and return their distinct (log index, state hash) pairs.
+    def heads(self, group: int = 0, *, outcomes: bool = True) -> set[tuple[int, str]]:
+        """Verify the stopped replicas of a group, and return their distinct (log index, state hash) pairs.
 
         If `outcomes` is set, `verify` also recomputes every outcome.
         """
         heads, judge = set(), "--outcomes" if outcomes else "--no-outcomes"
-        for replica in self.replicas:
+        for replica in self.replicas_of(group):
             checked = run(
                 "verify", str(self.data_folder(replica)), judge, "--json", *self._cold_options, timeout_s=VERIFY_S_MAX
             )
