@@ -66,8 +66,8 @@ class MetricsHistory:
     def add(self, now: ClusterSnapshot) -> PlotPoint:
         """Record a new snapshot of the cluster, and return the throughput and latency to plot for it."""
         previous_snapshot = self._snapshots[-1] if self._snapshots else None
-        routers = list(_router_metric_pairs(previous_snapshot, now))
-        self._outcomes.append((now.at_s, _count_outcomes(routers)))
+        pairs = list(_pair_metrics(previous_snapshot, now))
+        self._outcomes.append((now.at_s, _count_outcomes(pairs)))
         self.outcome_window_s = min(
             OUTCOME_WINDOW_S, self.outcome_window_s + (now.at_s - previous_snapshot.at_s if previous_snapshot else 0)
         )
@@ -75,7 +75,7 @@ class MetricsHistory:
             self._outcomes.popleft()
         latencies = [
             histogram_counts(earlier_metrics, metrics, "router_request_seconds", method=method)
-            for earlier_metrics, metrics in _router_metric_pairs(self._snapshots[0] if self._snapshots else None, now)
+            for earlier_metrics, metrics in _pair_metrics(self._snapshots[0] if self._snapshots else None, now)
             for method in POSTING_METHODS
         ]
         point = PlotPoint(
@@ -84,7 +84,7 @@ class MetricsHistory:
                 _decided_per_s(previous_snapshot, now, group_index)
                 for group_index in range(min(PLOT_LINES_MAX, len(now.groups)))
             ],
-            [_refused_per_s(routers)],
+            [_refused_per_s(pairs)],
             [_to_ms(combined_quantile(latencies, share)) for share in (0.5, 0.99)],
         )
         self._snapshots.append(now)
@@ -130,17 +130,25 @@ def _decided_per_s(before: ClusterSnapshot | None, now: ClusterSnapshot, number:
     )
 
 
-def _router_metric_pairs(before: ClusterSnapshot | None, now: ClusterSnapshot) -> Iterator[MetricsPair]:
-    """Yield the earlier and current metrics of each router that responded to both polls."""
-    previous = {} if before is None else {router.name: router.figures for router in before.routers}
-    for router in now.routers:
-        if (earlier_metrics := previous.get(router.name)) is not None and router.figures is not None:
-            yield earlier_metrics, router.figures
+def _pair_metrics(before: ClusterSnapshot | None, now: ClusterSnapshot) -> Iterator[MetricsPair]:
+    """Yield the earlier and current metrics of each process that responded to both polls.
+
+    Replicas are included, because a leader reports the `router_` metrics of the posts that clients send to it directly.
+    """
+    previous = {} if before is None else _index_metrics(before)
+    for address, metrics in _index_metrics(now).items():
+        if address in previous:
+            yield previous[address], metrics
 
 
-def _count_outcomes(routers: Iterable[MetricsPair]) -> Counter[str]:
+def _index_metrics(snapshot: ClusterSnapshot) -> dict[str, ScrapedMetrics]:
+    """Return the metrics by address, so that a replica which the user named as the server appears once."""
+    return {process.address: process.figures for process in snapshot.processes if process.figures is not None}
+
+
+def _count_outcomes(pairs: Iterable[MetricsPair]) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for earlier_metrics, now in routers:
+    for earlier_metrics, now in pairs:
         for outcome, rate in counter_rates_by_label(earlier_metrics, now, "router_transfers_total", "outcome").items():
             counts[outcome] += round(rate * (now.at_s - earlier_metrics.at_s))
         for reason, rate in counter_rates_by_label(
@@ -150,14 +158,14 @@ def _count_outcomes(routers: Iterable[MetricsPair]) -> Counter[str]:
     return counts
 
 
-def _refused_per_s(routers: Sequence[MetricsPair]) -> float | None:
-    """Return the transfers refused per second, or None if no router responded to both polls."""
+def _refused_per_s(pairs: Sequence[MetricsPair]) -> float | None:
+    """Return the transfers refused per second, or None if no process responded to both polls."""
     rates = [
         counter_rates_by_label(earlier_metrics, now, "router_transfers_total", "outcome")
-        for earlier_metrics, now in routers
+        for earlier_metrics, now in pairs
     ]
     return (
-        sum(rate for router_rates in rates for outcome, rate in router_rates.items() if outcome != "posted")
+        sum(rate for by_outcome in rates for outcome, rate in by_outcome.items() if outcome != "posted")
         if rates
         else None
     )
