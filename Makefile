@@ -49,7 +49,7 @@ ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-runtime debian debian-gate s3-server platform-tools requirements proto reference docs baseline check \
+.PHONY: help setup setup-runtime debian debian-gate s3-server platform-tools requirements proto reference screenshots docs baseline check \
 	format test test-quick test-unit test-failed test-money test-long test-search demo image release up \
 	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
@@ -159,6 +159,9 @@ proto: $(BUILD)/dev.stamp ## generate Python and Go code from the .proto files
 
 reference: setup ## generate docs/reference from the code
 	$(BIN)/python -m docs.generator
+
+screenshots: setup-long debian ## take the manual's pictures of the console again
+	RECORD_SCREENSHOTS=1 $(BIN)/pytest -q tests/docs/test_screenshots.py
 
 docs: $(BUILD)/site.stamp ## build the manual as a site in .build/site; fails on a broken link
 	$(BIN)/mkdocs build

@@ -2,42 +2,25 @@
 
 import itertools
 import os
-import random
-import shutil
-import signal
-import threading
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from postingengine import Account, Client, Fault, Flag, Id, id_of_name
-from tests.support.ports import LOOPBACK, free_port
+from postingengine import Account, Client, Flag, id_of_name
+from tests.support.browser import NEEDS_CHROMIUM, Window, frozen, launch_chromium, paying, start_console
 from tests.support.processes.backed_up_cluster import back_up
-from tests.support.processes.cluster import Cluster, started
+from tests.support.processes.cluster import Cluster
 
-playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed: `make setup` brings it")
-CHROMIUM: Final = shutil.which("chromium")
-pytestmark = [
-    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed: `make debian` brings it"),
-    pytest.mark.long,
-]
+pytestmark = [pytest.mark.long, NEEDS_CHROMIUM]
 
 PAGES: Final = ("/", "/load", "/open", "/books", "/subscriptions")
 REPORTS: Final = ("/trial-balance", "/trial-balance?start=2020-01-01&by=account", "/accounts?start=2020-01-01")
-SCHEME: Final = "http"
 PHONE: Final = {"width": 360, "height": 740}
-SCREENSHOT: Final = "CONSOLE_SCREENSHOT"
-"""Where to write the picture of the README, if anywhere."""
 SCREENSHOT_FOLDER: Final = "CONSOLE_SCREENSHOT_FOLDER"
 """Where to write a picture of each step of the support desk's test, if anywhere."""
-PICTURED_MS: Final = 15_000
-WAIT_MS: Final = 60_000
-LOOK_S: Final = 0.1
 ASSETS_BYTES_MAX: Final = 40 * 1024
 MEMORY_KIB_MAX: Final = 100 * 1024
 ALICE, SHOP, BANK = (id_of_name(name) for name in ("alice", "shop", "bank"))
@@ -68,50 +51,13 @@ def payments(cluster: Cluster) -> list[str]:
 @pytest.fixture(scope="module")
 def address(cluster: Cluster, payments: list[str]) -> str:
     (cluster.folder / "chart.toml").write_text('100 = { name = "Cash", normal = "debit" }')
-    port, output = free_port(), cluster.folder / "console.txt"
-    output.touch()
-    arguments = ["console", "--folder", str(cluster.folder), "--listen", f"{LOOPBACK}:{port}"]
-    cluster.running["console"] = started(arguments, output, {})  # as users start it: its memory is looked at, too
-    deadline_s = time.monotonic() + WAIT_MS / 1000
-    while "The console is at" not in (said := output.read_text()):
-        assert time.monotonic() < deadline_s, said
-        time.sleep(LOOK_S)
-    return f"{LOOPBACK}:{port}"
+    return start_console(cluster)
 
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Any]:
-    with playwright.sync_playwright() as started:
-        browser = started.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+    with launch_chromium() as browser:
         yield browser
-        browser.close()
-
-
-class Window:
-    """A page, and what it complained about or asked of others."""
-
-    def __init__(self, browser: Any, address: str, **options: Any) -> None:
-        self.context = browser.new_context(base_url=f"{SCHEME}://{address}", **options)
-        self.context.set_default_timeout(WAIT_MS)
-        self.page = self.context.new_page()
-        self.wrong: list[str] = []
-        self.page.on("console", lambda said: self.wrong.append(said.text) if said.type == "error" else None)
-        self.page.on("pageerror", lambda error: self.wrong.append(str(error)))
-        self.page.on("request", lambda asked: self.wrong.append(asked.url) if address not in asked.url else None)
-
-    def __enter__(self) -> "Window":
-        return self
-
-    def until(self, expression: str, page: Any = None) -> None:
-        """Wait until something holds on a page. Playwright's own way needs `eval` there, which the console forbids."""
-        deadline_s = time.monotonic() + WAIT_MS / 1000
-        while not (page or self.page).evaluate(expression):
-            assert time.monotonic() < deadline_s, expression
-            time.sleep(LOOK_S)
-
-    def __exit__(self, *_: object) -> None:
-        self.context.close()
-        assert not self.wrong
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -311,45 +257,6 @@ def test_console_page_retries_after_its_first_request_fails(chromium: Any, addre
         window.wrong.clear()  # what the browser says of both
 
 
-@contextmanager
-def paying(cluster: Cluster) -> Iterator[None]:
-    """Post within each group, some dozens a second, until the block ends."""
-    is_over = threading.Event()
-
-    def pay(group: int, accounts: list[Id]) -> None:
-        with Client(cluster.router, timeout_s=1) as client:
-            while not is_over.wait(0.01 + 0.01 * group):
-                with suppress(Fault):
-                    client.post(*random.sample(accounts, 2), 1, ledger=1)
-
-    with Client(cluster.router, timeout_s=60) as client:
-        client.create_accounts([Account(number, ledger=1) for number in range(1, 17)])
-        homes = [(one.balance.read_at.group, one.id) for one in client.accounts(range(1, 17)) if one is not None]
-    sharing = [
-        threading.Thread(target=pay, args=(group, [id for home, id in homes if home == group])) for group in (0, 1)
-    ]
-    for one in sharing:
-        one.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        for one in sharing:
-            one.join()
-
-
-@contextmanager
-def frozen(cluster: Cluster, names: list[str]) -> Iterator[None]:
-    """Let processes answer nobody until the block ends."""
-    for name in names:
-        cluster.running[name].send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for name in names:
-            cluster.running[name].send_signal(signal.SIGCONT)
-
-
 def test_console_names_an_unresponsive_group_and_shows_a_gap_in_the_chart(
     chromium: Any, cluster: Cluster, address: str
 ) -> None:
@@ -365,10 +272,6 @@ def test_console_names_an_unresponsive_group_and_shows_a_gap_in_the_chart(
             for path in PAGES:
                 page.goto(path)
                 assert "Group 1 does not answer" in strip.inner_text(), path
-            if SCREENSHOT in os.environ:
-                page.goto("/")
-                page.wait_for_timeout(PICTURED_MS)
-                page.screenshot(path=os.environ[SCREENSHOT])
         page.goto("/")
         strip.get_by_text("Group 1").wait_for(state="detached")
 
