@@ -4,6 +4,7 @@ An account is described by a 64-bit *key*, which holds the number of its owner a
 an owner is read again for each request, because it may get an owner.
 """
 
+import asyncio
 import secrets
 from typing import Final, NamedTuple, TypeAlias, cast
 
@@ -12,8 +13,8 @@ import numpy.typing as npt
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import Words
-from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, fault_from_status
-from engine.rpc.reads.internal_reads import ReadRpc, read_when_admitted
+from engine.rpc.faults import NOT_FOUND, RESOURCE_EXHAUSTED, CallFailed, Fault, fault_from_status
+from engine.rpc.reads.internal_reads import OVERLOAD_PAUSE_S, ReadRpc, read_when_admitted
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.types_pb2 import Consistency
 
@@ -99,6 +100,10 @@ class OwnerDirectory:
         """`read` must serve the whole cluster."""
         self.read, self.owner_numbers, self._table = read, owner_numbers, KeyTable()
 
+    def find_cached(self, ids: Words) -> Keys:
+        """Return the cached keys of accounts, given their ids, shape (n, 2). The key of any other account is 0."""
+        return self._table.find(ids)
+
     async def look_up(self, ids: Words, deadline_s: float) -> AccountKeys:
         """Return the keys of accounts, given their nonzero ids, shape (n, 2).
 
@@ -111,31 +116,47 @@ class OwnerDirectory:
         accounts, positions = np.unique(np.ascontiguousarray(ids[items]).view("V16").reshape(-1), return_inverse=True)
         found, faults = dict[bytes, int](), dict[bytes, Fault]()
         remaining: list[bytes] = accounts.tolist()
-        for consistency in (_STALE, Consistency()):
-            faults.clear()
-            for start in range(0, len(remaining), BATCH_TRANSFERS_MAX):
-                part = remaining[start : start + BATCH_TRANSFERS_MAX]
-                request = GetAccountsRequest(ids=part, consistency=consistency, return_partial_success=True)
-                await self._read_keys(request, found, faults, deadline_s)
-            remaining = [account for account in remaining if account not in found]
+        for start in range(0, len(remaining), BATCH_TRANSFERS_MAX):
+            part = remaining[start : start + BATCH_TRANSFERS_MAX]
+            await self._read_keys(part, _STALE, found, deadline_s)
+            if part := [account for account in part if account not in found]:
+                faults |= await self._read_when_admitted(part, found, deadline_s)
         new_keys = np.array([found.get(account, 0) for account in accounts.tolist()], np.uint64)
         is_owned = new_keys >= _FIRST_OWNED_KEY
         self._table.add(accounts[is_owned].view(np.uint64).reshape(-1, 2), new_keys[is_owned])
         keys[items] = new_keys[positions]
         return AccountKeys(keys, faults)
 
+    async def _read_when_admitted(
+        self, accounts: list[bytes], keys: dict[bytes, int], deadline_s: float
+    ) -> dict[bytes, Fault]:
+        """Do a linearizable `_read_keys`, and retry the accounts whose groups have too many reads.
+
+        A retry omits the other accounts, because their reads could overload a group again.
+        """
+        faults = await self._read_keys(accounts, Consistency(), keys, deadline_s)
+        while accounts := [account for account, fault in faults.items() if fault.code == RESOURCE_EXHAUSTED]:
+            if asyncio.get_running_loop().time() + 2 * OVERLOAD_PAUSE_S >= deadline_s:
+                break
+            await asyncio.sleep(OVERLOAD_PAUSE_S)
+            faults = {account: fault for account, fault in faults.items() if fault.code != RESOURCE_EXHAUSTED}
+            faults |= await self._read_keys(accounts, Consistency(), keys, deadline_s)
+        return faults
+
     async def _read_keys(
-        self, request: GetAccountsRequest, keys: dict[bytes, int], faults: dict[bytes, Fault], deadline_s: float
-    ) -> None:
+        self, accounts: list[bytes], consistency: Consistency, keys: dict[bytes, int], deadline_s: float
+    ) -> dict[bytes, Fault]:
+        """Add the keys that one read proves to `keys`, and return the faults of the accounts that it could not read."""
+        request, faults = GetAccountsRequest(ids=accounts, consistency=consistency, return_partial_success=True), {}
         try:
             response = await read_when_admitted(self.read, "GetAccounts", request, GetAccountsResponse, deadline_s)
         except CallFailed as error:
-            faults.update(dict.fromkeys(request.ids, error.fault._replace(item=None)))
-            return
-        for account_id, result in zip(request.ids, response.accounts, strict=True):
+            return dict.fromkeys(accounts, error.fault._replace(item=None))
+        for account_id, result in zip(accounts, response.accounts, strict=True):
             if result.HasField("state"):
                 account = result.state.account
-                if account.owner or not request.consistency.HasField("stale"):
+                if account.owner or consistency is not _STALE:
                     keys[account_id] = self.owner_numbers[account.owner] << OWNER_SHIFT | account.ledger
             elif (fault := fault_from_status(result.fault)) is not None and fault.code != NOT_FOUND:
                 faults[account_id] = fault._replace(item=None)
+        return faults

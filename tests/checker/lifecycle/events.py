@@ -18,6 +18,7 @@ from postingengine import AccountFlag, ControlChanges
 from postingengine.events import Event, EventBatch, EventKind, read_answer
 from postingengine.v1.event_pb2 import SubscribeRequest
 from router.subscriptions import SubscribeHandler
+from tests.checker.caller import GIVE_UP_S
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.reads import PUBLIC_FLAGS, describe_request, expect_account, get_value_ns
 from tests.checker.model import LedgerModel
@@ -57,14 +58,21 @@ class _Subscriber(Context):
     def time_remaining(self) -> None:
         return None
 
+    def has_reached(self, other: EventBatch) -> bool:
+        places = self.batches[-1].places if self.batches else {}
+        return all(group in places and places[group].position >= end.position for group, end in other.places.items())
+
     async def write(self, data: bytes) -> None:
         self.batches.append(EventBatch(*read_answer(data), self.batches[-1].places if self.batches else {}))
 
 
 async def read_events(
-    cluster: Deployment, cursors=(), *, entries: bool = False, kinds=(), owners=()
+    cluster: Deployment, cursors=(), *, entries: bool = False, kinds=(), owners=(), until: EventBatch | None = None
 ) -> list[EventBatch]:
-    """Return an idle cluster's events with refusals, or its entries, from the beginning or from `cursors`."""
+    """Return an idle cluster's events with refusals, or its entries, from the beginning or from `cursors`.
+
+    A stream by owner pauses while the groups reject its lookups, so it needs `until`: another stream's last batch.
+    """
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
     handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits, router.owners)
 
@@ -85,6 +93,11 @@ async def read_events(
                 subscriber,
             )
         )
+        deadline_s = cluster.loop.time() + GIVE_UP_S
+        while until is not None and not task.done() and not subscriber.has_reached(until):
+            if cluster.loop.time() > deadline_s:
+                raise Violation("Subscribe stalls", f"the stream of the owners {owners} has not reached {until.places}")
+            await asyncio.sleep(STREAM_DELAY_S_MAX)
         while event_count != (event_count := sum(map(len, subscriber.batches))):
             await asyncio.sleep(QUIET_S)
         if task.done():

@@ -8,18 +8,14 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.text_format import MessageToString
 
 from postingengine.events import Event, EventBatch, EventKind
-from postingengine.v1.finding_pb2 import (
-    ListAccountsRequest,
-    ListAccountsResponse,
-    ListTransfersRequest,
-    ListTransfersResponse,
-)
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
+from tests.checker.caller import read_pages
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.events import read_events
 from tests.checker.violations import require_equal
+from tests.equality.cluster import ROUTER
 from tests.equality.play import name_of
 
-CALL_S: Final = 30.0
 PAGE_SIZE: Final = 3
 SEARCHES_PER_FILTER_MAX: Final = 2
 COUNTS: Final = Counter[str]()
@@ -31,16 +27,16 @@ async def check_owners_books(cluster: Deployment, batches: list[EventBatch]) -> 
     owners = {event.account: event.owner for batch in batches for event in batch if event.owner}
     if not owners:
         return
-    listed = await _list(cluster, "ListAccounts", ListAccountsRequest(with_kept=True), ListAccountsResponse)
-    accounts = [result.state.account for page in listed for result in page.accounts]
+    listed = await read_pages(cluster, ROUTER, ListAccountsRequest(with_kept=True), "accounts", 0)
+    accounts = [result.state.account for result in listed]
     require_equal("owners in events", owners, {account.id: account.owner for account in accounts if account.owner})
     names = sorted(set(owners.values()))
     filters = [*([name] for name in names), names[:2]]
     for options in ({}, {"entries": True}, {"kinds": [EventKind.ANNOTATE, EventKind.REDACT]}):
-        everything = _by_group(await read_events(cluster, **options))
+        everything = _by_group(unfiltered := await read_events(cluster, **options))
         for wanted in filters:
             expected = [event for event in everything if _matches(_list_accounts(event), owners, wanted)]
-            observed = _by_group(await read_events(cluster, owners=wanted, **options))
+            observed = _by_group(await read_events(cluster, owners=wanted, until=unfiltered[-1], **options))
             require_equal(f"stream of the owners {wanted}", [*map(_describe, observed)], [*map(_describe, expected)])
             COUNTS["entries" if "entries" in options else "events"] += len(expected)
     await _check_searches(cluster, owners, filters)
@@ -84,16 +80,7 @@ def _describe_transfer(stored: Any) -> dict[str, Any]:
 
 async def _find(cluster: Deployment, *parts: ListTransfersRequest) -> list[Any]:
     request = ListTransfersRequest.FromString(b"".join(part.SerializeToString() for part in parts))
-    pages = await _list(cluster, "ListTransfers", request, ListTransfersResponse)
-    return [stored for page in pages for stored in page.transfers]
-
-
-async def _list(cluster: Deployment, rpc: str, request: Any, response_type: Any) -> list[Any]:
-    pages = []
-    while not pages or request.page_token:
-        pages.append(await cluster.call(rpc, request, response_type, CALL_S))
-        request.page_token = pages[-1].next_page_token
-    return pages
+    return await read_pages(cluster, ROUTER, request, "transfers", request.page_size)
 
 
 def _by_group(batches: list[EventBatch]) -> list[Event]:

@@ -28,6 +28,12 @@ def test_limited_callers_get_the_models_responses_and_an_intruder_gets_only_deni
     assert mode != "lifecycle" or all(books.COUNTS[kind] for kind in ("events", "entries", "transfers"))
 
 
+def test_the_owners_books_are_complete_on_servers_that_admit_one_call_at_a_time():
+    mode, seed = MODES["lifecycle"], 80008
+    scenario = mode.generate(seed)
+    assert ("calls_max", 1) in scenario.limits and mode.check(scenario, seed).violation is None
+
+
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 @pytest.mark.parametrize("seed", seeds(1, 9, first=FIRST_OWNER_SEED))
 def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name, seed):

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.faults import CallFailed, Reason, fault_to_status, overloaded, unavailable
 from engine.rpc.security import owner_directory
 from engine.rpc.security.owner_directory import OWNER_SHIFT, KeyTable, OwnerDirectory, OwnerNumbers
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse
@@ -53,3 +53,18 @@ async def test_an_owner_is_cached_and_a_missing_owner_is_confirmed_by_the_leader
     numbers["cards"] = 9
     assert await look_up() == ({9 << OWNER_SHIFT | 5}, 0, 2)
     assert await look_up() == ({9 << OWNER_SHIFT | 5}, 0, 0)
+
+
+@pytest.mark.asyncio
+async def test_a_lookup_retries_only_the_accounts_that_an_overloaded_group_has_rejected(monkeypatch):
+    monkeypatch.setattr(owner_directory, "OVERLOAD_PAUSE_S", 0)
+    served, rejected = {"state": {"account": {"ledger": 5}}}, {"fault": fault_to_status(overloaded("slow down"))}
+    sizes = []
+
+    async def serve_first_account(_rpc, request, _type, _deadline_s):
+        sizes.append(len(request.ids))
+        return GetAccountsResponse(accounts=[served, *[rejected] * (len(request.ids) - 1)])
+
+    ids = np.arange(1, 7, dtype=np.uint64).reshape(-1, 2)
+    keys, faults = await OwnerDirectory(serve_first_account, OwnerNumbers()).look_up(ids, math.inf)
+    assert (keys.tolist(), faults, sizes) == ([5, 5, 5], {}, [3, 3, 2, 1])
