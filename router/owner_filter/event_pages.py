@@ -7,11 +7,22 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import AMOUNT, DEBIT, ID, LAST_WORD, TIMESTAMP, Kind, Words, as_words, extract_kinds
-from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
+from engine.core.formats.records import (
+    AMOUNT,
+    DEBIT,
+    ID,
+    LAST_WORD,
+    RECORD_WORDS,
+    TIMESTAMP,
+    Kind,
+    Words,
+    as_words,
+    extract_kinds,
+)
+from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys, OwnerDirectory
 from engine.rpc.wire.journal import encode_events
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from postingengine.wire.events import read_answer
+from postingengine.wire.events import view_answer
 
 RESPONSE_EVENTS_MAX: Final = 8190
 LOOKUP_TIMEOUT_S: Final = 5.0
@@ -23,6 +34,9 @@ DETAIL_FIELDS: Final = tuple(
 )
 """The lists of a response whose items each belong to one event, such as its texts."""
 _REDACTABLE_FIELDS: Final = frozenset(("texts", "controls", "annotations"))
+_EVENT_SHIFT: Final = np.uint64(2)
+_SIDES_MASK: Final = np.uint64(3)
+_OWNER_MASK: Final = ~np.uint64((1 << OWNER_SHIFT) - 1)
 Indexes = npt.NDArray[np.int64]
 
 
@@ -49,14 +63,16 @@ class EventPage:
 
     def __init__(self, serialized_responses: Sequence[bytes]) -> None:
         """Join the responses. Call `look_up_owners` before `select`."""
-        responses, packed = zip(*map(read_answer, serialized_responses), strict=True)
+        responses, packed = zip(*map(view_answer, serialized_responses), strict=True)
         self._last: SubscribeResponse = responses[-1]
-        self.rows: Words = as_words(b"".join(packed))
+        self._parts = [as_words(part) for part in packed]
+        """The rows of each response, until `look_up_owners` has copied them to `rows`."""
+        self.rows: Words = np.empty((sum(map(len, self._parts)), RECORD_WORDS), np.uint64)
         self._positions = np.frombuffer(b"".join([response.positions for response in responses]), "<u8")
         self._entry_sides = np.frombuffer(b"".join([response.sides for response in responses]), np.uint8)
         self._origins = max((response.origins for response in responses), key=len)
-        self._owners = np.zeros((2, len(self.rows)), np.uint32)
-        """The number of the owner of each event's debit and credit account, or 0. A new account counts as debited."""
+        self._index = np.zeros(0, np.uint64)
+        """The ascending entries that `_build_index` describes."""
         caller_numbers, numbered_callers, first_event = list[Indexes](), {"": 0}, 0
         details = {name: (list[int](), list[Any]()) for name in DETAIL_FIELDS}
         for response in responses:
@@ -77,35 +93,46 @@ class EventPage:
 
     async def look_up_owners(self, directory: OwnerDirectory) -> None:
         """Find the owners of all accounts. Wait while a group is unavailable, because a skip would leave a gap."""
-        kinds, accounts = extract_kinds(self.rows[:, LAST_WORD]), self.rows[:, DEBIT:AMOUNT].copy()
-        is_creation = kinds == Kind.CREATE_ACCOUNT
-        accounts[is_creation, :2], accounts[kinds == Kind.SETTINGS] = self.rows[is_creation, ID : ID + 2], 0
-        ids = accounts.reshape(-1, 2)
-        (items,) = (ids[:, 0] | ids[:, 1]).nonzero()
-        owners, loop = np.zeros(len(ids), np.uint32), asyncio.get_running_loop()
-        while len(items):
-            keys, faults = await directory.look_up(ids.take(items, axis=0), loop.time() + LOOKUP_TIMEOUT_S)
-            owners[items] = keys >> np.uint64(OWNER_SHIFT)
-            if not faults:
-                break
-            items = items[keys == 0]
-            await asyncio.sleep(LOOKUP_PAUSE_S)
-        self._owners = np.ascontiguousarray(owners.reshape(-1, 2).T)
+        keys, start, missing_items, missing_ids = np.empty(2 * len(self.rows), np.uint64), 0, [], []
+        for part in self._parts:
+            if start:
+                await asyncio.sleep(0)  # Payments must not wait for a whole page.
+            end, ids = start + len(part), _list_accounts(part)
+            self.rows[start:end], keys[2 * start : 2 * end] = part, (part_keys := directory.find_cached(ids))
+            (items,) = (part_keys == 0).nonzero()
+            items = items[ids[items].any(axis=1)]
+            missing_items.append(2 * start + items)
+            missing_ids.append(ids[items])
+            start = end
+        self._parts = []
+        keys[np.concatenate(missing_items)] = await _wait_for_keys(directory, np.concatenate(missing_ids))
+        self._index = _build_index(keys)
 
-    def select(self, owners: npt.NDArray[np.uint32], position: int = 0) -> Selection:
-        """Return the events of some owners, by their numbers, from a journal position on, up to one response."""
-        first = int(self._positions.searchsorted(np.uint64(position)))
-        candidates = self._owners[:, first:]
-        matches = (candidates == owners[0] if len(owners) == 1 else np.isin(candidates, owners)).view(np.uint8)
-        sides = matches[0] | matches[1] << 1
-        events = np.flatnonzero((sides & self._entry_sides[first:] if self._last.entries else sides) != 0)
+    def select(self, owners: Keys, position: int = 0) -> Selection:
+        """Return the events of some owners from a journal position on, up to one response.
+
+        `owners` has the distinct numbers of the owners, shifted by `OWNER_SHIFT`.
+        """
+        first = np.uint64(self._positions.searchsorted(np.uint64(position))) << _EVENT_SHIFT
+        starts, ends = self._index.searchsorted((owners | first, owners | ~_OWNER_MASK)).tolist()
+        entries = np.concatenate([self._index[start:end] for start, end in zip(starts, ends, strict=True)])
+        entries &= ~_OWNER_MASK
+        if len(owners) > 1:
+            entries.sort()
+        events, sides = (entries >> _EVENT_SHIFT).view(np.int64), (entries & _SIDES_MASK).astype(np.uint8)
+        if len(owners) > 1 and len(events):  # A transfer between two of the owners has two entries.
+            events, starts = np.unique(events, return_index=True)
+            sides = np.bitwise_or.reduceat(sides, starts)
+        if self._last.entries:
+            (wanted,) = (sides & self._entry_sides[events]).nonzero()
+            events, sides = events[wanted], sides[wanted]
         cursor, as_of_ns = self.cursor, self._last.as_of
         if len(events) > RESPONSE_EVENTS_MAX:
-            events = events[:RESPONSE_EVENTS_MAX]
-            last = first + events.item(-1)
+            events, sides = events[:RESPONSE_EVENTS_MAX], sides[:RESPONSE_EVENTS_MAX]
+            last = events.item(-1)
             as_of_ns = self.rows.item(last, TIMESTAMP)
             cursor = GroupPosition(group=cursor.group, position=self._positions.item(last) + 1, time=as_of_ns)
-        return Selection(first + events, sides[events], cursor, as_of_ns)
+        return Selection(events, sides, cursor, as_of_ns)
 
     def has_texts_before(self, selection: Selection, time_ns: int) -> bool:
         """Return whether a selected event was recorded before a time, and has texts that a redaction can hide."""
@@ -142,5 +169,44 @@ class EventPage:
             for event, index in zip(selected.tolist(), indexes[selected].tolist(), strict=True):
                 selected_items.append(items[index])
                 selected_items[-1].event = event
-        packed, positions = self.rows.take(events, axis=0).tobytes(), self._positions[events].tobytes()
+        packed, positions = self.rows.take(events, axis=0).data.cast("B"), self._positions[events].tobytes()
         return encode_events(packed, positions, response.SerializeToString())
+
+
+def _list_accounts(rows: Words) -> Words:
+    """Return the debit and credit account of n events in turn, shape (2n, 2). A new account counts as debited.
+
+    An event that has no such account has the id 0.
+    """
+    kinds, accounts = extract_kinds(rows[:, LAST_WORD]), rows[:, DEBIT:AMOUNT].copy()
+    is_creation = kinds == Kind.CREATE_ACCOUNT
+    accounts[is_creation, :2], accounts[kinds == Kind.SETTINGS] = rows[is_creation, ID : ID + 2], 0
+    return accounts.reshape(-1, 2)
+
+
+async def _wait_for_keys(directory: OwnerDirectory, ids: Words) -> Keys:
+    """Return the keys of accounts. Retry the failed reads until they succeed."""
+    keys, items, loop = np.zeros(len(ids), np.uint64), np.arange(len(ids)), asyncio.get_running_loop()
+    while len(items):
+        keys[items], faults = await directory.look_up(ids, loop.time() + LOOKUP_TIMEOUT_S)
+        if not faults:
+            break
+        is_failed = np.isin(ids.view("S16").reshape(-1), np.array(list(faults), "S16"))
+        items, ids = items[is_failed], ids[is_failed]
+        await asyncio.sleep(LOOKUP_PAUSE_S)
+    return keys
+
+
+def _build_index(keys: Keys) -> Keys:
+    """Return one ascending entry for each event and each owner of its accounts, given the keys of those accounts.
+
+    From its highest bit down, an entry holds the owner's number, the event's index, and two bits as in
+    `Selection.sides`. A stream therefore finds its events without reading those of other owners.
+    """
+    debits, credits = keys[::2] & _OWNER_MASK, keys[1::2] & _OWNER_MASK
+    events, is_internal = np.arange(len(debits), dtype=np.uint64) << _EVENT_SHIFT, debits == credits
+    debit_entries = debits | events | np.where(is_internal, _SIDES_MASK, np.uint64(1))
+    (others,) = (~is_internal & (credits != 0)).nonzero()
+    entries = np.concatenate((debit_entries[debits != 0], credits[others] | events[others] | np.uint64(2)))
+    entries.sort()
+    return entries

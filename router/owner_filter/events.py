@@ -9,7 +9,8 @@ each group read and send its journal a hundred times.
 2. If two streams have the same other filters, a `SharedFeed` follows the end of that group's journal for them. It looks
    up the owners once per page, and keeps the latest pages.
 3. A stream that has reached those pages closes its own connection, and cuts its responses from them.
-4. If it falls behind the oldest page, or the feed stalls, it continues alone from its cursor.
+4. If it falls behind the oldest page, or the feed stalls, it continues alone from its cursor. The feed waits briefly
+   before it drops a page that several streams still need.
 
 **The invariant.** A stream takes a page only if the page starts at or before its cursor, and then only the events from
 that cursor on. Changing between the two sources therefore neither skips nor repeats an event.
@@ -34,7 +35,7 @@ import numpy as np
 
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER, GroupClient
-from engine.rpc.security.owner_directory import OwnerDirectory
+from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest
@@ -46,12 +47,20 @@ LOG: Final = logging.getLogger(__name__)
 
 FEEDS_PER_GROUP_MAX: Final = 8
 """The most shared feeds of one group, each for one combination of the other filters. Further streams read alone."""
-PAGE_BYTES_MAX: Final = 4 << 20
-KEPT_BYTES_MAX: Final = 16 << 20
+PAGE_BYTES_PER_STREAM: Final = 320 << 10
+"""The size at which a page ends early, per stream of a feed. Small responses cost more CPU time than their events."""
+PAGE_BYTES_MIN: Final = 4 << 20
+PAGE_BYTES_MAX: Final = 32 << 20
+KEPT_BYTES_MAX: Final = 40 << 20
+"""The size of a feed's pages before the newest, which has room for one page of the largest size."""
 KEPT_PAGES_MAX: Final = 64
 INTERVAL_S_PER_STREAM: Final = 0.005
 """The time between two pages per stream of a feed, so that a feed sends at most 200 responses per second."""
 INTERVAL_S_MAX: Final = 1.0
+DROPPED_STREAMS_MAX: Final = 2
+"""The most streams that a feed leaves behind without waiting, because each of them then reads the whole journal."""
+DROP_WAIT_S_MAX: Final = 1.5
+DROP_POLL_S: Final = 0.02
 STALL_S: Final = 3.0
 """The time without a page after which the streams of a feed read alone."""
 _FEED_CALLER: Final = ((CALLER_KEY, "shared feed of owners"), LIMITED_CALLER)
@@ -73,9 +82,11 @@ class SharedFeed:
     def __init__(self, client: GroupClient, request: SubscribeRequest, directory: OwnerDirectory) -> None:
         self._client, self._request, self._directory = client, request, directory
         self.stream_count = 0
+        self.positions: dict[object, int] = {}
+        """The journal position of each stream that takes its events from this feed."""
         self.task: asyncio.Task[None] | None = None
         self._pages, self._published_s, self._published = deque[_KeptPage](), -math.inf, asyncio.Event()
-        self._unpublished, self._unpublished_bytes = list[bytes](), 0
+        self._unpublished, self._unpublished_bytes, self._turn = list[bytes](), 0, asyncio.Lock()
         self._has_responses, self._is_full, self._has_room = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     def start(self) -> None:
@@ -106,6 +117,8 @@ class SharedFeed:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(self._published_s + STALL_S):
                 await self._published.wait()
+        async with self._turn:  # The streams wake one at a time, so that payments need not wait for all of them.
+            await asyncio.sleep(0)
 
     async def _run(self) -> None:
         source = GroupEventStream(self._client, self._request, _FEED_CALLER)
@@ -123,7 +136,8 @@ class SharedFeed:
             self._unpublished.append(response)
             self._unpublished_bytes += len(response)
             self._has_responses.set()
-            if self._unpublished_bytes >= PAGE_BYTES_MAX:
+            full_bytes = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, PAGE_BYTES_PER_STREAM * self.stream_count))
+            if self._unpublished_bytes >= full_bytes:
                 self._has_room.clear()
                 self._is_full.set()
                 await self._has_room.wait()
@@ -143,11 +157,19 @@ class SharedFeed:
             await page.look_up_owners(self._directory)
             pages = self._pages
             pages.append(_KeptPage(position, position := page.cursor.position, size_bytes, page))
-            while len(pages) > KEPT_PAGES_MAX or sum(kept.size_bytes for kept in pages) - size_bytes > KEPT_BYTES_MAX:
-                pages.popleft()
             published, self._published = self._published, asyncio.Event()
             self._published_s = asyncio.get_running_loop().time()
             published.set()
+            await self._drop_old_pages()
+
+    async def _drop_old_pages(self) -> None:
+        pages, loop = self._pages, asyncio.get_running_loop()
+        while len(pages) > KEPT_PAGES_MAX or sum(kept.size_bytes for kept in [*pages][:-1]) > KEPT_BYTES_MAX:
+            reader_count = sum(pages[0].start <= position < pages[0].end for position in self.positions.values())
+            if reader_count > DROPPED_STREAMS_MAX and loop.time() < self._published_s + DROP_WAIT_S_MAX:
+                await asyncio.sleep(DROP_POLL_S)
+            else:
+                pages.popleft()
 
 
 class OwnerFeeds:
@@ -191,7 +213,9 @@ class OwnerEventStream(GroupEventStream):
         feed: SharedFeed,
         leave_feed: Callable[[], None],
     ) -> None:
-        self._owners = np.array([directory.owner_numbers[owner] for owner in request.owners], np.uint32)
+        self._owners = np.array(
+            [directory.owner_numbers[owner] << OWNER_SHIFT for owner in {*request.owners}], np.uint64
+        )
         self._directory, self._feed, self._leave_feed = directory, feed, leave_feed
         self._started_ns, self._sent_s, self._as_of_ns = time.time_ns(), 0.0, 0
         self._unfiltered_from: GroupPosition | None = None
@@ -209,6 +233,7 @@ class OwnerEventStream(GroupEventStream):
     def end(self) -> None:
         """Close the stream permanently."""
         super().end()
+        self._feed.positions.pop(self, None)
         self._leave_feed()
 
     async def next(self) -> bytes:
@@ -219,6 +244,7 @@ class OwnerEventStream(GroupEventStream):
 
     async def _read_alone(self) -> tuple[EventPage, Selection]:
         cursor = self.cursor
+        self._feed.positions.pop(self, None)
         page = EventPage([await super().next()])
         if self._from_ns is None:
             self._from_ns = self._request.from_time if cursor is None else 0 if cursor.position else cursor.time
@@ -245,6 +271,7 @@ class OwnerEventStream(GroupEventStream):
                 if page.has_texts_before(selection, self._started_ns + CLOCK_SKEW_NS):
                     return None
                 self.continue_at(cursor := selection.cursor)
+                feed.positions[self] = cursor.position
                 if len(selection.events):
                     return page, selection
             elif has_waited and loop.time() >= self._sent_s + PROGRESS_MARK_INTERVAL_S / 2:
@@ -253,6 +280,7 @@ class OwnerEventStream(GroupEventStream):
                 return page, selection._replace(cursor=cursor, as_of_ns=max(selection.as_of_ns, self._as_of_ns))
             else:
                 self.continue_at(cursor)
+                feed.positions[self] = cursor.position
                 await feed.wait_for_page()
                 has_waited = True
         return None

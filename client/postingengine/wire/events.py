@@ -14,8 +14,14 @@ def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
 
     Raises `google.protobuf.message.DecodeError`.
     """
+    response, packed = view_answer(data)
+    return response, bytes(packed)
+
+
+def view_answer(data: bytes) -> tuple[SubscribeResponse, bytes | memoryview]:
+    """Do the work of `read_answer` without copying the packed records."""
     packed_offset, size = locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
-    if not packed_offset or packed_offset + size > len(data):
+    if not packed_offset or (end := packed_offset + size) > len(data):
         response = SubscribeResponse.FromString(data)
         return response, response.packed
-    return SubscribeResponse.FromString(data[packed_offset + size :]), data[packed_offset : packed_offset + size]
+    return SubscribeResponse.FromString(data[end:]), memoryview(data)[packed_offset:end]

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from base64 import urlsafe_b64decode
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 
 import grpc
@@ -123,6 +123,34 @@ async def test_tenants_share_a_feed_and_each_receives_exactly_its_events(bank, n
     for follower, owner in ((first, "north"), (second, "south")):
         assert follower.list_posts() == sorted(expected[owner])
         assert {(event.description, event.owner) for event in follower.events} == {(f"for {owner}", ""), ("", owner)}
+
+
+async def test_a_feed_waits_for_slow_streams_before_it_drops_their_page(bank, monkeypatch):
+    for name, value in {"KEPT_PAGES_MAX": 1, "DROP_WAIT_S_MAX": WAIT_S, "STALL_S": WAIT_S, "CLOCK_SKEW_NS": 0}.items():
+        monkeypatch.setattr(owner_events, name, value)
+    streams, lone_reads, may_read = set(), [], asyncio.Event()
+    stream_type = owner_events.OwnerEventStream
+    read_next, read_alone = stream_type.next, stream_type._read_alone
+
+    async def read_slowly(stream):
+        streams.update([stream] * (stream.group == 0))
+        await may_read.wait()
+        return await read_next(stream)
+
+    monkeypatch.setattr(stream_type, "next", read_slowly)
+    wallet, ids = await open_account(bank, "north", 0), []
+    may_read.set()
+    async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        followers = [await stack.enter_async_context(Follower(bank, owners=["north"], codes=[9])) for _ in range(3)]
+        while len(streams) < 3 or len((feed := next(iter(streams))._feed).positions) < 3:
+            await asyncio.sleep(0.05)
+        monkeypatch.setattr(stream_type, "_read_alone", lambda stream: lone_reads.append(stream) or read_alone(stream))
+        may_read.clear()
+        while len(feed._pages) < 2 or max(feed.positions.values()) >= feed._pages[0].end:
+            ids.append((await bank.post(FEES, wallet, 1, ledger="EUR", code=9)).id)
+        may_read.set()
+        await asyncio.gather(*(follower.wait_for(ids) for follower in followers))
+    assert not streams.intersection(lone_reads)
 
 
 async def test_a_stream_that_reads_alone_continues_after_a_full_response(bank, north, monkeypatch):
