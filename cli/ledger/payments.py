@@ -116,8 +116,8 @@ class _Submission(NamedTuple):
     def prepare_ending(self, hold: bytes) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
         """Run the client's `read_hold` on this command's connection. Raises `EngineStopped`."""
 
-        async def read_chain(id: Id) -> list[StoredTransfer]:
-            if id == hold:
+        async def read_chain(id: Id, *, hidden_as_missing: bool = False) -> list[StoredTransfer]:
+            if not hidden_as_missing:
                 return _read_chain(self.server, hold)
             return _fetch_chain(self.server, as_id(id), is_required=False)
 
@@ -388,12 +388,14 @@ def _exceeds_remaining(reversals: Sequence[Transfer], legs: Sequence[StoredTrans
 def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:
     """Return the legs of a transfer's chain, or none for an unused id that is not required. Raises `EngineStopped`."""
     try:
-        response = server.call(server.posting.GetChain, GetChainRequest(id=transfer_id))
+        response = server.call(
+            server.posting.GetChain, GetChainRequest(id=transfer_id, hidden_as_missing=not is_required)
+        )
     except EngineStopped as error:
         cause = error.__cause__
         code = status_code(cause) if isinstance(cause, grpc.RpcError) else None
         is_unknown = code is grpc.StatusCode.NOT_FOUND
-        # A role for some owners is denied an unused id too.
+        # Release 0.3.0 denies an unused id to a role for some owners.
         if (is_unknown or code is grpc.StatusCode.PERMISSION_DENIED) and not is_required:
             return []
         advice = ". This is not final: a retry takes effect if that transfer arrives late" if is_unknown else ""

@@ -93,8 +93,12 @@ func (c *Client) GetTransfersNear(ctx context.Context, account ID, ids []ID) ([]
 // GetChain reads all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone. It
 // returns ErrNotFound for an unused id.
 func (c *Client) GetChain(ctx context.Context, id ID) ([]*StoredTransfer, error) {
+	return c.getChain(ctx, id, false)
+}
+
+func (c *Client) getChain(ctx context.Context, id ID, hiddenAsMissing bool) ([]*StoredTransfer, error) {
 	var e encoder
-	request := &pb.GetChainRequest{Id: e.requiredID("id", id), Consistency: c.consistency.encode()}
+	request := &pb.GetChainRequest{Id: e.requiredID("id", id), Consistency: c.consistency.encode(), HiddenAsMissing: hiddenAsMissing}
 	if e.err != nil {
 		return nil, e.err
 	}

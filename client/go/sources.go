@@ -119,8 +119,8 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	}
 	var earlierAttempt []*StoredTransfer
 	if hasChanged(reservations) {
-		// A role for some owners is denied an unused id too.
-		if earlierAttempt, err = c.GetChain(ctx, id); err != nil && !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrNotAllowed) {
+		// Release 0.3.0 denies an unused id to a role for some owners.
+		if earlierAttempt, err = c.getChain(ctx, id, true); err != nil && !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrNotAllowed) {
 			return nil, err
 		}
 	}

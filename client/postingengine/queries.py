@@ -480,14 +480,22 @@ class Queries(ABC):
         return history_of(response)
 
     async def chain(
-        self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+        self,
+        transfer: Id,
+        *,
+        timeout_s: float | None = None,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        hidden_as_missing: bool = False,
     ) -> Listed[StoredTransfer]:
         """Read all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone.
 
-        Raises `NotFound` if no transfer has this id.
+        Raises `NotFound` if no transfer has this id. A caller with roles for owners is denied unused ids and those of
+        other owners, unless it passes `hidden_as_missing`.
         """
         reads = self._get_reader()
-        request = api.GetChainRequest(id=as_id(transfer), consistency=reads.consistency(consistency))
+        request = api.GetChainRequest(
+            id=as_id(transfer), consistency=reads.consistency(consistency), hidden_as_missing=hidden_as_missing
+        )
         response = await reads.read(wire.GET_CHAIN, request, api.GetChainResponse, self._deadline_s(timeout_s))
         return Listed(map(stored_transfer, response.legs), decode_read_points(response.read_at))
 

@@ -68,16 +68,17 @@ def _require_sources(sources: Sequence[Id]) -> None:
 
 
 async def read_hold(
-    read_chain: Callable[[Id], Awaitable[Sequence[StoredTransfer]]], hold: Id, ending_id: Id | None
+    read_chain: Callable[..., Awaitable[Sequence[StoredTransfer]]], hold: Id, ending_id: Id | None
 ) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
     """Return the legs of a hold, and those of an earlier attempt to end it if they are needed and exist.
 
+    `read_chain` takes an id and `hidden_as_missing`, as `Client.chain` does.
     `hold` is the id of any source's leg. `ending_id` is the id of the commit or release, or None if that id is new.
     """
     reservations = _select_payment(await read_chain(hold), as_id(hold))
     if ending_id is not None and has_hold_changed(reservations):
-        with suppress(NotFound, NotAllowed):  # A role for some owners is denied an unused id too.
-            return reservations, await read_chain(ending_id)
+        with suppress(NotFound, NotAllowed):  # Release 0.3.0 denies an unused id to a role for some owners.
+            return reservations, await read_chain(ending_id, hidden_as_missing=True)
     return reservations, ()
 
 

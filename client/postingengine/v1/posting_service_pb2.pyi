@@ -160,12 +160,14 @@ class GetTransfersResponse(_message.Message):
     def __init__(self, transfers: _Optional[_Iterable[_Union[TransferAnswer, _Mapping]]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ...) -> None: ...
 
 class GetChainRequest(_message.Message):
-    __slots__ = ("id", "consistency")
+    __slots__ = ("id", "consistency", "hidden_as_missing")
     ID_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    HIDDEN_AS_MISSING_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     consistency: _types_pb2.Consistency
-    def __init__(self, id: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ...) -> None: ...
+    hidden_as_missing: bool
+    def __init__(self, id: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., hidden_as_missing: _Optional[bool] = ...) -> None: ...
 
 class GetChainResponse(_message.Message):
     __slots__ = ("legs", "read_at")

@@ -361,9 +361,9 @@ export class PostingClient {
     const reservations = selectPayment(await this.chain(hold), hold);
     let earlierAttempt: Found[] = [];
     try {
-      earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.chain(options.id) : [];
+      earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.#readChain(options.id, { hiddenAsMissing: true }) : [];
     } catch (error) {
-      // A role for some owners is denied an unused id too.
+      // Release 0.3.0 denies an unused id to a role for some owners.
       if (!(error instanceof Fault && (error.code === status.NOT_FOUND || error.code === status.PERMISSION_DENIED))) {
         throw error;
       }
@@ -505,7 +505,11 @@ export class PostingClient {
    * `Fault` if no transfer has this id.
    */
   async chain(id: string, { stale }: { stale?: boolean } = {}): Promise<Found[]> {
-    const request = { id: bytesOf(id, "id"), consistency: consistencyMessage(stale) };
+    return this.#readChain(id, { consistency: consistencyMessage(stale) });
+  }
+
+  async #readChain(id: string, fields: object): Promise<Found[]> {
+    const request = { id: bytesOf(id, "id"), ...fields };
     return (await this.#connection.read<{ legs: FoundMessage[] }>("GetChain", request)).legs.map(foundOf);
   }
 

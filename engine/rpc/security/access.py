@@ -240,9 +240,12 @@ class AccessControl:
         self._count_denial(name, role, self._describe_owner_problem(name, role, subject))
         return self.build_owner_denial(name, role, subject, remedy)
 
-    def build_owner_denial(self, name: str, role: Role, subject: str, remedy: str = "") -> Fault:
+    def build_owner_denial(
+        self, name: str, role: Role, subject: str, remedy: str = "", *, credit_only: bool = False
+    ) -> Fault:
         """Return the fault for a role that does not cover `subject`. The default remedy is a further grant."""
-        command = f"posting-engine roles grant {shlex.quote(self.shorten_name(name))} {role} --owner OWNER"
+        options = "--credit-only --owner OWNER" if credit_only else "--owner OWNER"
+        command = f"posting-engine roles grant {shlex.quote(self.shorten_name(name))} {role} {options}"
         remedy = remedy or f"an administrator can grant it with `{command}`"
         problem = self._describe_owner_problem(name, role, subject)
         return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}; {remedy}")

@@ -121,7 +121,7 @@ def _require(scope: OwnerScope, conditions: Iterable[object], problem: str = "",
 
 async def _check_creations(scope: OwnerScope, request: posting.CreateAccountsRequest) -> None:
     is_granted = (scope.rights.covers_owner(account.owner, account.ledger) for account in request.accounts)
-    _require(scope, is_granted, "the owner of each new account", "give it an owner that the role covers")
+    _require(scope, is_granted, "the owner of each new account", "give it an owner that the role covers (--owner)")
     if scope.role is Role.MANAGE:
         check_managed_creations(scope, request.accounts)
 
@@ -234,21 +234,30 @@ async def _filter_transfers(
 
 
 async def _require_transfers(
-    scope: OwnerScope, ids: Sequence[bytes], consistency: Consistency | None = None
+    scope: OwnerScope, ids: Sequence[bytes], consistency: Consistency | None = None, hidden_fault: Fault | None = None
 ) -> list[list[StoredTransfer]]:
-    """Return all transfers with each of `ids`, and deny the call unless they exist and the role covers them."""
+    """Return all transfers with each of `ids`. Unless they exist and the role covers them, raise `CallFailed` with
+    `hidden_fault`, or else with a denial.
+    """
     records = []
     for lookup in await scope.look_up_transfers(posting.GetTransfersRequest(ids=ids, consistency=consistency)):
         if lookup.fault.code not in (0, NOT_FOUND) and (fault := fault_from_status(lookup.fault)):
             raise CallFailed(fault._replace(item=None))
-        _require(scope, [lookup.HasField("stored")])
+        if not lookup.HasField("stored"):
+            raise CallFailed(hidden_fault or scope.deny())
         records.append([lookup.stored, *lookup.duplicates])
-    _require(scope, await scope.covers_transfers([stored.transfer for same_id in records for stored in same_id]))
+    if not all(await scope.covers_transfers([stored.transfer for same_id in records for stored in same_id])):
+        raise CallFailed(hidden_fault or scope.deny())
     return records
 
 
-async def _check_transfer(scope: OwnerScope, request: GetTransferHistoryRequest | posting.GetChainRequest) -> None:
+async def _check_transfer(scope: OwnerScope, request: GetTransferHistoryRequest) -> None:
     await _require_transfers(scope, [request.id], request.consistency)
+
+
+async def _check_chain(scope: OwnerScope, request: posting.GetChainRequest) -> None:
+    hidden_fault = _NO_TRANSFER if request.hidden_as_missing else None
+    await _require_transfers(scope, [request.id], request.consistency, hidden_fault)
 
 
 async def _check_legs(scope: OwnerScope, _: Message, chain: posting.GetChainResponse) -> None:
@@ -388,7 +397,7 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
         GetTransferHistoryRequest, _check_transfer, GetTransferHistoryResponse, _filter_history
     ),
     POSTING_PREFIX + "GetChain": OwnerRule(
-        posting.GetChainRequest, _check_transfer, posting.GetChainResponse, _check_legs
+        posting.GetChainRequest, _check_chain, posting.GetChainResponse, _check_legs
     ),
     POSTING_PREFIX + "GetTransferBalances": OwnerRule(posting.GetTransferBalancesRequest, _check_balances),
     POSTING_PREFIX + "ListEntries": OwnerRule(posting.ListEntriesRequest, _check_account),

@@ -69,6 +69,7 @@ _BALANCING_CREDIT: Final = np.uint64(Flag.BALANCING_CREDIT) << FLAGS_SHIFT
 _ID_BYTES: Final = 16
 _PAYER: Final = "the account that the money would leave, or that account does not exist"
 _PAYEE: Final = "the account that the money would reach, or that account does not exist"
+_PAYEE_BALANCE: Final = "the account that the money would reach, whose balance BALANCING_CREDIT would reveal"
 _ORIGINAL: Final = "the original transfer, or no transfer with that id and these accounts exists"
 _RESERVATION: Final = "the account that a reservation credits, which it needs because another side has placed it"
 
@@ -154,7 +155,7 @@ class OwnerScope:
         is_valid[[fault.item or 0 for fault in invalid]] = False
         check = _BatchCheck(self, self._directory, transfers, self._deadline_s)
         denied_by_role = {Role.POST: (denied := await check.mask_denied(self.rights, is_valid))}
-        is_allowed = is_valid & ~(denied[_PAYER] | denied[_PAYEE])
+        is_allowed = is_valid & ~(denied[_PAYER] | denied[_PAYEE] | denied[_PAYEE_BALANCE])
         denied[_ORIGINAL] = await check.mask_denied_dependents(is_allowed, confirm_originals)
         denied[_RESERVATION] = await check.mask_foreign_reservations(
             is_allowed & ~denied[_ORIGINAL], ReservationSides(self._access, self.name, self.read, read_callers)
@@ -166,7 +167,9 @@ class OwnerScope:
         for role, denied in denied_by_role.items():
             if subjects := [subject for subject, is_denied in denied.items() if is_denied.any()]:
                 self._access.record_owner_denial(self.name, role, subjects[0])
-                causes += [(self._access.build_owner_denial(self.name, role, key), denied[key]) for key in subjects]
+                for subject in subjects:  # A full grant for a payee would let the caller debit that owner's accounts.
+                    fault = self._access.build_owner_denial(self.name, role, subject, credit_only=subject == _PAYEE)
+                    causes.append((fault, denied[subject]))
         if not self.is_enforced:
             return []
         if check.lookup_fault is not None:
@@ -218,13 +221,13 @@ class _BatchCheck:
             _mask_owned(rights.keys, payers, ledgers),
             _mask_owned(rights.credit_keys, payees, ledgers),
         )
+        is_denied = np.zeros((3, len(self._transfers)), np.bool_)
+        is_denied[:2, items] = ~may_pay, ~may_receive
         # The amount that such a transfer moves would reveal the balance of an account that may only be credited.
         if (reads_payee := self._transfers[items, LAST_WORD] & _BALANCING_CREDIT != 0).any():
-            may_receive &= ~reads_payee | _mask_owned(rights.keys, payees, ledgers)
-        is_denied = np.zeros((2, len(self._transfers)), np.bool_)
-        is_denied[:, items] = ~may_pay, ~may_receive
+            is_denied[2, items] = reads_payee & may_receive & ~_mask_owned(rights.keys, payees, ledgers)
         is_denied &= ~self.is_unchecked
-        return {_PAYER: is_denied[0], _PAYEE: is_denied[1]}
+        return {_PAYER: is_denied[0], _PAYEE: is_denied[1], _PAYEE_BALANCE: is_denied[2]}
 
     async def mask_denied_dependents(self, is_allowed: Mask, confirm_originals: ConfirmOriginals) -> Mask:
         """Return the allowed commits, releases, adjustments and reversals whose accounts are not their original's.

@@ -573,8 +573,9 @@ public class PostingClient implements AutoCloseable {
   /** Returns the legs of a chain, or none for an unused id. */
   private List<StoredTransfer> findChain(UUID id, Deadline deadline) {
     try {
-      return currentReads.getChain(id, deadline);
-    } catch (NotFoundException | NotAllowedException unused) { // A role for some owners is denied an unused id too.
+      return currentReads.getChain(id, true, deadline);
+    } catch (NotFoundException | NotAllowedException unused) {
+      // Release 0.3.0 denies an unused id to a role for some owners.
       return List.of();
     }
   }

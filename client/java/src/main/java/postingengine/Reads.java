@@ -117,7 +117,12 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
   }
 
   List<StoredTransfer> getChain(UUID id, Deadline deadline) {
-    GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id)).setConsistency(consistency.encode()).build();
+    return getChain(id, false, deadline);
+  }
+
+  List<StoredTransfer> getChain(UUID id, boolean hiddenAsMissing, Deadline deadline) {
+    GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id))
+        .setHiddenAsMissing(hiddenAsMissing).setConsistency(consistency.encode()).build();
     return decodeAll(calls.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
   }
 
