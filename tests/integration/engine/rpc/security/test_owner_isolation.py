@@ -294,6 +294,16 @@ def list_http_requests(target):
             "",
             {"id": new, "sources": [card, account], "credit": own_sides["credit"], "amount": "1", "ledger": "EUR"},
         ),
+        "POST /v1/allocations": (
+            "",
+            {
+                "id": new,
+                "debit": card,
+                "destinations": [{"credit": own_sides["credit"], "cap": "0.50"}, {"credit": account}],
+                "amount": "1",
+                "ledger": "EUR",
+            },
+        ),
         "POST /v1/payments/{payment}/commit": (hold, {"id": new}),
         "POST /v1/payments/{payment}/release": (hold, {"id": new}),
         "POST /v1/transfers": ("", leg, leg | {"balances": True}),
