@@ -401,7 +401,7 @@ def transfers(
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
     has_text = any(references[0]) or metadata or annotations
-    if account is None and not (has_text or codes or flags or caller or owners or from_ns or to_ns):
+    if account is None and not (has_text or codes or flags or caller or owners or from_ns or to_ns or server.is_tenant):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:

@@ -90,11 +90,12 @@ def _explain_refusal(server: Server, payment: Mapping[str, str]) -> str:
 
 def print_preview(job: Job, currency: str, preview: Preview, *, as_json: bool) -> None:
     """Print the results of a dry run. Raise `EngineStopped` if some payments would be refused."""
-    payable, total, paid_before, refused_payments = preview
+    payable, total, paid_before, refused_payments, unchecked = preview
     if as_json:
         header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
         counts = {"would_pay": payable, "paid_before": paid_before, "unserved": len(refused_payments)}
-        print_json(header | counts | {"would_credit": total, "items": refused_payments})
+        payees = {"unchecked": unchecked} if unchecked else {}
+        print_json(header | counts | {"would_credit": total, "items": refused_payments} | payees)
     else:
         summary = join_non_empty(
             f"{payable} would be paid, {total} {currency} in total",
@@ -110,6 +111,12 @@ def print_preview(job: Job, currency: str, preview: Preview, *, as_json: bool) -
             )
         if len(refused_payments) > UNSERVED_SHOWN_MAX:
             print_line(f"and {len(refused_payments) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
+        if unchecked:
+            shown = ", ".join(unchecked[:UNSERVED_SHOWN_MAX]) + ", ..." * (len(unchecked) > UNSERVED_SHOWN_MAX)
+            print_line(
+                f"{len(unchecked)} of the payees could not be checked, because they are not your accounts. Each is "
+                f"paid only if it exists and you may credit it: {shown}"
+            )
     if refused_payments:
         count = payable + paid_before + len(refused_payments)
         message = f"{len(refused_payments)} of {count} payments would be refused: fix the reasons before the real run"

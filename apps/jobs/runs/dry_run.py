@@ -9,6 +9,7 @@ from apps.jobs.runs.runner import JobInput, JobPostings
 from apps.jobs.transfers import Job, derive_retry_id, read_all
 from engine.core.formats.records import AMOUNT, ID
 from operations.common.connection import Server
+from operations.common.tenant_clients import AsyncTenantClient
 from operations.common.values import format_amount, id_text
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState
@@ -42,6 +43,8 @@ class Preview(NamedTuple):
     paid_before: int
     refused: list[dict[str, str]]
     """The account, amount and reason of each payment that would be refused."""
+    unchecked: list[str]
+    """The payees that a tenant cannot read. They count as payable, because the tenant may be allowed to credit them."""
 
 
 def preview_postings(
@@ -55,7 +58,9 @@ def preview_postings(
             DryRunClient,
         )
     amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
-    reasons = with_client(server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient)
+    reasons, unchecked = with_client(
+        server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient
+    )
     scale = server.scale(job.ledger)
     payable_amounts = [amounts[row] for row, reason in reasons.items() if reason is None]
     total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons)
@@ -68,14 +73,14 @@ def preview_postings(
         for row, reason in reasons.items()
         if reason is not None
     ]
-    return Preview(len(payable_amounts), total, paid_before, refused_payments)
+    return Preview(len(payable_amounts), total, paid_before, refused_payments, unchecked)
 
 
 async def _predict_refusals(
     client: AsyncClient, job: Job, payer: bytes, postings: JobPostings, amounts: Sequence[int]
-) -> dict[int, str | None]:
+) -> tuple[dict[int, str | None], list[str]]:
     """Predict the result of each payment that is not yet paid: the reason it would be refused, or None if it would be
-    paid. The keys are indexes into `postings`.
+    paid. The keys are indexes into `postings`. Also return `Preview.unchecked`.
 
     This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day or
     month, or a payee's upper bound.
@@ -84,15 +89,19 @@ async def _predict_refusals(
     payees = await read_all(client.accounts, [postings.accounts[row].tobytes() for row in rows])
     source = await client.account(payer)
     available = source.balance.available if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in source.flags else None
-    reasons: dict[int, str | None] = {}
+    reasons, unchecked = dict[int, str | None](), list[str]()
     for row, payee in zip(rows, payees, strict=True):
-        reasons[row] = _find_account_problem(source, payee, job.ledger)
+        if payee is None and isinstance(client, AsyncTenantClient):
+            unchecked.append(id_text(postings.accounts[row].tobytes()))
+            reasons[row] = _find_payer_problem(source)
+        else:
+            reasons[row] = _find_account_problem(source, payee, job.ledger)
         if reasons[row] is None and available is not None:
             if amounts[row] > available:
                 reasons[row] = Outcome.INSUFFICIENT_FUNDS.name
             else:
                 available -= amounts[row]
-    return reasons
+    return reasons, unchecked
 
 
 async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
@@ -109,6 +118,15 @@ async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[i
             if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
         }
     return sorted(unpaid_rows)
+
+
+def _find_payer_problem(payer: AccountState) -> str | None:
+    problems = {
+        Outcome.DEBIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payer.flags,
+        Outcome.DEBIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payer.flags,
+        Outcome.DEBITS_BLOCKED: bool(payer.debit_block),
+    }
+    return next((outcome.name for outcome, applies in problems.items() if applies), None)
 
 
 def _find_account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:
