@@ -4,12 +4,14 @@ A column that a mapping ignores can say that a row failed, is a test, has anothe
 the other way. The words for that cannot be listed, so the import, `match` and a payroll all work the other way round:
 
 1. Count the values of each column that gives no id, time, account, side or amount.
-2. Pass the columns that cannot single out rows: empty columns, ids and amounts in every row, and descriptions.
+2. Pass the columns that only describe rows. Either the title is known as descriptive, or every row has a date, an id,
+   an amount or free text. A value that is a known status, refund, side or currency remains in doubt.
 3. In every other column, pass the values that `vocabulary` knows as harmless, or that the mapping decides.
-4. If values remain, read the amounts. Pass the values that the signs or a running balance prove harmless.
+4. If values remain, read the amounts. Pass the values that the signs or a running balance prove harmless, and a text
+   that is the same in all rows if the amounts show their own unit and direction.
 5. Refuse the file with the remaining values, their counts and sums, and the lines of the mapping that decide them.
 
-The invariant is that no value passes because it is missing from a list. The check writes nothing.
+The invariant is that no column passes only because its values are missing from a list. The check writes nothing.
 
 For example, `txn_status` has `posted` and `RJCT`. Step 3 passes `posted`. The file has no running balance, so it is
 refused until the mapping lists `RJCT` in `skip` or in `keep`.
@@ -25,10 +27,12 @@ from operations.files import vocabulary as known
 from operations.files.cell_kinds import ANY_SET_CELL, NULL_WORDS, CellKind, classify_cell, is_false, is_set, is_true
 from operations.files.column_profiles import (
     CATEGORIES_MAX,
+    STATUSES_MAX,
     BalanceEvidence,
     ColumnProfile,
     RowBlock,
     ValueTally,
+    sample_wordings,
     tally_values,
 )
 from operations.files.csv_tables import quote_toml
@@ -43,9 +47,9 @@ VALUE_CHARACTERS_MAX: Final = 40
 BALANCE_CANDIDATES_MAX: Final = 3
 SIGN_ROWS_MIN: Final = 8
 """The number of rows from which an unknown value that always has one sign is taken to repeat that sign."""
-_STATUSES_MAX: Final = 8
 _DECIMALS: Final = re.compile(r"[.,](?:[0-9]{2,}|[1-9])")
 _THOUSANDS: Final = re.compile(r"(?:\bin |[(\[]|[^\d\s]['’]|\s['’])[$€£]?['’]?000s?\b")
+_UNIT_WORDS: Final = known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS
 _EMPTY_CELLS: Final = NULL_WORDS | {"", "-"}
 
 
@@ -128,13 +132,19 @@ class _Finding(NamedTuple):
     reason: str
     details: list[str]
     """Lines of TOML. The comments show the column's values, and the other lines can decide them."""
+    is_about_rows: bool = False
+    """Whether the doubt is only which rows count and in which direction, and not their currency or unit."""
+
+
+class UnprovenRowsError(MatchingError):
+    """A table has columns that could leave out or turn around some rows. An independent balance can refute that."""
 
 
 def require_understood_columns(table: CheckedTable) -> None:
     """Raise `MatchingError` unless the table passes the check. Its details show the values, and the deciding lines."""
     if findings := [*_check_amount_titles(table), *_ColumnCheck(table).run()]:
         others = f" ({len(findings)} columns need a decision)" * bool(findings[1:])
-        raise MatchingError(
+        raise (UnprovenRowsError if all(finding.is_about_rows for finding in findings) else MatchingError)(
             f"{findings[0].reason}{others}: decide with the lines below, under [{table.section}] in --mapping",
             (line for finding in findings for line in finding.details),
         )
@@ -142,7 +152,8 @@ def require_understood_columns(table: CheckedTable) -> None:
 
 def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
     """Yield each column of amounts whose title names another currency, or whose title or heading may name a unit."""
-    for title, name, minor_line in table.amount_titles:
+    for amount in table.amount_titles:
+        title, name, minor_line = amount
         if table.decisions.is_kept(title):
             continue
         keep_line, currency = format_rule("keep", title), find_title_currency(name)
@@ -157,12 +168,11 @@ def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
             yield _Finding(reason, [_describe_total(table, name), advice, f"{keep_line}  # only if they are in full"])
             continue
         words = {word for word in split_words(name) if not is_currency(word)}
-        cells = (cell for block in table.read_blocks() for cell in block.columns[title])
         has_unit = not known.MINOR_TITLE_WORDS.isdisjoint(words.union(*map(split_words, table.heading)))
         if (
             minor_line
             and table.scale
-            and (has_unit or not (words <= known.MAJOR_TITLE_WORDS or any(map(_DECIMALS.search, cells))))
+            and (has_unit or not (words <= known.MAJOR_TITLE_WORDS or _has_evident_unit(table, amount)))
         ):
             choices = [
                 f"{minor_line}  # if they are in minor units, such as cents",
@@ -171,6 +181,12 @@ def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
             yield _Finding(
                 f"the amounts under {name!r} may not be in major units", [_describe_total(table, name), *choices]
             )
+
+
+def _has_evident_unit(table: CheckedTable, amount: AmountTitle) -> bool:
+    """Return whether the mapping or the decimals of the amounts rule out that minor units are read as major units."""
+    cells = (cell for block in table.read_blocks() for cell in block.columns[amount.title])
+    return not (amount.minor_line and table.scale) or any(map(_DECIMALS.search, cells))
 
 
 def _find_multiple(name: str, heading: Iterable[str]) -> str:
@@ -202,13 +218,9 @@ def _describe_total(table: CheckedTable, name: str) -> str:
 
 
 def _names_exception(name: str) -> bool:
-    """Return whether a title or a value names exceptional rows, as `is_test`, `amount_refunded` and `sandbox` do."""
+    """Return whether a title names exceptional rows, as `is_test` and `amount_refunded` do."""
     fillers = known.STATUS_FILLERS | known.TITLE_FILLERS | known.WORDING_TITLE_WORDS | {"amount", "reason", "mode"}
-    return consists_of(name, known.EXCEPTION_TITLE_WORDS, fillers)
-
-
-def _is_withholding(note: str) -> bool:
-    return note.lower() in known.WITHHOLDING_NOTES
+    return consists_of(name, known.EXCEPTION_WORDS, fillers)
 
 
 class _ColumnCheck:
@@ -218,7 +230,8 @@ class _ColumnCheck:
         self._table = table
         self._profiles = {title: ColumnProfile() for title in table.titles}
         self._tallies: dict[str, dict[str, ValueTally]] = {}
-        self._withholding_notes = {title: dict[str, None]() for title in table.titles}
+        self._late_statuses = {title: dict[str, None]() for title in table.titles}
+        """The statuses in a payroll's columns that have more distinct values than their profiles count."""
         self._positives = self._negatives = 0
 
     def run(self) -> Iterator[_Finding]:
@@ -232,7 +245,13 @@ class _ColumnCheck:
         for title, doubt in doubts.items():
             if values := self._drop_proven(title, doubt, balances):
                 remaining = doubt._replace(values=values)
-                yield _Finding(self._describe_first(title, remaining), list(self._explain(title, remaining)))
+                has_unit = any(consists_of(value, _UNIT_WORDS) for value in values)
+                # A column with one value may give the unit or currency of all amounts, including the balances.
+                is_about_rows = (
+                    doubt.subject is not _Subject.CURRENCY and not has_unit and len(self._tallies[title]) > 1
+                )
+                reason = self._describe_first(title, remaining)
+                yield _Finding(reason, list(self._explain(title, remaining)), is_about_rows)
 
     def _check_unsigned_amounts(self, titles: Collection[str]) -> Iterator[_Finding]:
         """Yield a running balance that shows withdrawals in a statement whose amounts are all positive."""
@@ -271,12 +290,23 @@ class _ColumnCheck:
         for block in self._table.read_blocks():
             for title, profile in list(profiles.items()):
                 profile.add(cells := block.columns[title])
-                if self._table.kind is RowKind.PAYROLL and title not in self._table.text_titles:
-                    self._withholding_notes[title] |= dict.fromkeys(filter(_is_withholding, cells))
-                elif not profile.is_complete and self._is_descriptive(title):
+                if profile.is_complete:
+                    continue
+                if self._table.kind is RowKind.PAYROLL:
+                    self._late_statuses[title] |= dict.fromkeys(self._list_stated_statuses(title, cells))
+                elif self._is_descriptive(title):
                     del profiles[title]  # So many values are no statuses, sides or currencies.
             if not profiles:
                 return
+
+    def _list_stated_statuses(self, title: str, values: Sequence[str]) -> list[str]:
+        """Return the free texts that state a status. A text that is stored on the payment can only forbid paying."""
+        kind, is_text = self._table.kind, title in self._table.text_titles
+        if is_text and kind is not RowKind.PAYROLL:
+            return []
+        is_status = known.denies_status if is_text else known.states_status
+        wordings = {wording for wording, value in sample_wordings(values).items() if is_status(value, kind)}
+        return [value for value in values if not wordings.isdisjoint(sample_wordings([value]))] if wordings else []
 
     def _get_name(self, title: str) -> str:
         return self._table.names.get(title, title)
@@ -294,6 +324,10 @@ class _ColumnCheck:
         fillers = known.TITLE_FILLERS | known.KIND_TITLE_WORDS
         if self._table.kind is RowKind.ACCOUNTS:
             descriptive_words |= known.ACCOUNT_TITLE_WORDS
+        elif not known.CATEGORY_TITLE_WORDS.isdisjoint(words):
+            descriptive_words |= known.CATEGORY_TITLE_WORDS
+        elif consists_of(name, known.PROVIDER_TITLE_WORDS, ("payment", "name", "id")):
+            descriptive_words |= known.PROVIDER_TITLE_WORDS
         elif not known.KIND_TITLE_WORDS.isdisjoint(words):
             descriptive_words -= known.WORDING_TITLE_WORDS
         return not self._has_status_title(title) and (
@@ -321,7 +355,7 @@ class _ColumnCheck:
             subject = _Subject.STATUS
         else:
             subject, values = _Subject.OTHER, self._list_unknown_values(title, filled)
-            values += [note for note in self._withholding_notes[title] if note not in values]
+            values += [note for note in self._late_statuses[title] if note not in values]
         return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
 
     def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
@@ -363,8 +397,8 @@ class _ColumnCheck:
                 for value, count in values.items()
                 if consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS)
             )
-            is_categorical = len(values) <= _STATUSES_MAX and "" not in values
-            return is_categorical and _STATUSES_MAX * settled_rows >= values.total()
+            is_categorical = len(values) <= STATUSES_MAX and "" not in values
+            return is_categorical and STATUSES_MAX * settled_rows >= values.total()
         statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
         return any(consists_of(value, statuses, ("umsatz",)) for value in values)
 
@@ -377,18 +411,13 @@ class _ColumnCheck:
             has_sides = len(sides) == len(profile.counts) and (len(sides) > 1 or not is_text)
             has_sides |= len(sides) == 1 and len(filled) == len(profile.counts) == 2 and not is_text
             if not (has_sides or (profile.is_flag and not (is_text and table.kind is RowKind.ACCOUNTS))):
-                has_kinds = not known.KIND_TITLE_WORDS.isdisjoint(split_words(self._get_name(title)))
-                may_refund = has_kinds and table.direction is not Direction.SIDE
-                return [
-                    value
-                    for value in filled
-                    if (may_refund and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS))
-                    or (has_kinds and _names_exception(value))
-                ]
+                return self._list_meaningful_values(title, filled, sides)
         elif _names_exception(self._get_name(title)):
             return list(filter(is_set, profile.counts))
         elif self._cannot_single_out_rows(title):
             return []
+        elif profile.is_free_text and not self._has_event_title(title):
+            return self._list_stated_statuses(title, filled)
         if table.kind is RowKind.PAYROLL:
             harmless = known.PAY_WORDS
         elif table.direction is Direction.SIGN:
@@ -407,19 +436,44 @@ class _ColumnCheck:
             else []
         )
 
+    def _list_meaningful_values(self, title: str, filled: Sequence[str], sides: Collection[str]) -> list[str]:
+        """Return the values of a descriptive column that are known to say more than a description does."""
+        table = self._table
+        if known.KIND_TITLE_WORDS.isdisjoint(split_words(self._get_name(title))):
+            return self._list_stated_statuses(title, filled)
+
+        def is_meaningful(value: str) -> bool:
+            if table.kind is RowKind.PAYROLL and not known.CASH_WORDS.isdisjoint(split_words(value)):
+                return True
+            if known.mentions_status(value, table.kind):
+                return True
+            if value.isupper() and is_currency(value):
+                return not all(names_currency(value, code) for code in table.currencies)
+            if value in sides and table.direction is Direction.FIXED:
+                return not consists_of(value, known.PAY_WORDS)
+            if value in sides:
+                return table.direction is Direction.SIGN
+            return table.direction is not Direction.SIDE and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
+
+        return list(filter(is_meaningful, filled))
+
+    def _has_event_title(self, title: str) -> bool:
+        """Return whether a title names an event that may have happened to all rows, as `Paid on` does in a payroll."""
+        words = set(split_words(self._get_name(title)))
+        is_paid = self._table.kind is RowKind.PAYROLL and not words.isdisjoint(
+            known.HARMLESS_STATUSES[RowKind.PAYMENTS]
+        )
+        return is_paid or not words.isdisjoint(known.EXCEPTION_WORDS)
+
     def _cannot_single_out_rows(self, title: str) -> bool:
         """Return whether a column with an unknown title treats all rows alike."""
         profile, words = self._profiles[title], split_words(self._get_name(title))
         if not any(map(is_set, profile.counts)):
             # "No" in every row is harmless for `is_test`, but not for `livemode`. A placeholder date answers nothing.
             return not any(map(is_false, profile.counts))
-        if profile.has_dates:
-            return all(map(is_set, profile.counts)) and consists_of(" ".join(words), known.TITLE_FILLERS)
         if not known.VERSION_TITLE_WORDS.isdisjoint(words):
             return len(profile.counts) == 1
-        # A participle, as in `replaced_by`, reports an event, which may have happened to all rows.
-        has_event = any(word.endswith(("ed", "iert")) and word not in known.DESCRIPTIVE_TITLE_WORDS for word in words)
-        return profile.is_data and not has_event
+        return profile.is_data and not self._has_event_title(title)
 
     def _read_amounts(self, doubts: Mapping[str, _Doubt]) -> list[BalanceEvidence]:
         """Tally the rows of the doubtful columns, and return the evidence of each possible running balance."""
@@ -455,11 +509,39 @@ class _ColumnCheck:
             return []
         confirmed = {value for evidence in balances for value in evidence.list_confirmed(title)}
         values = [value for value in doubt.values if value not in confirmed]
-        if doubt.subject is _Subject.STATUS or table.direction is not Direction.SIGN:
+        if doubt.subject is _Subject.STATUS:
             return values
+        is_signed = table.direction is Direction.SIGN
+        return [] if self._is_file_label(title) or (is_signed and self._is_proven_by_signs(title, values)) else values
+
+    def _is_file_label(self, title: str) -> bool:
+        """Return whether a column has one text, such as a company's name, that gives no side, unit or known status."""
+        table, name = self._table, self._get_name(title)
+        # A list in the mapping shows that the column has other values too.
+        if not self._profiles[title].is_label or title in table.decisions.skipped or title in table.decisions.kept:
+            return False
+        (value,) = self._profiles[title].counts
+        words = {*split_words(name), *split_words(value)}
+        meanings = (known.MEASURE_WORDS, _UNIT_WORDS, known.REFUND_WORDS, known.KIND_TITLE_WORDS & {*split_words(name)})
+        if any(map(words.intersection, meanings)) or any(map(find_sign, (value, *words))) or find_title_currency(value):
+            return False
+        if known.mentions_status(value, table.kind) or self._has_event_title(title):
+            return False
+        if table.kind is RowKind.PAYROLL and not words.isdisjoint(known.CASH_WORDS):
+            return False
+        has_direction = table.direction is not Direction.SIGN or bool(self._positives and self._negatives)
+        return has_direction and all(_has_evident_unit(table, amount) for amount in table.amount_titles)
+
+    def _is_proven_by_signs(self, title: str, values: Sequence[str]) -> bool:
+        """Return whether the doubtful values of a column say nothing that the signs of the amounts do not say."""
+        tallies = self._tallies[title]
+        if self._profiles[title].has_amounts and consists_of(self._get_name(title), known.MAJOR_TITLE_WORDS):
+            return bool(self._negatives)  # A column such as `Money out` can only give the side.
+        if any(known.mentions_status(value, self._table.kind) for value in values):
+            return False
         unexplained = [value for value in values if not self._is_explained_by_sign(value, tallies[value])]
         has_only_gaps = _EMPTY_CELLS.issuperset(unexplained) and len(unexplained) < len(values) and "+" not in tallies
-        return [] if not unexplained or has_only_gaps or self._repeats_signs(tallies) else values
+        return not unexplained or has_only_gaps or self._repeats_signs(tallies)
 
     def _is_explained_by_sign(self, value: str, tally: ValueTally) -> bool:
         """Return whether a value names a side or a kind of payment that agrees with the signs of its rows."""
@@ -511,7 +593,7 @@ class _ColumnCheck:
             lists = table.decisions.skipped if rule == "skip" else table.decisions.kept
             return format_rule(rule, title, [*sorted(lists.get(title, frozenset()) - {ANY_SET_CELL}), *cells])
 
-        if table.kind is RowKind.ACCOUNTS and doubt.subject is not _Subject.CURRENCY and len(counts) <= _STATUSES_MAX:
+        if table.kind is RowKind.ACCOUNTS and doubt.subject is not _Subject.CURRENCY and len(counts) <= STATUSES_MAX:
             states = ", ".join(f'{quote_toml(value, is_key=True)} = "?"' for value in counts)
             yield '# If the column gives the state, write "open", "frozen", "blocked" or "closed" for each "?":'
             yield f"status = {{ column = {quote_toml(title)}, values = {{ {states} }} }}"
@@ -542,7 +624,7 @@ class _ColumnCheck:
                 for amount in table.amount_titles
                 if amount.minor_line
             )
-        elif doubt.subject is _Subject.OTHER and can_turn and len(counts) <= _STATUSES_MAX and "" not in counts:
+        elif doubt.subject is _Subject.OTHER and can_turn and len(counts) <= STATUSES_MAX and "" not in counts:
             # Between two accounts, a word such as `deposit` does not say whether they are listed in the right order.
             sides = {-1: "debit", 0: "?", 1: "credit"} if table.direction is Direction.SIGN else {}
             names = {value: sides.get(find_sign(value), "?") for value in counts}

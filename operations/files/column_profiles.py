@@ -10,11 +10,14 @@ from typing import Final, NamedTuple
 from operations.files.cell_kinds import CellKind, classify_cell, is_set, is_true, list_unset
 from operations.files.currencies import names_currency
 from operations.files.dates import is_epoch_time
+from operations.files.vocabulary import BALANCE_TITLE_WORDS, split_words
 
 VALUES_MAX: Final = 1000
 """The number of distinct values that are counted per column, and of further values that differ in more than digits."""
 CATEGORIES_MAX: Final = 24
 """More distinct numbers than this are no status codes, unless one of them fills most rows."""
+STATUSES_MAX: Final = 8
+"""More distinct values than this are no statuses if they hardly repeat."""
 _NUMBERED_ID: Final = re.compile(r"(?=(?:\D*\d){3}).{6,}|\d{1,2}:\d\d.*|\d{5}")
 _WORDLESS_ID: Final = re.compile(
     r"\S+@\S+|[A-Z]{2}\d\d[A-Z\d ]{11,38}|[\da-fA-F-]{16,}"
@@ -34,6 +37,11 @@ class RowBlock(NamedTuple):
 
     lines: Sequence[int]
     columns: Mapping[str, Sequence[str]]
+
+
+def sample_wordings(values: Iterable[str]) -> dict[str, str]:
+    """Return one value for each wording, which is a value without its digits."""
+    return {value.translate(_WITHOUT_DIGITS): value for value in values}
 
 
 class ColumnProfile:
@@ -61,7 +69,7 @@ class ColumnProfile:
             return []
         if self._wordings.issuperset("\0".join(values).translate(_WITHOUT_DIGITS).split("\0")):
             return []
-        examples = {value.translate(_WITHOUT_DIGITS): value for value in values}
+        examples = sample_wordings(values)
         new_values = [value for wording, value in examples.items() if wording not in self._wordings]
         self._wordings.update(examples)
         return new_values
@@ -76,6 +84,13 @@ class ColumnProfile:
         """Whether the column holds numbers, of which some have decimals."""
         kinds = {classify_cell(value.strip("$€£¥ ")) for value in islice(self.counts, CATEGORIES_MAX)}
         return CellKind.DECIMAL in kinds and not kinds & {CellKind.TEXT, CellKind.DATE}
+
+    @property
+    def is_label(self) -> bool:
+        """Whether several rows all have the same text, which is neither a number nor a yes or no."""
+        value = next(iter(self.counts), "")
+        is_constant = self.counts[value] == self.row_count >= _SAMPLE_ROWS_MIN
+        return is_constant and sum(map(str.isalpha, value)) > 1 and is_set(value) and not is_true(value)
 
     @property
     def is_flag(self) -> bool:
@@ -99,18 +114,38 @@ class ColumnProfile:
         return len(letters) > 1 or any(len(prefix) > _PREFIX_LETTERS_MAX for prefix in letters)
 
     @property
-    def is_data(self) -> bool:
-        """Whether every row has an id or an amount, and not one of a few codes.
+    def is_free_text(self) -> bool:
+        """Whether every row has a text, and neither the first nor the last words divide the rows into a few classes.
 
-        Words are no data, because they can report an outcome. Dates are none, because they can report a cancellation.
+        `Approved auth 8100` and `Declined ref 8101` are no free text, however many numbers there are.
+        """
+        if not all(map(is_set, self.counts)):
+            return False
+        first_words, last_words, rows = Counter[str](), Counter[str](), self.counts.total()
+        for value, count in self.counts.items():
+            words = split_words(value) or [""]
+            first_words[words[0]] += count
+            last_words[words[-1]] += count
+        return all(
+            (len(words) > CATEGORIES_MAX or (len(words) > STATUSES_MAX and 4 * len(words) >= 3 * rows))
+            and 4 * max(words.values()) <= rows
+            for words in (first_words, last_words)
+        )
+
+    @property
+    def is_data(self) -> bool:
+        """Whether every row has a date, an id or an amount, and not one of a few codes.
+
+        A few whole numbers are no data, because they can give a status, a currency or the scale of the amounts.
         A column that is set in only some rows is none, because it singles those rows out, as `replaced_by` does.
         """
         values = list(self.counts)
-        if not all(map(is_set, values)) or self.has_words or self.has_dates:
-            return False
+        return all(map(is_set, values)) and (self.has_dates or (not self.has_words and self._has_no_codes(values)))
+
+    def _has_no_codes(self, values: Sequence[str]) -> bool:
         if len(values) > CATEGORIES_MAX:
             return 2 * max(self.counts.values()) <= self.row_count
-        if all(classify_cell(value) is CellKind.DECIMAL for value in values):
+        if self.has_amounts or len(values) == self.row_count > STATUSES_MAX:
             return True
         if len(values) < self.row_count:
             return all(sum(map(str.isdigit, value)) >= 8 for value in values)
@@ -161,6 +196,8 @@ class BalanceEvidence:
     def __init__(self, balance_title: str, titles: Sequence[str], parse: Callable[[str], int | None]) -> None:
         """Prepare to verify the values in the columns `titles`. `parse` reads a cell in the unit of the amounts."""
         self._balance_title, self._titles, self._parse = balance_title, titles, parse
+        # Any copy of the amounts equals the amount in the first row, as a balance that starts at zero does.
+        self._confirmed_rows_min = 2 if BALANCE_TITLE_WORDS.isdisjoint(split_words(balance_title)) else 1
         self._last_rows: dict[Hashable, tuple[int, int, tuple[str, ...]]] = {}
         """The balance, the amount and the cells of each account's last row."""
         self._first_cells, self._row_count = list[tuple[str, ...]](), 0
@@ -216,7 +253,7 @@ class BalanceEvidence:
         and none is contradicted, because the column is then no status.
         """
         order, number = int(self._confirmed_rows[1] > self._confirmed_rows[0]), self._titles.index(title)
-        if 3 * self._confirmed_rows[order] < self._row_count:
+        if 3 * self._confirmed_rows[order] < max(self._row_count, 3 * self._confirmed_rows_min):
             return set()
         votes = {value: count for (column, value), count in self._votes[order].items() if column == number}
         confirmed = {value for value, count in votes.items() if count > 0}

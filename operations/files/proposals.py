@@ -54,8 +54,8 @@ class Role(Enum):
     ACCOUNT = "account, account id, account no, account number, payee account, konto, kontonummer, compte, cuenta"
     COUNTERPARTY = "counterparty, counterparty account, counterparty id, contra account, gegenkonto"
     NAME = (
-        "name, account name, merchant, beneficiary, counter party, empfänger, auftraggeber, naam, nom, nombre, naam "
-        "omschrijving, beguenstigter zahlungspflichtiger"
+        "name, account name, partner name, merchant, beneficiary, counter party, empfänger, auftraggeber, naam, nom, "
+        "nombre, naam omschrijving, beguenstigter zahlungspflichtiger"
     )
     REFERENCE = (
         "reference, ref, payment reference, end to end id, referenz, kundenreferenz, kundenreferenz end to end, "

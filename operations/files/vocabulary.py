@@ -1,13 +1,15 @@
-"""The titles and values that the check of columns knows as harmless.
+"""The titles and values whose meaning the check of columns knows.
 
-A harmless word that is missing here only costs the user one line in a mapping. Add a word only if it
-cannot mean that a row failed, was withdrawn, or moved its money the other way.
+A harmless word that is missing here only costs the user one line in a mapping. Add such a word only if it cannot mean
+that a row failed, was withdrawn, or moved its money the other way. The words for exceptions let no column pass. They
+only withdraw the trust that a column has earned by its title or its form.
 """
 
 import re
 import unicodedata
 from collections.abc import Collection
 from enum import Enum
+from itertools import pairwise
 from typing import Final
 
 from operations.files.csv_tables import SIGN_BY_SIDE
@@ -61,9 +63,12 @@ uitgevoerd bokförd
 """)
 """The statuses that only a payment that has moved its money can have."""
 _VALID_WORDS: Final = "ok okay active live livemode valid normal aktiv actif activo attivo"
+_PAY_VERBS: Final = "pay zahlen auszahlen überweisen payer pagar pagare betalen uitbetalen"
 HARMLESS_STATUSES: Final = {
     RowKind.PAYMENTS: SETTLED_WORDS | _parse_words(f"{_VALID_WORDS} book done paid final captured confirmed bezahlt"),
-    RowKind.PAYROLL: _parse_words(f"{_VALID_WORDS} approved ready pay payable due freigegeben genehmigt validé"),
+    RowKind.PAYROLL: _parse_words(
+        f"{_VALID_WORDS} {_PAY_VERBS} approved ready payable due freigegeben genehmigt validé"
+    ),
     RowKind.HOLDS: _parse_words(f"{_VALID_WORDS} open pending held hold reserved authorized authorised offen"),
     RowKind.ACCOUNTS: _parse_words(f"{_VALID_WORDS} open enabled verified offen ouvert"),
 }
@@ -97,30 +102,50 @@ glaeubiger beguenstigter empfaenger zahlungsempfaenger sammlerreferenz started i
 vestiging opmerking opmerkingen functie medewerker kostenplaats kenmerk rentedatum boekdatum standort niederlassung
 funktion eintritt département établissement poste salarié departamento empleado puesto reparto filial sede dział oddział
 uwagi avdelning avdeling beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum
-bokföringsdag channel kanal canal
+bokföringsdag land pays país paese kraj ort stadt ville ciudad città produkt produit producto prodotto projekt
+projet proyecto händler commerçant comercio kommentti
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""
 id ids no nr num number code type at on by of in to from for the and de du utc local payment transaction txn tx trans
 transfer entry our your their other internal original orig foreign end per total posting booking effective due start
-first last middle full pay running counter
+first last middle full pay running counter sub sous paiement pago pagamento di
 """)
 """The words that may accompany a descriptive word in a title. Single letters may too."""
 ID_TITLE_WORDS: Final = _parse_words("id no nr num number payment transaction txn tx trans transfer entry")
-KIND_TITLE_WORDS: Final = _parse_words("""
-type kind class category subcategory label labels tag tags channel method medium rail scheme network gateway provider
-processor platform source origin system typ art tipo kontoart kanal kategorie catégorie canal
+CATEGORY_TITLE_WORDS: Final = _parse_words("""
+category categories subcategory class label labels tag tags channel method medium rail scheme source origin kategorie
+unterkategorie hauptkategorie kanal zahlungsart zahlungsmethode zahlungsweise zahlart quelle catégorie canal moyen
+méthode étiquette categoría subcategoría método etiqueta metodo canale categorie kanaal betaalmethode betaalwijze
+kategoria metoda kategori
 """)
-"""The words of titles whose columns classify rows. A class can be `sandbox` or `Cancelled`, so values must be known."""
+"""The words of titles whose columns sort rows by their purpose or their route."""
+PROVIDER_TITLE_WORDS: Final = _parse_words("network gateway provider processor platform system psp acquirer")
+"""The words of titles that name a provider if they stand alone. `processor_code` holds the provider's response."""
+KIND_TITLE_WORDS: Final = CATEGORY_TITLE_WORDS | PROVIDER_TITLE_WORDS | _parse_words("type kind typ art tipo kontoart")
+"""The words of titles whose columns classify rows. A plain `type` is not descriptive: it often gives the side."""
 WORDING_TITLE_WORDS: Final = _parse_words("name description desc text message info detail details")
 """The descriptive words that do not say what a column is about, as in `category_name`."""
 ACCOUNT_TITLE_WORDS: Final = KIND_TITLE_WORDS | _parse_words("risk rating score industry sector occupation")
 """The further words of titles whose columns only describe an account."""
-EXCEPTION_TITLE_WORDS: Final = _parse_words("""
+EXCEPTION_WORDS: Final = _parse_words("""
 test sandbox deleted removed void voided cancelled canceled cancellation reversed reversal refunded refund returned
-failed failure error rejected declined disputed duplicate archived blocked frozen closed storniert storno gelöscht
+failed failure error rejected declined denied reverted disputed duplicate replaced superseded archived blocked frozen
+closed storniert storno gelöscht gesperrt abgelehnt fehlgeschlagen annulé annulée refusé rejeté anulado cancelado
+rechazado annullato rifiutato geannuleerd geweigerd
 """)
-"""The words of titles under which "no" is known as the harmless answer."""
+"""The words for exceptional rows. Under such a title, "no" is known as the harmless answer."""
+_UNSETTLED_WORDS: Final = _parse_words("""
+pending queued inflight scheduled draft expired unpaid hold held reserved auth authorization authorisation authorized
+authorised vorgemerkt ausstehend entwurf attente pendiente
+""")
+_NEGATIONS: Final = _parse_words("not don dont never nicht pas niet non")
+_CLAUSE_FILLERS: Final = STATUS_FILLERS | _parse_words("do t be yet already please bereits ne en umsatz")
+MEASURE_WORDS: Final = _parse_words("""
+currency ccy cur curr währung waehrung devise moneda divisa moeda munt waluta měna unit units einheit unité unidad scale
+denomination dollar dollars pound pounds sterling franc francs shilling shillings peso pesos rupee rupees yen yuan
+""")
+"""The words of titles and values that speak of the currency or the unit of amounts."""
 VERSION_TITLE_WORDS: Final = _parse_words("version ver revision rev")
 ORIGINAL_TITLE_WORDS: Final = _parse_words(
     "original orig foreign fx instructed presentment fremdwährung originalwährung ursprungswährung origine originale"
@@ -154,10 +179,16 @@ _TRANSFER_CHANNEL_WORDS: Final = _parse_words("""
 web online internet app mobile ios android api branch phone partner shop store wire ach sepa swift bacs chaps fps pix
 upi bank bankieren
 """)
-CHANNEL_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
-pos atm teller counter ussd sms kiosk ecommerce card cash cheque visa mastercard amex paypal contactless stripe adyen
+CASH_WORDS: Final = _parse_words("cash cheque check bar barzahlung scheck espèces efectivo contanti contant")
+"""The means of payment by which a payroll's line would be paid a second time."""
+CHANNEL_WORDS: Final = (
+    _TRANSFER_CHANNEL_WORDS
+    | CASH_WORDS
+    | _parse_words("""
+pos atm teller counter ussd sms kiosk ecommerce card visa mastercard amex paypal contactless stripe adyen
 ideal geldautomaat
 """)
+)
 """The values that say only how a payment was made."""
 PAYMENT_WORDS: Final = CHANNEL_WORDS | _parse_words("""
 payment transfer purchase sale fee fees charge interest salary payroll wage rent tax dividend commission deposit
@@ -168,23 +199,46 @@ ueberweisung folgelastschrift overschrijving incasso betaalautomaat verzamelbeta
 vz dv dd so fpi fpo bgc tfr chq sales food groceries dining restaurants housing utilities bills transport travel fuel
 shopping clothing entertainment health insurance education gift gifts savings services supplies software marketing
 office household leisure taxes expenses transfers payments general other and miete lebensmittel versicherung sonstiges
+faster pot presentment giro
 """)
 """The values that name a kind of payment or its purpose. They are harmless only if the direction is given elsewhere."""
 REFUND_WORDS: Final = _parse_words(
-    "refund reversal return chargeback erstattung rückerstattung remboursement reembolso"
+    "refund refunds reversal return chargeback deduction erstattung rückerstattung abzug remboursement reembolso"
 )
+"""The values that name money that moves against the usual direction."""
 PAY_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
 salary wage wages bonus overtime commission expenses allowance pension regular monthly weekly hourly employee
 contractor full part time permanent payment transfer direct deposit gehalt lohn salaire überweisung virement
 """)
 """The values that name a kind of pay that is made by transfer. Pay in cash or by cheque would be made twice."""
-WITHHOLDING_NOTES: Final = frozenset(
-    {
-        *("on hold", "do not pay", "cancelled", "canceled", "rejected", "blocked", "deleted", "voided"),
-        *("gesperrt", "storniert", "annulé"),
-    }
-)
-"""Notes that make a payroll's line need a decision, although notes otherwise need none. No value passes by this set.
+_DOUBTFUL_STATUSES: Final = {
+    kind: (EXCEPTION_WORDS | _UNSETTLED_WORDS) - REFUND_WORDS - harmless for kind, harmless in HARMLESS_STATUSES.items()
+}
+_DOUBTFUL_STATUSES[RowKind.PAYROLL] = _DOUBTFUL_STATUSES[RowKind.PAYROLL] - {"unpaid"} | {"paid", "bezahlt"}
+_CLAUSE_END: Final = re.compile(r"(?i)[,;:.!()\[\]/|]|\s(?:[-–—]+|until|because|by)\s")
 
-Every release has stopped at these notes, so a payroll office may rely on that.
-"""
+
+def mentions_status(text: str, kind: RowKind) -> bool:
+    """Return whether any word of a text is a known status that is not harmless, as in `declined_card`."""
+    return not _DOUBTFUL_STATUSES[kind].isdisjoint(split_words(text)) or denies_status(text, kind)
+
+
+def states_status(text: str, kind: RowKind) -> bool:
+    """Return whether a clause of a text is only a known status that is not harmless, or denies a harmless status.
+
+    `On hold until May` and `Do not pay` state a status, whereas `Test engineer` does not.
+    """
+    clauses = _split_clauses(text)
+    return any(words and _DOUBTFUL_STATUSES[kind].issuperset(words) for words in clauses) or denies_status(text, kind)
+
+
+def denies_status(text: str, kind: RowKind) -> bool:
+    """Return whether a negation precedes a harmless status, as in `Do not pay this month` and `Not yet approved`."""
+    statuses = HARMLESS_STATUSES[kind] | {"paid"}
+    pairs = (pair for words in _split_clauses(text) for pair in pairwise(words))
+    return any(first in _NEGATIONS and second in statuses for first, second in pairs)
+
+
+def _split_clauses(text: str) -> list[list[str]]:
+    clauses = _CLAUSE_END.split(text[:200])
+    return [[word for word in split_words(clause) if word not in _CLAUSE_FILLERS] for clause in clauses]

@@ -435,6 +435,8 @@ class BatchCheck:
                     )
         self._reader.require_used_mapping(FileKind.BALANCES)
         self._summary.unchecked_accounts = len(unchecked)
+        # Every transfer has two accounts, so a wrong row changes a compared balance even if one account is omitted.
+        self._problems.resolve_doubts(is_refuted=len(unchecked) <= 1 and not len(self._problems))
         if not len(self._problems) and (funded := list(filter(rehearsal.read_balance, unchecked))):
             examples = ", ".join(
                 f"{self._directory.describe(id)} has {format_amount(rehearsal.read_balance(id), unchecked[id].scale)}"

@@ -30,11 +30,16 @@ def format_location(path: Path, line: int) -> str:
     return f"{path}, {'row' if is_parquet(path) else 'line'} {line}"
 
 
+def _format_problem(location: str, message: str, details: Iterable[str]) -> str:
+    return "\n".join(map(escape_for_terminal, (f"{location}: {message}", *details)))
+
+
 class Problems:
     """The problems that a check has found so far."""
 
     def __init__(self) -> None:
         self._messages: list[str] = []
+        self._doubts: list[str] = []
 
     def __len__(self) -> int:
         """Return the number of problems."""
@@ -42,13 +47,23 @@ class Problems:
 
     def add(self, location: str, message: str, details: Iterable[str] = ()) -> None:
         """Record a problem, with further lines of `details`. Raises `BadRows` after `PROBLEMS_MAX` problems."""
-        text = "\n".join(map(escape_for_terminal, (f"{location}: {message}", *details)))
+        text = _format_problem(location, message, details)
         if text not in self._messages:  # The transfers of an entry share a line.
             self._messages.append(text)
         if len(self._messages) == PROBLEMS_MAX:
             self.require_none("the remaining rows")
 
+    def add_doubt(self, location: str, message: str, details: Iterable[str]) -> None:
+        """Record a problem that matching balances would refute. It is reported with any other problem."""
+        self._doubts.append(_format_problem(location, message, details))
+
+    def resolve_doubts(self, *, is_refuted: bool) -> None:
+        """Forget the doubts if the balances have refuted them, and otherwise count them as problems."""
+        if not is_refuted:
+            self._messages[:0] = self._doubts
+        self._doubts = []
+
     def require_none(self, unchecked: str = "") -> None:
         """Raise `BadRows` if a problem was recorded. `unchecked` names the checks that are then left out."""
         if self._messages:
-            raise BadRows(self._messages, unchecked)
+            raise BadRows(self._doubts + self._messages, unchecked)

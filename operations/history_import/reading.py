@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from engine.core.formats.records import TIMESTAMP, Flag, as_records
 from operations.common.output import report_progress
+from operations.files.column_check import UnprovenRowsError
 from operations.files.errors import MatchingError, list_details
 from operations.files.input_files import InputFileError
 from operations.files.table_reader import CHUNK_ROWS
@@ -186,7 +187,12 @@ class FileReader:
             self._unmapped_tables.append(table)
         else:
             self._mapped_kinds.add(kind)
-        check_columns(table, self._files.formats, self._directory)
+        try:
+            check_columns(table, self._files.formats, self._directory)
+        except UnprovenRowsError as error:
+            if kind not in (FileKind.TRANSFERS, FileKind.ENTRIES) or not self._files.paths.get(FileKind.BALANCES):
+                raise
+            self._problems.add_doubt(str(path), str(error), list_details(error))
         order = FileOrder(not self._files.sorts and self._files.order != NEWEST_FIRST, self.latest_ns)
         encoder = RowEncoder(table, self._files.formats, self._directory, order, time.time_ns())
         return file, table, encoder, table.read_chunks(partial(self._problems.add, str(path)), file)

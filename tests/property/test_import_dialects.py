@@ -38,6 +38,8 @@ TIME_FORMATS = (" %H:%M:%S", "T%H:%M:%S%z", " %I:%M:%S %p")
 TITLES = ("id", "booked_at", "debit", "credit", "amount", "value_date", "description")
 HARMLESS_COLUMNS = {
     "Channel": ("web", "kiosk 7"),
+    "Payment method": ("Klarna", "Twint", ""),
+    "Ladattu": ("2025-02-01", "2025-02-02"),
     "Note": ("", "", "call back"),
     "Status": ("posted",),
     "ccy": ("EUR",),
@@ -90,7 +92,9 @@ def add_columns(generator: random.Random, payments: list[Payment]) -> ExtraColum
         )
     )
     if generator.random() < 0.2:
-        title, good, bad = generator.choice(("category", "payment_method", "source")), ["web", "card"], words
+        title, good, bad = generator.choice(
+            (("type", ["web", "card"], words), ("category", words, ["Cancelled"]), ("source", words, ["sandbox 2"]))
+        )
     harmless = generator.sample(sorted(HARMLESS_COLUMNS), generator.randint(0, 3))
     rows, has_other_rows = [(payment, generator.choice(good)) for payment in payments], generator.random() < 0.8
     for number in range(generator.randint(1, 9) * has_other_rows):

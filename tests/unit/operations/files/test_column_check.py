@@ -24,6 +24,7 @@ from tests.support.seeds import seeds
 
 Reader = Callable[..., list[int]]
 ACCOUNTS = "id\nann\nbank\n"
+SENTENCES = [f"{letter}ana bought a {letter}ox" for letter in "bcdfghjklmnp"]
 
 
 def build_file(title: str, cells: Sequence[str], amounts: Sequence[object] = (), amount_title: str = "amount") -> str:
@@ -107,8 +108,22 @@ def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, t
         ("channel", ["web", "sandbox"]),
         ("livemode", ["false", "false"]),
         ("tuotanto", ["false", "false"]),
-        ("sztornó_dátuma", ["2026-04-10", "2026-04-11"]),
-        ("peruttu", ["1775815200", "1775901600"]),
+        ("sztornó_dátuma", ["2026-04-10", ""]),
+        ("peruttu", ["0", "1775901600"]),
+        ("Order cancelled on", ["2026-04-10", "2026-04-11"]),
+        ("method", ["card", "declined_card"]),
+        ("tags", ["vip", "USD"]),
+        ("note", ["thanks", "", "FAILED"]),
+        ("note", ["thanks", "On hold - left in November"]),
+        ("processor_code", ["00", "05"]),
+        ("tarkkuus", ["100", "100"]),
+        ("Laji", ["Pets", "Garden"]),
+        ("Syy", ["", *SENTENCES]),
+        ("Selite", [*SENTENCES, "Cancelled"]),
+        ("Selite", [*SENTENCES, *["Hyvä"] * 20]),
+        ("Selite", [f"{('Hyvä', 'Huono')[index % 2]} {text}" for index, text in enumerate(SENTENCES)]),
+        ("Selite", [f"{text} {('hyvä', 'huono')[index % 2]}" for index, text in enumerate(SENTENCES)]),
+        ("Rejected because", SENTENCES),
         ("reversal_id", ["R-100234", "R-100871"]),
         ("category", ["sale", "Refund"]),
         ("Salary", ["yes", "no"]),
@@ -138,10 +153,75 @@ def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None
         "Original currency": ("USD", "", ""),
         "Started date": ("2024-03-14 10:00", "2024-03-14 11:00", "2024-03-14 11:00"),
         "Arkistotunnus": ("A-100234", "A-100871", "A-100902"),
+        "Category": ("Pets", "", "Food & Drink"),
+        "Pay method": ("Klarna", "Faster Payments", "Klarna"),
+        "Sous-catégorie": ("Supermarché", "Loyer", ""),
+        "Payment provider": ("Mollie", "Mollie", "Nets"),
+        "Job title": ("Test engineer", "Clerk", "Clerk"),
+        "etl_loaded": ("2026-02-01 10:00",) * 3,
+        "Paino": ("12", "0.75", "12"),
         "Payee": ("Ann Berg", "Bo Lund", "Oy Kala ja Liha"),
     }
     text = build_file(";".join(columns), list(map(";".join, zip(*columns.values(), strict=True))))
     assert read(tmp_path, text) == [100, 200, 300]
+    assert len(read(tmp_path, build_file("Selite", SENTENCES))) == len(SENTENCES)
+
+
+@ALL_READERS
+def test_text_that_is_the_same_in_all_rows_passes_unless_it_may_give_a_side_unit_or_status(
+    tmp_path: Path, read: Reader
+) -> None:
+    amounts = ["1.00", "2.00", "3.00" if read is read_payments else "-3.00"]
+    assert len(read(tmp_path, build_file("Yhtiö", ["Kala Oy"] * 3, amounts))) == 3
+    for title, text in (
+        ("Yhtiö", "Draft 2"),
+        ("Yhtiö", "Kenyan shilling"),
+        ("Yhtiö", "in KES"),
+        ("Yhtiö", "Card refund"),
+        ("Yhtiö", "true"),
+        ("Moneda", "Ksh"),
+        ("type", "palautus"),
+        ("status", "luonnos"),
+        ("Order cancelled by", "Kala Oy"),
+    ):
+        assert f"{title!r}" in refuse(read, tmp_path, build_file(title, [text] * 3, amounts))
+    whole_amounts = [amount.removesuffix(".00") for amount in amounts]
+    assert "'senttiä'" in refuse(read, tmp_path, build_file("Yksikkö", ["senttiä"] * 3, whole_amounts))
+    queued = build_file("Tila", ["jonossa"] * 3, amounts)
+    for rule in ("skip", "keep"):
+        assert "'jonossa'" in refuse(read, tmp_path, queued, f'{rule}.Tila = ["muu"]')
+    if read is not read_payments:
+        assert "'Otto'" in refuse(read, tmp_path, build_file("Suunta", ["Otto"] * 3))
+
+
+@STATEMENT_READERS
+def test_signs_prove_a_category_or_a_copy_of_the_amounts_but_no_status(tmp_path: Path, read: Reader) -> None:
+    signed = ["1.00", "-2.00"]
+    assert read(tmp_path, build_file("Money out", ["", "2.00"], signed)) == [100, -200]
+    assert "under 'Money out'" in refuse(read, tmp_path, build_file("Money out", ["", "2.00"]))
+    assert read(tmp_path, build_file("Category", ["Pets", "Withdrawal"], signed)) == [100, -200]
+    assert "'Withdrawal'" in refuse(read, tmp_path, build_file("Category", ["Pets", "Withdrawal"]))
+    assert "'Cancelled'" in refuse(read, tmp_path, build_file("Category", ["Income", "Cancelled"], signed))
+
+
+@STATEMENT_READERS
+def test_copy_of_the_amounts_is_no_running_balance(tmp_path: Path, read: Reader) -> None:
+    text = build_file("status;Local amount", ["RJCT;1.00", "posted;2.00"])
+    assert "'RJCT' under 'status'" in refuse(read, tmp_path, text)
+
+
+def test_final_balances_prove_that_every_row_counts(tmp_path: Path) -> None:
+    def run(title: str, cells: Sequence[str], balance: int, accounts: str = ACCOUNTS) -> int:
+        files = {"transfers": build_file(title, cells), "balances": f"account,balance\nann,{balance}\n"}
+        return import_books(tmp_path / "data", is_dry_run=True, accounts=accounts, **files).transfers
+
+    assert run("Laji", ["alfa", "beta"], 3) == 2
+    assert re.search("(?s)under 'Laji'.*the balance is 1.00", refuse(run, "Laji", ["alfa", "beta"], 1))
+    assert "under 'Laji'" in refuse(run, "Laji", ["alfa", "beta"], 3, f"{ACCOUNTS}bob\n")
+    assert "under 'Laji'" in refuse(run, "Laji", ["alfa", "beta"], 3, "id,limit\nann,\nbank,debits\n")
+    assert "is in KES" in refuse(run, "Laji", ["EUR", "KES"], 3)
+    assert "under 'Laji'" in refuse(run, "Laji", ["major", "cents"], 3)
+    assert "under 'Laji'" in refuse(run, "Laji", ["senttiä", "senttiä"], 3)
 
 
 @pytest.mark.parametrize(
@@ -151,6 +231,13 @@ def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None
         ("Payment method", ["Bank transfer", "Cash"]),
         ("Payment method", ["SEPA", "Cheque"]),
         ("Paid on", ["2026-12-18", "2026-12-19"]),
+        ("Notes", ["New starter", "Already paid"]),
+        ("Notes", ["New starter", "Please don't pay him this month"]),
+        ("Notes", ["New starter", "On hold until March"]),
+        ("Notes", ["New starter", "Not to be paid in May"]),
+        ("Bemerkung", ["Neu", "Bitte noch nicht auszahlen"]),
+        ("description", ["Test", "DO NOT PAY"]),
+        ("Notes", ["New starter", "Not approved, ask HR"]),
     ],
 )
 def test_payroll_stops_at_lines_that_are_not_to_be_paid_by_transfer(tmp_path: Path, title: str, cells) -> None:
@@ -170,6 +257,27 @@ def test_heading_that_gives_a_unit_is_refused(tmp_path: Path, read: Reader, head
     assert repr(heading) in output
     assert read(tmp_path, f"{heading}\n{text}", find_line(output, "keep")) == [100]
     assert read(tmp_path, f"Thousand Oaks Ltd\nLimit 5,000\nAll amounts in EUR\n{text}") == [100]
+
+
+@pytest.mark.parametrize(
+    "note",
+    [
+        "On hold",
+        "do not pay",
+        "cancelled",
+        "canceled",
+        "rejected",
+        "blocked",
+        "deleted",
+        "voided",
+        "gesperrt",
+        "storniert",
+        "annulé",
+    ],
+)
+def test_payroll_stops_at_each_note_at_which_earlier_releases_stopped(tmp_path: Path, note: str) -> None:
+    for title in ("Notes", "Category", "Huom"):
+        assert f"{note!r}" in refuse(read_payments, tmp_path, build_file(title, [*SENTENCES, note]))
 
 
 def test_advice_fits_the_contents_of_the_column(tmp_path: Path) -> None:
