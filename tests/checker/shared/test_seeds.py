@@ -18,6 +18,26 @@ pytestmark = pytest.mark.long
 SEEDS_MAX = 12
 """The test stops after the first few seeds that reach the coverage, so a change in timing only makes it longer."""
 COVERAGE_MIN = Counter(joined_record=40, posted_chain=100, left_chain=10, divided_array=3)
+DELAYED_FINAL_STEP = """
+groups 2
+unique-ids
+shared
+account bank0 home=0
+account shop0 home=0 limit=debits
+account ann0 home=0
+post bank0 shop0 10 id=in-shop0
+post bank0 ann0 500 id=in-ann0
+account bank1 home=1
+account shop1 home=1
+account ann1 home=1
+account bob1 home=1
+post bank1 shop1 500 id=in-shop1
+post bank1 ann1 500 id=in-ann1
+post shop0 bank0 4 id=t0
+| post bank0 shop0 7 id=t24
+| post shop0 ann1 7 id=t24 @other
+"""
+"""The first post is in doubt until the last one commits, and its batch has another transfer that is decided at once."""
 
 
 def count_chains_in_rounds(monkeypatch):
@@ -55,6 +75,10 @@ def test_shared_posts_and_chains_fit_one_serial_order(monkeypatch: pytest.Monkey
 def test_shared_chain_that_meets_a_cutover_gets_one_outcome_on_its_retry(seed: int) -> None:
     mode = MODES["generated-shared"]
     assert mode.check(mode.generate(seed), seed).violation is None
+
+
+def test_shared_post_needs_no_retry_if_another_router_delays_the_final_step_that_blocks_it() -> None:
+    assert MODES["generated-shared"].check(parse_script(DELAYED_FINAL_STEP), 2).violation is None
 
 
 def test_scenario_round_trips_through_its_script() -> None:

@@ -298,6 +298,9 @@ class InDoubtResolver:
         """Wait until a cross-group transaction that blocks these transfers finishes or a retry is due, and return True.
 
         At the deadline, or earlier in an outage, give the blocked transfers a fault and return False.
+
+        A shared batch hands its blockers to the recovery worker after one interval without progress, because another
+        router may delay their final steps for longer than the batch can wait.
         """
         accounts, reasons = _limited_accounts(words, submission.results[rows])
         is_control = mask_waiting_controls(reasons)
@@ -308,7 +311,7 @@ class InDoubtResolver:
             id(submission), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(is_control.any())
         )
         still_open, now_s = blockers, asyncio.get_running_loop().time
-        retry_at_s = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s)
+        retry_at_s, needs_recovery = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s), submission.caller.is_shared
         while (
             len(still_open)
             and len(still_open) == len(blockers)
@@ -322,6 +325,9 @@ class InDoubtResolver:
             still_open = await self._waiter.wait_until_finished(
                 still_open, min(deadline_s, now_s() + PARTIAL_PROGRESS_RETRY_S)
             )
+            if needs_recovery and len(still_open) == len(blockers):
+                needs_recovery = False
+                await self._waiter.recover_now(still_open)
         return True
 
     def _find_blockers(self, accounts: Words) -> OpenReferences:
