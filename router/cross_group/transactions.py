@@ -9,8 +9,9 @@ long chain with that id is read only once.
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Final
 
 import numpy as np
@@ -28,6 +29,7 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import KIND_BYTE, Kind
 from engine.core.outcomes import Outcome, is_conflict
 from engine.rpc.cross_group.transaction import (
     BucketUnderfunded,
@@ -49,6 +51,7 @@ from router.posting.round_call import ResumeDriver
 from router.posting.state import PostingState
 
 RUNNING_MAX: Final = 1024
+_USUAL_COORDINATORS: Final[Mapping[int, int]] = MappingProxyType({})
 _NO_TIME_LEFT: Final = outcome_unknown(
     f"the batch has more cross-group transactions than can finish within the deadline; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
@@ -87,11 +90,20 @@ class TransactionPoster:
         self._doubted: list[tuple[_Transaction, TransactionDriver]] = []
         self._running_count, self._is_starting = 0, False
         self._resume: ResumeDriver | None = None
+        self._coordinators = _USUAL_COORDINATORS
 
-    async def post(self, chains: Iterable[range], resume: ResumeDriver | None = None) -> None:
-        """Give each transaction an outcome, a fault or a stale mark. Pass `resume` if they have left their rounds."""
+    async def post(
+        self,
+        chains: Iterable[range],
+        resume: ResumeDriver | None = None,
+        coordinators: Mapping[int, int] = _USUAL_COORDINATORS,
+    ) -> None:
+        """Give each transaction an outcome, a fault or a stale mark.
+
+        Pass `resume` if they have left their rounds, and the `coordinators` that the rounds chose, by first row.
+        """
         transfers, sides, ids = self._context.transfers, self._context.sides.tobytes(), set[bytes]()
-        self._resume = resume
+        self._resume, self._coordinators = resume, coordinators
         for rows in chains:
             packed = transfers[rows.start : rows.stop].tobytes()
             transaction = _Transaction(rows, packed, unpack_sides(sides[4 * rows.start : 4 * rows.stop]))
@@ -127,7 +139,9 @@ class TransactionPoster:
     def _start(self, transaction: _Transaction) -> None:
         packed, sides = transaction.packed, transaction.sides
         if self._resume is not None:
-            own: PlannedTransaction | None = build_transaction(packed, TransactionPlan(sides, sides[-1].credit))
+            plan = TransactionPlan(sides, self._coordinators.get(transaction.rows.start, sides[-1].credit))
+            first_group = sides[-1].credit if packed[KIND_BYTE] == Kind.REVERSE else None
+            own: PlannedTransaction | None = build_transaction(packed, plan, first_group)
         else:
             own = None if self._is_redirected else plan_from_rows(packed, sides)
         if own is None or may_have_run_on_buckets(self._context, own):

@@ -485,7 +485,9 @@ class BatchDispatcher:
         for indexes in split_by_group_pair(np.arange(len(left.skipped_rows)), sides[left.skipped_rows]):
             tasks.create_task(dispatcher._post_skipped(left.skipped_rows[indexes], left.prepared_ns[indexes]))
         for chains in split_by_groups(left.chains, sides).values() if left.chains else ():
-            tasks.create_task(TransactionPoster(context, results, self._state).post(chains, left.resume))
+            tasks.create_task(
+                TransactionPoster(context, results, self._state).post(chains, left.resume, left.coordinators)
+            )
 
     async def _post_local(self, group: int, rows: RowIndexes) -> None:
         await LocalDriver(self._context, self._results).post(group, rows, self._redirect)

@@ -18,6 +18,7 @@ from engine.core.cross_group.rounds.table import (
     Carrier,
     Integers,
     RoundTable,
+    get_coordinators,
     list_legs,
 )
 from engine.core.cross_group.states import Step, StepCommand
@@ -75,6 +76,8 @@ class LeftTransactions(NamedTuple):
     """The time at which its participant prepared each of `skipped_rows`, or 0."""
     chains: list[range]
     """The transactions that were sent as ordinary steps."""
+    coordinators: dict[int, int]
+    """The coordinator of each of `chains`, by its first row."""
     resume: ResumeDriver
 
 
@@ -141,6 +144,7 @@ class RoundCall:
             self.rows[posts - self.start],
             table.roles[2 * posts, TIMESTAMP] * table.entries[posts, PREPARED_COUNT],
             [range(row, row + count) for row, count in zip(first_rows, leg_counts, strict=True)],
+            dict(zip(first_rows, get_coordinators(table, chains).tolist(), strict=True)),
             resume,
         )
 
@@ -149,7 +153,7 @@ class RoundCall:
         is_wanted = np.zeros(len(table.entries), np.bool_)
         is_wanted[transactions] = True
         for request in self.requests if len(transactions) else ():
-            if request.kind is not RequestKind.CLAIMS and len(indexes := is_wanted[request.sends[:, 0]].nonzero()[0]):
+            if request.kind < RequestKind.CLAIMS and len(indexes := is_wanted[request.sends[:, 0]].nonzero()[0]):
                 yield request, indexes
 
     def _record_response(self, request: SentRequest, indexes: Integers) -> bool:

@@ -86,6 +86,13 @@ class SplitMap:
         """Return whether none of the accounts was ever split."""
         return self._epoch_by_account.keys().isdisjoint(accounts)
 
+    def mask_split(self, ids: Words) -> npt.NDArray[np.bool_]:
+        """Return a mask of the accounts that were ever split, given their ids with shape (n, 2)."""
+        if not self.splits:
+            return np.zeros(len(ids), np.bool_)
+        indexes = self._sorted_keys.searchsorted(hash_ids(ids, self._seed))
+        return np.all(self._ids.take(indexes, axis=0, mode="clip") == ids, axis=1)
+
     def limited_side(self, account: bytes) -> AccountSide | None:
         """Return the side (debit or credit) on which a split account has a balance limit, or None if it has none.
 

@@ -16,7 +16,7 @@ def fill_table(packed, sides, *, uses_runs, chain_groups_max=16, claim_groups=No
     table = allocate_table(as_words(packed), np.array(sides, np.uint16))
     claim_groups = np.array(claim_groups or [NO_CLAIM] * len(sides))
     plan_transactions(*table[:4], 0, claim_groups, 0, chain_groups_max)
-    start_transactions(*table[:3], table.amounts, 0, len(sides), uses_runs, True)
+    start_transactions(*table[:5], 0, len(sides), uses_runs, True)
     return table
 
 

@@ -1,7 +1,7 @@
 """Enters the transfers and chains of a call into a `RoundTable`, and chooses the carrier of each.
 
-A cross-group transaction travels as ordinary steps if its plan follows from its rows alone, and if the group of its
-last credit coordinates it. `router.cross_group.planning` gives such a transaction the same plan.
+A cross-group transaction travels as ordinary steps if its plan follows from its rows alone, or if it is a chain of
+reversals, which first looks up its originals (`originals`). `router.cross_group.planning` gives it the same plan.
 """
 
 from typing import Final
@@ -24,6 +24,7 @@ from engine.core.cross_group.rounds.table import (
     LEG_COUNT,
     MOVED,
     NEEDS_CLAIMS,
+    NEEDS_ORIGINALS,
     PARTICIPANT_COUNT,
     PENDING,
     PHASE,
@@ -39,7 +40,18 @@ from engine.core.cross_group.rounds.table import (
 from engine.core.cross_group.runs.request import is_plain_post
 from engine.core.cross_group.step_fields import SIDES_TYPE, read_kind_and_flags
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, VARIABLE_FLAGS, Flag, Kind, Words
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    VARIABLE_FLAGS,
+    Flag,
+    Kind,
+    Words,
+)
 from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, ZERO, add, is_less
 from engine.core.routing.batch_routing import find_chain_end
@@ -72,18 +84,27 @@ def _has_same_id(rows: Words, row: int, word: int, other_row: int, other_word: i
 
 
 @helper
+def _find_paying_side(rows: Words, row: int) -> int:
+    """Return 0 if a leg takes money from its debit account, or 1 for a reversal, which keeps its original's order."""
+    return int(read_kind_and_flags(rows, row)[0] == Kind.REVERSE)
+
+
+@helper
 def _spends(rows: Words, sides: Sides, start: int, payer_row: int) -> bool:
-    """Return whether a leg may take more from its debit account than the legs since `start` have left there."""
+    """Return whether a leg may take more from its payer than the legs since `start` have left there."""
     if read_kind_and_flags(rows, payer_row)[1] & VARIABLE_FLAGS:
         return True
     out_low = out_high = in_low = in_high = ZERO
+    payer_side = _find_paying_side(rows, payer_row)
     for row in range(start, payer_row + 1):
         low, high = rows[row, AMOUNT], rows[row, AMOUNT + 1]
-        if _has_same_id(rows, row, DEBIT, payer_row, DEBIT) and sides[row, 0] == sides[payer_row, 0]:
-            out_low, out_high = add(out_low, out_high, low, high)
-        is_credited = _has_same_id(rows, row, CREDIT, payer_row, DEBIT) and sides[row, 1] == sides[payer_row, 0]
-        if is_credited and read_kind_and_flags(rows, row)[0] == Kind.POST:
-            in_low, in_high = add(in_low, in_high, low, high)
+        for side in range(2):
+            is_payer = _has_same_id(rows, row, DEBIT + 2 * side, payer_row, DEBIT + 2 * payer_side)
+            is_payer &= sides[row, side] == sides[payer_row, payer_side]
+            if is_payer and side == _find_paying_side(rows, row):
+                out_low, out_high = add(out_low, out_high, low, high)
+            elif is_payer and read_kind_and_flags(rows, row)[0] != Kind.RESERVE:
+                in_low, in_high = add(in_low, in_high, low, high)
     return is_less(in_low, in_high, out_low, out_high)
 
 
@@ -117,12 +138,24 @@ def _is_simple_chain(rows: Words, sides: Sides, start: int, end: int) -> bool:
 
 
 @helper
+def _is_reversal_chain(rows: Words, start: int, end: int) -> bool:
+    """Return whether a short chain only reverses fixed amounts of transfers outside itself."""
+    is_reversal = True
+    for row in range(start, end):
+        kind, flags = read_kind_and_flags(rows, row)
+        is_reversal &= kind == Kind.REVERSE and not flags & VARIABLE_FLAGS and rows[row, AMOUNT + 1] < _AMOUNT_HIGH_MAX
+        for earlier_row in range(start, row):
+            is_reversal &= not _has_same_id(rows, row, FOLLOWED, earlier_row, ID)
+    return bool(is_reversal)
+
+
+@helper
 def _list_roles(sides: Sides, start: int, end: int, roles: Integers) -> int:
-    """Write the roles of a cross-group transaction, and return its number of participants."""
-    first_role, count, coordinator = 2 * start, 0, sides[end - 1, 1]
+    """Write a cross-group transaction's groups as its roles, in ascending order, and return their number."""
+    first_role, count = 2 * start, 0
     for row in range(start, end):
         for side in range(2):
-            group, is_listed = sides[row, side], sides[row, side] == coordinator
+            group, is_listed = sides[row, side], False
             for role in range(first_role, first_role + count):
                 is_listed |= roles[role, GROUP] == group
             if not is_listed:
@@ -131,26 +164,58 @@ def _list_roles(sides: Sides, start: int, end: int, roles: Integers) -> int:
                     roles[role, GROUP], role = roles[role - 1, GROUP], role - 1
                 roles[role, GROUP], roles[first_role + count, PREPARES_FIRST] = group, 0
                 count += 1
-    roles[first_role + count, GROUP], roles[first_role + count, PREPARES_FIRST] = coordinator, 0
     return count
 
 
 @helper
-def _order_roles(rows: Words, sides: Sides, start: int, end: int, roles: Integers, participant_count: int) -> bool:
-    """Set `PREPARES_FIRST` in a chain's roles, and return whether its usual coordinator keeps the order of groups."""
-    first_role, coordinator_role = 2 * start, 2 * start + participant_count
+def move_role(roles: Integers, first_role: int, last_role: int, group: int, target_role: int) -> bool:
+    """Move a group to the first or last of some roles, and keep the order of the others. Return whether it is there."""
+    for found_role in range(first_role, last_role + 1):
+        if roles[found_role, GROUP] == group:
+            prepares_first, direction = roles[found_role, PREPARES_FIRST], 1 if target_role > found_role else -1
+            for role in range(found_role, target_role, direction):
+                roles[role, GROUP] = roles[role + direction, GROUP]
+                roles[role, PREPARES_FIRST] = roles[role + direction, PREPARES_FIRST]
+            roles[target_role, GROUP], roles[target_role, PREPARES_FIRST] = group, prepares_first
+            return True
+    return False
+
+
+@helper
+def _order_roles(rows: Words, sides: Sides, start: int, end: int, roles: Integers, last_role: int) -> bool:
+    """Set `PREPARES_FIRST` in a chain's ascending roles, and return whether its usual coordinator keeps that order."""
     for row in range(start, end):
         if _spends(rows, sides, start, row):
-            for role in range(first_role, coordinator_role + 1):
-                roles[role, PREPARES_FIRST] |= roles[role, GROUP] == sides[row, 0]
-    spending_count, keeps_order = roles[coordinator_role, PREPARES_FIRST], True
-    for role in range(first_role, coordinator_role):
-        spending_count += roles[role, PREPARES_FIRST]
-        keeps_order &= not roles[role, PREPARES_FIRST] or roles[role, GROUP] < roles[coordinator_role, GROUP]
-    keeps_order |= not roles[coordinator_role, PREPARES_FIRST]
-    for role in range(first_role, coordinator_role):
+            for role in range(2 * start, last_role + 1):
+                roles[role, PREPARES_FIRST] |= roles[role, GROUP] == sides[row, _find_paying_side(rows, row)]
+    spending_count, follows_usual, keeps_order = 0, False, True
+    for role in range(2 * start, last_role + 1):
+        if roles[role, PREPARES_FIRST]:
+            spending_count += 1
+            keeps_order &= not follows_usual
+            follows_usual |= roles[role, GROUP] == sides[end - 1, 1]
+    for role in range(2 * start, last_role + 1):
         roles[role, PREPARES_FIRST] &= spending_count > 1
     return bool(keeps_order)
+
+
+@helper
+def _must_payee_decide(rows: Words, sides: Sides, start: int, end: int) -> bool:
+    """Return whether the payee's group could not validate a simple chain as a participant.
+
+    That is the case if it must check a credit after a variable leg whose amount it can only bound
+    (`engine.core.cross_group.bounded_legs`).
+    """
+    is_exact = has_bounded_leg = False
+    for row in range(start, end):
+        flags = read_kind_and_flags(rows, row)[1]
+        if has_bounded_leg and not flags & Flag.FORCE.value:
+            return True
+        needs_remote_account = flags & Flag.BALANCING_DEBIT.value != 0 and sides[row, 0] != sides[row, 1]
+        needs_unknown_leg = flags & Flag.REMAINDER.value != 0 and not is_exact
+        has_bounded_leg |= needs_remote_account or needs_unknown_leg
+        is_exact = flags & VARIABLE_FLAGS != 0 and not (needs_remote_account or needs_unknown_leg)
+    return False
 
 
 @helper
@@ -165,13 +230,24 @@ def _choose_carrier(
         return _LOCAL
     if end - start > LEGS_MAX:
         return _DRIVER
-    entry[PARTICIPANT_COUNT] = count = _list_roles(sides, start, end, roles)
+    entry[PARTICIPANT_COUNT] = count = _list_roles(sides, start, end, roles) - 1
+    last_role, coordinator, carrier = 2 * start + count, np.int64(sides[end - 1, 1]), _STEPS
     if end - start == 1:
-        return (
-            _RUN if is_plain_post(rows[start, LAST_WORD]) else _STEPS if _is_simple_transfer(rows, start) else _DRIVER
-        )
-    is_simple = count < chain_groups_max and _is_simple_chain(rows, sides, start, end)
-    return _STEPS if is_simple and _order_roles(rows, sides, start, end, roles, count) else _DRIVER
+        is_plain = is_plain_post(rows[start, LAST_WORD])
+        carrier = _RUN if is_plain else _STEPS if _is_simple_transfer(rows, start) else _DRIVER
+    elif count >= chain_groups_max:
+        return _DRIVER
+    elif _is_simple_chain(rows, sides, start, end):
+        if not (_order_roles(rows, sides, start, end, roles, last_role) or _must_payee_decide(rows, sides, start, end)):
+            coordinator = roles[last_role, GROUP]
+    elif _is_reversal_chain(rows, start, end):
+        _order_roles(rows, sides, start, end, roles, last_role)
+        entry[TRAITS] |= NEEDS_ORIGINALS
+        return _STEPS
+    else:
+        return _DRIVER
+    move_role(roles, 2 * start, last_role, coordinator, last_role)
+    return carrier
 
 
 @helper
@@ -188,14 +264,16 @@ def _exclude_repeated_id(rows: Words, entries: Integers, transaction: int, owner
 
 
 @helper
-def _start_steps(rows: Words, sides: Sides, entry: Integers, amounts: Words, start: int) -> None:
-    """Set the traits and the requested amounts of a transaction that travels as ordinary steps."""
-    end = start + entry[LEG_COUNT]
-    for row in range(start, end):
+def start_steps(rows: Words, sides: Sides, entry: Integers, roles: Integers, amounts: Words, start: int) -> None:
+    """Set the traits and the requested amounts of a transaction that travels as ordinary steps, and has its roles."""
+    coordinator = roles[2 * start + entry[PARTICIPANT_COUNT], GROUP]
+    for row in range(start, start + entry[LEG_COUNT]):
         kind = read_kind_and_flags(rows, row)[0]
         entry[TRAITS] |= HAS_RESERVATION * (kind == Kind.RESERVE)
         # This is rule 12 of `engine.core.cross_group.driver`.
-        entry[TRAITS] |= AWAITS_FINAL_STEPS * (kind != Kind.POST or sides[row, 1] != sides[end - 1, 1])
+        credits_participant = sides[row, 1 - _find_paying_side(rows, row)] != coordinator
+        concerns_reservation = Kind.RESERVE <= kind <= Kind.RELEASE
+        entry[TRAITS] |= AWAITS_FINAL_STEPS * (credits_participant or concerns_reservation)
         for word in range(2):
             amounts[row, MOVED + word], amounts[row, RETURNED + word] = rows[row, AMOUNT + word], ZERO
 
@@ -248,6 +326,7 @@ def plan_transactions(
         CONTIGUOUS_REQUEST_ROWS_TYPE,
         SIDES_TYPE,
         INTEGERS_TYPE,
+        INTEGERS_TYPE,
         WORDS_TYPE,
         types.int64,
         types.int64,
@@ -259,13 +338,14 @@ def start_transactions(
     rows: Words,
     sides: Sides,
     entries: Integers,
+    roles: Integers,
     amounts: Words,
     start: int,
     end: int,
     uses_runs: bool,
     uses_steps: bool,
 ) -> Integers:
-    """Give the planned transactions in a range of rows their first phases, and return those that still need digests."""
+    """Give the planned transactions in a range of rows their first phases, and return those that need digests now."""
     owners, with_steps, count = np.empty(0, np.int64), np.empty(end - start, np.int64), 0
     transaction = start
     while transaction < end:
@@ -279,8 +359,12 @@ def start_transactions(
     while start < end:
         entry = entries[start]
         entry[PHASE] = _CLAIM if entry[TRAITS] & NEEDS_CLAIMS else LEFT if entry[CARRIER] == _DRIVER else _START
-        if entry[CARRIER] == _STEPS:
-            _start_steps(rows, sides, entry, amounts, start)
+        if entry[CARRIER] != _STEPS:
+            entry[TRAITS] &= ~NEEDS_ORIGINALS
+        elif entry[TRAITS] & NEEDS_ORIGINALS:
+            entry[PHASE] = _CLAIM
+        else:
+            start_steps(rows, sides, entry, roles, amounts, start)
             with_steps[count] = start
             count += 1
         start += entry[LEG_COUNT]

@@ -1,7 +1,7 @@
 """Sorts the work that is due in a `RoundTable` by group, and builds the requests of one round.
 
-A *send* is one claim, local transfer, step or transfer of a run. It has two columns: its transaction, and the index of
-its row or role.
+A *send* is one claim, lookup, local transfer, step or transfer of a run. It has two columns: its transaction, and the
+index of its row or role.
 """
 
 from enum import IntEnum
@@ -24,6 +24,8 @@ from engine.core.cross_group.rounds.table import (
     INTEGERS_TYPE,
     LEG_COUNT,
     MOVED,
+    NEEDS_CLAIMS,
+    NEEDS_ORIGINALS,
     PARTICIPANT_COUNT,
     PENDING,
     PHASE,
@@ -72,6 +74,7 @@ class RequestKind(IntEnum):
     FIRST_STEPS = 8
     CLAIMED_FIRST_STEPS = 9
     CLAIMS = 10
+    ORIGINALS = 11
 
 
 # The columns of `calls`.
@@ -79,9 +82,10 @@ URGENCY_RANK: Final = 0
 """A number that orders the calls by their deadlines."""
 ABORT_NS: Final = 1
 
-_SETTLEMENTS, _FINAL_STEPS, _OPEN_STEPS, _DECIDE_RUNS, _LOCALS, _, _RESERVE_RUNS, _, _FIRST_STEPS, _, _CLAIMS = map(
+_SETTLEMENTS, _FINAL_STEPS, _OPEN_STEPS, _DECIDE_RUNS, _LOCALS, _, _RESERVE_RUNS, _, _FIRST_STEPS, *_ = map(
     int, RequestKind
 )
+_CLAIMS, _ORIGINALS = int(RequestKind.CLAIMS), int(RequestKind.ORIGINALS)
 _LOCAL, _RUN, _STEPS, _ = map(int, Carrier)
 _CLAIM, _START, _RESERVE, _DECIDE, _ABORT, _APPLY, _APPLY_LATER, _, _, _ = map(int, Phase)
 _TRANSACTION, _INDEX, _REQUEST, _OTHER_GROUP = range(4)
@@ -90,6 +94,8 @@ _STEP_WORDS: Final = STEP.itemsize // 8
 _AMOUNT_WORDS: Final = STEP_AMOUNT.itemsize // 8
 _BELOW_LEG_MASK: Final = np.uint64((1 << int(LEG_SHIFT)) - 1)
 _PREFETCH_DISTANCE: Final = 8
+_SENDS_PER_ROW_MAX: Final = 3
+"""A claim and two lookups."""
 
 # ---- Finding and sorting the due work ----
 
@@ -111,14 +117,31 @@ def _find_due_roles(entry: Integers, roles: Integers, first_role: int) -> tuple[
 @helper
 def _choose_kind(entry: Integers) -> int:
     phase, carrier = entry[PHASE], entry[CARRIER]
-    if phase == _CLAIM:
-        return _CLAIMS
     if phase == _START:
         kind = _LOCALS if carrier == _LOCAL else _RESERVE_RUNS if carrier == _RUN else _FIRST_STEPS
         return kind + int(entry[TRAITS] & HAS_CLAIMS != 0)
     if carrier == _RUN:
         return _DECIDE_RUNS if phase == _DECIDE else _SETTLEMENTS
     return _FINAL_STEPS if phase == _APPLY_LATER else _OPEN_STEPS
+
+
+@helper
+def _write_send(send: Integers, transaction: int, index: int, request: int, other_group: int) -> None:
+    send[_TRANSACTION], send[_INDEX], send[_REQUEST], send[_OTHER_GROUP] = transaction, index, request, other_group
+
+
+@helper
+def _list_claims_and_lookups(sides: Sides, entries: Integers, start: int, group_count: int, sends: Integers) -> int:
+    """Write the sends that precede a transaction's start, and return their number."""
+    count, traits = 0, entries[start, TRAITS]
+    for row in range(start, start + entries[start, LEG_COUNT]):
+        if traits & NEEDS_CLAIMS:
+            _write_send(sends[count], start, row, _CLAIMS * group_count + entries[row, CLAIM_GROUP], 0)
+            count += 1
+        for side in range(1 + (sides[row, 0] != sides[row, 1]) if traits & NEEDS_ORIGINALS else 0):
+            _write_send(sends[count], start, row, _ORIGINALS * group_count + sides[row, side], 0)
+            count += 1
+    return count
 
 
 @helper
@@ -140,17 +163,16 @@ def _list_sends(
         has_steps = entry[CARRIER] == _STEPS and entry[PHASE] != _CLAIM
         if entry[PENDING] or entry[PHASE] > _APPLY_LATER or (has_steps and step_rows >= step_rows_max):
             continue
-        kind, is_by_row = _choose_kind(entry), entry[PHASE] == _CLAIM or entry[CARRIER] == _LOCAL
-        first, last = (transaction, start) if is_by_row else _find_due_roles(entry, roles, 2 * transaction)
+        if entry[PHASE] == _CLAIM:
+            entry[PENDING] = _list_claims_and_lookups(sides, entries, transaction, group_count, sends[count:])
+            count += entry[PENDING]
+            continue
+        kind, is_local = _choose_kind(entry), entry[CARRIER] == _LOCAL
+        first, last = (transaction, start) if is_local else _find_due_roles(entry, roles, 2 * transaction)
         for index in range(first, last):
-            group, other_group = np.int64(sides[transaction, 0]), 0
-            if kind == _CLAIMS:
-                group = entries[index, CLAIM_GROUP]
-            elif not is_by_row:
-                group = roles[index, GROUP]
-                other_group = 0 if has_steps else roles[index ^ 1, GROUP]
-            sends[count, _TRANSACTION], sends[count, _INDEX] = transaction, index
-            sends[count, _REQUEST], sends[count, _OTHER_GROUP] = kind * group_count + group, other_group
+            group = np.int64(sides[transaction, 0]) if is_local else roles[index, GROUP]
+            other_group = roles[index ^ 1, GROUP] if entry[CARRIER] == _RUN else 0
+            _write_send(sends[count], transaction, index, kind * group_count + group, other_group)
             count += 1
         entry[PENDING] = last - first
         step_rows += has_steps * entry[LEG_COUNT]
@@ -191,10 +213,10 @@ def sort_due_work(
     wait for a later round after `step_rows_max` of their rows. Each request must be packed before the next response is
     recorded.
     """
-    due = np.empty((2 * (end - start), 4), np.int64)
+    due = np.empty((_SENDS_PER_ROW_MAX * (end - start), 4), np.int64)
     count = _list_sends(sides, entries, roles, start, end, group_count, step_rows_max, due)
     order, by_other_group = np.arange(count), np.empty(count, np.int64)
-    ends = np.zeros((_CLAIMS + 1) * group_count, np.int64)
+    ends = np.zeros((_ORIGINALS + 1) * group_count, np.int64)
     _sort_by(due, order, _OTHER_GROUP, np.zeros(group_count, np.int64), by_other_group)
     _sort_by(due, by_other_group, _REQUEST, ends, order)
     requests, sends = np.empty((min(count, len(ends)), 4), np.int64), np.empty((count, 2), np.int64)

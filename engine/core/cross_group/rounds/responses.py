@@ -18,6 +18,7 @@ from engine.core.cross_group.rounds.table import (
     LEFT,
     LEG_COUNT,
     MOVED,
+    NEEDS_CLAIMS,
     PARTICIPANT_COUNT,
     PENDING,
     PHASE,
@@ -52,6 +53,17 @@ _NEEDS_DRIVER[[0, Outcome.FOLLOWED_MISSING, Outcome.ACCOUNT_IS_SPLIT, Outcome.CH
 _NEEDS_DRIVER[FIRST_CONFLICT : LAST_CONFLICT + 1] = True
 
 
+@helper
+def count_passed(entry: Integers) -> None:
+    """Count the response to a claim, lookup or local transfer, and start the next phase after the last of them."""
+    entry[PENDING] -= 1
+    if not entry[PENDING] and entry[PHASE] == _CLAIM:
+        entry[PHASE] = LEFT if entry[CARRIER] == _DRIVER else _START
+        entry[TRAITS] |= HAS_CLAIMS * (entry[TRAITS] & NEEDS_CLAIMS != 0)
+    elif not entry[PENDING] and entry[PHASE] == _START:
+        entry[PHASE] = ENDED
+
+
 @cached_jit((INTEGERS_TYPE, INTEGERS_TYPE, types.Array(types.boolean, 1, "C", readonly=True)))
 def record_passed(entries: Integers, sends: Integers, has_failed: npt.NDArray[np.bool_]) -> None:
     """Record the results of claims or local transfers, or that any request has failed.
@@ -60,14 +72,9 @@ def record_passed(entries: Integers, sends: Integers, has_failed: npt.NDArray[np
     """
     for index in range(len(sends)):
         entry = entries[sends[index, 0]]
-        entry[PENDING] -= 1
         if len(has_failed) and has_failed[index]:
             entry[PHASE] = LEFT
-        elif not entry[PENDING] and entry[PHASE] == _CLAIM:
-            entry[PHASE] = LEFT if entry[CARRIER] == _DRIVER else _START
-            entry[TRAITS] |= HAS_CLAIMS
-        elif not entry[PENDING] and entry[PHASE] == _START:
-            entry[PHASE] = ENDED
+        count_passed(entry)
 
 
 @helper

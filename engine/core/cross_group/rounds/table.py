@@ -35,6 +35,7 @@ class Phase(IntEnum):
     """The work that a transaction sends next or is waiting for, or the way in which it ends."""
 
     CLAIM = 0
+    """The claims of the ids, and the lookups of the originals."""
     START = 1
     """The local transfers, or the first RESERVE steps."""
     RESERVE = 2
@@ -52,7 +53,7 @@ class Phase(IntEnum):
 # The columns of `RoundTable.entries`.
 PHASE: Final = 0
 PENDING: Final = 1
-"""The number of claims, rows or steps that have no response yet."""
+"""The number of claims, lookups, rows or steps that have no response yet."""
 LEG_COUNT: Final = 2
 CARRIER: Final = 3
 PARTICIPANT_COUNT: Final = 4
@@ -71,6 +72,9 @@ NEEDS_CLAIMS: Final = 1
 HAS_CLAIMS: Final = 2
 HAS_RESERVATION: Final = 4
 AWAITS_FINAL_STEPS: Final = 8
+NEEDS_ORIGINALS: Final = 16
+HAS_COORDINATOR: Final = 32
+"""Set after the first lookup of a transaction with `NEEDS_ORIGINALS`. Its roles are provisional until then."""
 
 # The columns of `RoundTable.roles`.
 GROUP: Final = 0
@@ -101,7 +105,8 @@ class RoundTable(NamedTuple):
     entries: Integers
     """Each transaction's progress, at the index of its first row."""
     roles: Integers
-    """Each cross-group transaction's groups, from twice its index on: the ascending participants, then the coordinator.
+    """Each cross-group transaction's groups, from twice its index on: the participants in the order in which they
+    prepare, then the coordinator.
     """
     amounts: Words
     """Each leg's prepared or decided amounts, and at a first leg the digest. Only ordinary steps use them."""
@@ -131,6 +136,11 @@ def grow_table(table: RoundTable, row_count: int) -> RoundTable:
     for array, grown_array in arrays:
         grown_array[: len(array)] = array
     return grown
+
+
+def get_coordinators(table: RoundTable, transactions: Integers) -> Integers:
+    """Return the coordinator of each of some cross-group transactions."""
+    return table.roles[2 * transactions + table.entries[transactions, PARTICIPANT_COUNT], GROUP]
 
 
 @cached_jit((INTEGERS_TYPE, types.int64, types.int64))

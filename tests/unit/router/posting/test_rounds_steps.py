@@ -8,11 +8,13 @@ import pytest
 from engine.core.cross_group.states import State, Step
 from engine.core.formats.records import AMOUNT_ALL, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, PART_KIND_TRANSFERS
+from engine.peer.v1.peer_service_pb2 import PART_KIND_ORIGINALS, PART_KIND_STEPS, PART_KIND_TRANSFERS
+from engine.rpc.cross_group.items import OriginalsItem
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
-from router.cross_group import transactions
+from router.cross_group import planning, transactions
 from tests.model.group import freeze
 from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_groups import id_of
 from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import ACCOUNTS, FUNDS, FourGroups, expected_balances, transfer
@@ -32,7 +34,8 @@ def drivers(monkeypatch):
         ids.append(own.transaction_id.rstrip(b"\0").decode())
         return build_driver(context, own)
 
-    monkeypatch.setattr(transactions, "build_driver", build)
+    for module in (transactions, planning):
+        monkeypatch.setattr(module, "build_driver", build)
     return ids
 
 
@@ -202,11 +205,82 @@ def test_chain_that_any_group_refuses_leaves_its_array_whole_and_moves_nothing(d
     run(work())
 
 
-def test_chain_that_needs_another_coordinator_than_its_last_payee_gets_a_driver(drivers):
+def test_chain_that_needs_another_coordinator_than_its_last_payee_needs_no_driver(drivers):
     async def work():
         exchange = linked(transfer("exchange", 3, 1), transfer("in-return", 2, 0), transfer("tip", 0, 2))
         results = await post(FourGroups(), [build_purchase("a"), exchange, build_purchase("b")])
-        assert list_outcomes(results) == [POSTED] * 7 and drivers == ["exchange"]
+        assert list_outcomes(results) == [POSTED] * 7 and not drivers
+        assert results.results["group"].tolist() == [2, 2, 3, 3, 3, 2, 2]
+
+    run(work())
+
+
+def build_refund(name, purchase, amount=100):
+    fee = build_row(f"{name}-fee", Kind.REVERSE, 2, f"{purchase}-fee", 1, 2)
+    return linked(fee, build_row(name, Kind.REVERSE, amount, purchase))
+
+
+async def post_refundable_purchases(names):
+    """Return a cluster whose groups answer the lookups of these purchases."""
+    cluster, entries = FourGroups(), {}
+    await post(cluster, [build_purchase(name) for name in names])
+    for name in names:
+        for leg_name, sides in ((name, (0, 1)), (f"{name}-fee", (1, 2))):
+            accounts = (id_of(ACCOUNTS[group]) for group in sides)
+            entries[id_of(leg_name)] = OriginalsItem.entry.pack(OriginalsItem.FOUND, *sides, 2, *accounts)
+
+    def look_up(_, part):
+        ids = [part.fields.payload[start : start + 16] for start in range(0, len(part.fields.payload), 16)]
+        is_lookup = part.fields.kind == PART_KIND_ORIGINALS
+        return b"".join(entries.get(key, bytes(OriginalsItem.entry.size)) for key in ids) if is_lookup else None
+
+    cluster.network.intercept = look_up
+    cluster.network.sent.clear()
+    return cluster
+
+
+def test_refunds_with_a_fee_need_no_driver_and_start_in_the_group_of_their_last_credit(drivers):
+    async def work():
+        cluster = await post_refundable_purchases("ab")
+        results = await post(cluster, [build_refund(f"r{name}", name) for name in "ab"])
+        assert list_outcomes(results) == [POSTED] * 4 and cluster.balances() == [FUNDS] * 4 and not drivers
+        steps = (1, Step.RESERVE), (0, Step.RESERVE), (2, Step.DECIDE), (0, Step.COMMIT), (1, Step.COMMIT)
+        assert list_requests(cluster) == [(0, []), (1, []), (2, []), *((group, [step] * 2) for group, step in steps)]
+
+    run(work())
+
+
+def test_driver_continues_a_refused_refund_under_the_coordinator_of_its_originals(drivers):
+    async def work():
+        cluster = await post_refundable_purchases("ab")
+        results = await post(cluster, [build_refund("large", "a", 101), build_refund("fitting", "b")])
+        assert [outcome == Outcome.POSTED for outcome, _ in list_outcomes(results)] == [False, False, True, True]
+        assert results.results["group"].tolist() == [2] * 4 and drivers == ["large-fee"]
+        assert cluster.balances() == [FUNDS - 100, FUNDS + 98, FUNDS + 2, FUNDS]
+        assert not cluster.network.groups.open_states()
+
+    run(work())
+
+
+@pytest.mark.parametrize(("split_groups", "expected_drivers"), [((0, 2), []), ((0, 1), ["ra-fee", "rb-fee"])])
+def test_refund_needs_a_driver_only_if_a_leg_has_two_split_accounts(drivers, split_groups, expected_drivers):
+    async def work():
+        cluster = await post_refundable_purchases("ab")
+        cluster.network.split = [ACCOUNTS[group] for group in split_groups]
+        cluster.router = cluster.network.router(cluster.network.split)
+        results = await post(cluster, [build_refund(f"r{name}", name) for name in "ab"])
+        assert list_outcomes(results) == [POSTED] * 4 and sorted(drivers) == expected_drivers
+
+    run(work())
+
+
+def test_refund_is_posted_by_a_driver_if_its_lookups_fail(drivers):
+    async def work():
+        cluster = FourGroups()
+        await post(cluster, [build_purchase(name) for name in "ab"])
+        results = await post(cluster, [build_refund(f"r{name}", name) for name in "ab"])
+        assert list_outcomes(results) == [POSTED] * 4 and cluster.balances() == [FUNDS] * 4
+        assert sorted(drivers) == ["ra-fee", "rb-fee"]
 
     run(work())
 

@@ -1,6 +1,5 @@
 """Compares the compiled loops of rounds with the plain Python rules that a driver follows."""
 
-import asyncio
 import random
 from itertools import count
 
@@ -10,17 +9,28 @@ import pytest
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import leg_outcomes, next_steps, reportable_decision
+from engine.core.cross_group.plan import OriginalPlacement, plan_transaction
+from engine.core.cross_group.rounds.originals import record_originals
 from engine.core.cross_group.rounds.planning import LEGS_MAX
 from engine.core.cross_group.rounds.requests import RequestKind, pack_steps
-from engine.core.cross_group.rounds.responses import record_steps
-from engine.core.cross_group.rounds.table import CARRIER, DIGEST, Carrier, collect_ended
+from engine.core.cross_group.rounds.responses import record_passed, record_steps
+from engine.core.cross_group.rounds.table import (
+    CARRIER,
+    DIGEST,
+    HAS_CLAIMS,
+    TRAITS,
+    Carrier,
+    collect_ended,
+    get_coordinators,
+)
 from engine.core.cross_group.states import State, Step, TransactionState, initial_reservations
 from engine.core.cross_group.step_record import STEP, STEP_AMOUNT, build_steps, step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, ReportedState, build_step_responses
-from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, Flag, Kind
+from engine.core.formats.records import AMOUNT, AMOUNT_ALL, DEBIT, KIND_BYTE, Flag, Kind
 from engine.core.outcomes import Outcome
+from engine.storage.cross_group.original_lookup import FOUND, NEEDS_PROBE, ORIGINAL
 from router.cross_group.coordinator_choice import choose_coordinator
-from tests.support.core.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, linked, row
 from tests.support.core.round_tables import ABORT_NS, CALLS, fill_table, take_requests
 from tests.support.seeds import seeds
 
@@ -29,12 +39,13 @@ PAIR = ((0, 1), (1, 2))
 
 
 def draw_transaction(rng, ids):
-    """Draw a cross-group transfer, or a chain of posts and reservations in which legs often pass money on."""
+    """Draw a cross-group transfer, or a chain in which legs often pass money on, with the plan of a driver."""
     if rng.random() < 0.3:
         return draw_payment_from_sources(rng, ids)
     accounts = [(f"account{number}", rng.randrange(GROUPS)) for number in range(5)]
     leg_count, scale = rng.choice((1, 1, 2, 2, 3, LEGS_MAX)), rng.choice((1, 1, 1 << 62, 1 << 100))
     kinds = [Kind.POST] * 4 + [Kind.RESERVE] + [Kind.COMMIT, Kind.RELEASE, Kind.REVERSE] * (leg_count == 1)
+    kinds = [Kind.REVERSE] if rng.random() < 0.3 else kinds
     rows, sides, credit = [], [], accounts[0]
     for _ in range(leg_count):
         debit = rng.choice((accounts[0], credit, credit, rng.choice(accounts)))
@@ -43,15 +54,29 @@ def draw_transaction(rng, ids):
         rows.append(row(f"t{next(ids)}", debit=debit[0], credit=credit[0], amount=amount, kind=kind))
         sides.append((debit[1], credit[1]))
     transaction = laid_out(*rows, sides=tuple(sides))
-    return transaction if transaction.is_cross_group else draw_transaction(rng, ids)
+    if not transaction.is_cross_group:
+        return draw_transaction(rng, ids)
+    if leg_count > 1 and kinds == [Kind.REVERSE]:
+        sides, coordinator = transaction.plan.sides, rng.choice(transaction.groups)
+        originals = {leg: OriginalPlacement(side, coordinator) for leg, side in enumerate(sides)}
+        return plan_transaction(transaction.rows, sides, originals)
+    return choose_like_driver(transaction) if leg_count > 1 else transaction
+
+
+def choose_like_driver(chain):
+    """Return a chain with the coordinator that a driver chooses without reading any account."""
+    with pytest.raises(StopIteration) as stop:
+        choose_coordinator(chain, None, is_fixed=False).send(None)
+    return stop.value.value
 
 
 def draw_payment_from_sources(rng, ids):
     flags = [Flag.BALANCING_DEBIT, *[Flag.BALANCING_DEBIT | Flag.REMAINDER] * rng.randrange(2), Flag.REMAINDER]
+    flags = [flag | rng.choice((0, 0, 0, Flag.FORCE)) for flag in flags]
     rows = [row(f"t{next(ids)}", debit=f"source{leg}", amount=9, flags=flag) for leg, flag in enumerate(flags)]
     payee_group = rng.randrange(GROUPS)
     transaction = laid_out(*rows, sides=tuple((rng.randrange(GROUPS), payee_group) for _ in rows))
-    return transaction if transaction.is_cross_group else draw_payment_from_sources(rng, ids)
+    return choose_like_driver(transaction) if transaction.is_cross_group else draw_payment_from_sources(rng, ids)
 
 
 def lay_out(transactions, chain_groups_max=16):
@@ -65,22 +90,76 @@ def lay_out(transactions, chain_groups_max=16):
     return table, starts.tolist()
 
 
+def describe_originals(table, sends, coordinators):
+    """Return the responses to some lookups if each original ran like its reversal."""
+    originals = np.zeros(len(sends), ORIGINAL)
+    originals["status"], originals["sides"], originals["coordinator"] = FOUND, table.sides[sends[:, 1]], coordinators
+    originals["accounts"] = table.rows[sends[:, 1], DEBIT:AMOUNT]
+    return originals
+
+
+def record_lookups(table, sends, originals):
+    return record_originals(*table[:5], sends, originals.view(np.uint64).reshape(-1, 5)).tolist()
+
+
+def answer_lookups(table, sends, by_start):
+    coordinators = [by_start[start].coordinator for start in sends[:, 0].tolist()]
+    return record_lookups(table, sends, describe_originals(table, sends, coordinators))
+
+
 def list_simple(*transactions, chain_groups_max=16):
     table, starts = lay_out(transactions, chain_groups_max)
     return (table.entries[starts, CARRIER] == Carrier.STEPS).tolist()
 
 
-def test_rounds_carry_a_chain_only_if_a_driver_would_choose_the_same_coordinator():
-    async def list_usual():
-        return [await choose_coordinator(own, None, is_fixed=False) is own for own in transactions]
-
+def test_rounds_choose_the_coordinator_of_a_driver():
     rng, ids = random.Random(1), count()
-    transactions = [own for own in (draw_transaction(rng, ids) for _ in range(1000)) if own.leg_count > 1]
-    for own, is_simple, is_usual in zip(
-        transactions, list_simple(*transactions), asyncio.run(list_usual()), strict=True
-    ):
-        assert is_simple == is_usual or (is_usual and list_variable_legs(own))
-    assert 0.5 < np.mean(list_simple(*transactions)) < 0.95
+    transactions = [draw_transaction(rng, ids) for _ in range(1000)]
+    table, starts = lay_out(transactions)
+    by_start, planned = dict(zip(starts, transactions, strict=True)), []
+    for kind, _, sends in take_requests(table):
+        planned += answer_lookups(table, sends, by_start) if kind is RequestKind.ORIGINALS else []
+    assert all(list_simple(*transactions))
+    assert get_coordinators(table, np.array(starts)).tolist() == [own.coordinator for own in transactions]
+    refunds = [start for start, own in by_start.items() if own.leg_count > 1 and own.rows[KIND_BYTE] == Kind.REVERSE]
+    assert sorted(planned) == refunds != []
+
+
+def lay_out_refund(claim_groups=None):
+    legs = (row(name, kind=Kind.REVERSE, followed=f"of {name}", credit=name) for name in "ab")
+    return fill_table(linked(*legs), [(1, 2), (0, 1)], uses_runs=False, claim_groups=claim_groups)
+
+
+def test_refund_looks_up_each_original_in_both_of_its_groups_beside_its_claims():
+    requests = [(kind, group, sends[:, 1].tolist()) for kind, group, sends in take_requests(lay_out_refund([3, 1]))]
+    assert requests == [
+        (RequestKind.CLAIMS, 1, [1]),
+        (RequestKind.CLAIMS, 3, [0]),
+        (RequestKind.ORIGINALS, 0, [1]),
+        (RequestKind.ORIGINALS, 1, [0, 1]),
+        (RequestKind.ORIGINALS, 2, [0]),
+    ]
+
+
+@pytest.mark.parametrize("claim_groups", [None, [3, 1]])
+@pytest.mark.parametrize("odd_group", [0, 2])
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("status", 0), ("status", NEEDS_PROBE), ("sides", 1), ("accounts", 7), ("coordinator", 1), ("coordinator", 4)],
+)
+def test_refund_with_an_unusual_original_leaves_after_its_claims(claim_groups, odd_group, field, value):
+    table = lay_out_refund(claim_groups)
+    for kind, group, sends in reversed(take_requests(table)):
+        assert not len(collect_ended(table.entries, 0, 2)[1])
+        if kind is RequestKind.CLAIMS:
+            record_passed(table.entries, sends, np.zeros(len(sends), np.bool_))
+        else:
+            originals = describe_originals(table, sends, 2)
+            if group == odd_group:
+                originals[field] = value
+            record_lookups(table, sends, originals)
+    assert not take_requests(table) and collect_ended(table.entries, 0, 2)[1].tolist() == [0]
+    assert bool(table.entries[0, TRAITS] & HAS_CLAIMS) == bool(claim_groups)
 
 
 @pytest.mark.parametrize(
@@ -92,11 +171,14 @@ def test_rounds_carry_a_chain_only_if_a_driver_would_choose_the_same_coordinator
         [row("a"), row("b", debit="bob", flags=Flag.REMAINDER)],
         [row("a", flags=Flag.BALANCING_DEBIT), row("b", flags=Flag.REMAINDER)],
         [row("a"), row("b", debit="bob", kind=Kind.COMMIT)],
+        [row("a"), row("b", kind=Kind.REVERSE, followed="old")],
+        [row("a", kind=Kind.REVERSE, followed="old"), row("b", kind=Kind.REVERSE, followed="a")],
+        [row("a", kind=Kind.REVERSE, followed="old"), row("b", kind=Kind.REVERSE, followed="older", amount=AMOUNT_ALL)],
         [row("a", amount=1 << 126), row("b", debit="bob")],
         [row(f"leg{leg}", amount=0) for leg in range(LEGS_MAX + 1)],
     ],
 )
-def test_transaction_that_needs_a_lookup_or_is_very_large_is_not_simple(legs):
+def test_transaction_that_needs_a_planner_or_is_very_large_is_not_simple(legs):
     assert list_simple(laid_out(*legs, sides=(PAIR * LEGS_MAX)[: len(legs)])) == [False]
 
 
@@ -160,12 +242,15 @@ class Groups:
 @pytest.mark.parametrize("seed", seeds(3, 50))
 def test_rounds_send_the_steps_of_a_driver_and_end_when_that_driver_would(seed):
     rng, ids = random.Random(seed), count()
-    transactions = [own for own in (draw_transaction(rng, ids) for _ in range(150)) if list_simple(own) == [True]]
+    transactions = [draw_transaction(rng, ids) for _ in range(150)]
     (table, starts), groups = lay_out(transactions), Groups(rng, transactions)
     by_start, results = dict(zip(starts, transactions, strict=True)), np.zeros(len(table.rows), RESULT_DTYPE)
     in_flight, left, unawaited = [], [], set()
     while True:
         for kind, group, sends in take_requests(table):
+            if kind is RequestKind.ORIGINALS:
+                in_flight.append((sends, []))
+                continue
             owners = [by_start[start] for start in sends[:, 0].tolist()]
             commands = [find_command(own, groups.states[own], group) for own in owners]
             times_ns = [step_time_ns(command, groups.states[command.transaction], ABORT_NS) for command in commands]
@@ -189,6 +274,9 @@ def test_rounds_send_the_steps_of_a_driver_and_end_when_that_driver_would(seed):
         if not in_flight:
             break
         sends, commands = in_flight.pop(rng.randrange(len(in_flight)))
+        if not commands:
+            answer_lookups(table, sends, by_start)
+            continue
         replies, entries = (
             section.view(np.uint64) for section in build_step_responses(map(groups.respond, commands))[:2]
         )
