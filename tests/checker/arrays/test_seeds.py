@@ -1,7 +1,10 @@
 """Runs the checker with arrays for all simple transactions, and checks that it finds each fault planted in them."""
 
+from unittest import mock
+
 import pytest
 
+from router.posting import rounds
 from tests.checker.arrays.planted_faults import PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import Action, parse_script
@@ -45,6 +48,17 @@ def test_payments_with_a_fee_stay_atomic_if_their_array_is_interrupted_at_any_ca
     others = "post bank shop 9 id=p2 + post shop closed 1 id=f2 ; post bank shop 5 id=p3 + post shop fees 1 id=f3"
     script = f"{ACCOUNTS}{PURCHASE} ; {others} ! {action}\n& {PURCHASE} @other\n& read ann,shop,fees"
     assert find_violation("interleavings", parse_script(script)) is None
+
+
+@pytest.mark.parametrize(
+    "action", [pytest.param(action, marks=[pytest.mark.extra_seed] * (action not in GATE_ACTIONS)) for action in Action]
+)
+def test_competing_refunds_stay_atomic_if_their_rounds_are_interrupted_at_any_call(action):
+    first, second = (f"reverse shop fees 2 id=rf{n} of=f1 + reverse ann shop 30 id=rp{n} of=p1" for n in (1, 2))
+    script = f"{ACCOUNTS}{PURCHASE}\n{first} ! {action}\n& {second} @other\n& {first} @other\n& read ann,shop,fees"
+    with mock.patch.object(rounds, "record_originals", wraps=rounds.record_originals) as record_originals:
+        assert find_violation("interleavings", parse_script(script)) is None
+    assert record_originals.called
 
 
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
