@@ -91,7 +91,8 @@ class SplitMap:
         if not self.splits:
             return np.zeros(len(ids), np.bool_)
         indexes = self._sorted_keys.searchsorted(hash_ids(ids, self._seed))
-        return np.all(self._ids.take(indexes, axis=0, mode="clip") == ids, axis=1)
+        is_equal: npt.NDArray[np.bool_] = self._ids.take(indexes, axis=0, mode="clip") == ids
+        return is_equal[:, 0] & is_equal[:, 1]
 
     def limited_side(self, account: bytes) -> AccountSide | None:
         """Return the side (debit or credit) on which a split account has a balance limit, or None if it has none.

@@ -53,7 +53,8 @@ def _assign_roles(sides: Sides, entry: Integers, roles: Integers, start: int, co
     if not move_role(roles, first_role, last_role, coordinator, last_role):
         return False
     # This is rule 3 of `engine.core.cross_group.driver`.
-    if move_role(roles, first_role, last_role - 1, np.int64(sides[start + entry[LEG_COUNT] - 1, 1]), first_role):
+    first_group = int(np.int64(sides[start + entry[LEG_COUNT] - 1, 1]))
+    if move_role(roles, first_role, last_role - 1, first_group, first_role):
         roles[first_role, PREPARES_FIRST] = 1
     return True
 
@@ -78,7 +79,7 @@ def record_originals(
     """
     planned, count = np.empty(len(sends), np.int64), 0
     for index in range(len(sends)):
-        start, coordinator = sends[index, 0], np.int64(originals[index, 0]) >> 48 & 0xFFFF
+        start, coordinator = sends[index, 0], int(np.int64(originals[index, 0])) >> 48 & 0xFFFF
         entry, is_usual = entries[start], _matches_leg(rows, sides, sends[index, 1], originals[index])
         if entry[TRAITS] & HAS_COORDINATOR:
             is_usual &= coordinator == roles[2 * start + entry[PARTICIPANT_COUNT], GROUP]

@@ -231,7 +231,7 @@ def _choose_carrier(
     if end - start > LEGS_MAX:
         return _DRIVER
     entry[PARTICIPANT_COUNT] = count = _list_roles(sides, start, end, roles) - 1
-    last_role, coordinator, carrier = 2 * start + count, np.int64(sides[end - 1, 1]), _STEPS
+    last_role, coordinator, carrier = 2 * start + count, int(np.int64(sides[end - 1, 1])), _STEPS
     if end - start == 1:
         is_plain = is_plain_post(rows[start, LAST_WORD])
         carrier = _RUN if is_plain else _STEPS if _is_simple_transfer(rows, start) else _DRIVER

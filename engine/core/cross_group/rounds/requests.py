@@ -82,8 +82,8 @@ URGENCY_RANK: Final = 0
 """A number that orders the calls by their deadlines."""
 ABORT_NS: Final = 1
 
-_SETTLEMENTS, _FINAL_STEPS, _OPEN_STEPS, _DECIDE_RUNS, _LOCALS, _, _RESERVE_RUNS, _, _FIRST_STEPS, *_ = map(
-    int, RequestKind
+_SETTLEMENTS, _FINAL_STEPS, _OPEN_STEPS, _DECIDE_RUNS, _LOCALS, _, _RESERVE_RUNS, _, _FIRST_STEPS = map(
+    int, tuple(RequestKind)[: RequestKind.CLAIMED_FIRST_STEPS]
 )
 _CLAIMS, _ORIGINALS = int(RequestKind.CLAIMS), int(RequestKind.ORIGINALS)
 _LOCAL, _RUN, _STEPS, _ = map(int, Carrier)
@@ -170,7 +170,7 @@ def _list_sends(
         kind, is_local = _choose_kind(entry), entry[CARRIER] == _LOCAL
         first, last = (transaction, start) if is_local else _find_due_roles(entry, roles, 2 * transaction)
         for index in range(first, last):
-            group = np.int64(sides[transaction, 0]) if is_local else roles[index, GROUP]
+            group = int(np.int64(sides[transaction, 0])) if is_local else roles[index, GROUP]
             other_group = roles[index ^ 1, GROUP] if entry[CARRIER] == _RUN else 0
             _write_send(sends[count], transaction, index, kind * group_count + group, other_group)
             count += 1

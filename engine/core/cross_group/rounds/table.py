@@ -140,7 +140,8 @@ def grow_table(table: RoundTable, row_count: int) -> RoundTable:
 
 def get_coordinators(table: RoundTable, transactions: Integers) -> Integers:
     """Return the coordinator of each of some cross-group transactions."""
-    return table.roles[2 * transactions + table.entries[transactions, PARTICIPANT_COUNT], GROUP]
+    coordinators: Integers = table.roles[2 * transactions + table.entries[transactions, PARTICIPANT_COUNT], GROUP]
+    return coordinators
 
 
 @cached_jit((INTEGERS_TYPE, types.int64, types.int64))
