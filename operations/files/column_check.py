@@ -218,7 +218,10 @@ def _describe_total(table: CheckedTable, name: str) -> str:
 
 
 def _names_exception(name: str) -> bool:
-    """Return whether a title names exceptional rows, as `is_test` and `amount_refunded` do."""
+    """Return whether a title names exceptional rows, as `is_test`, `amount_refunded` and `_etl_deleted` do."""
+    *qualifiers, last_word = split_words(name) or [""]
+    if last_word in known.EXCEPTION_WORDS and last_word.endswith("ed") and known.NEGATIONS.isdisjoint(qualifiers):
+        return True
     fillers = known.STATUS_FILLERS | known.TITLE_FILLERS | known.WORDING_TITLE_WORDS | {"amount", "reason", "mode"}
     return consists_of(name, known.EXCEPTION_WORDS, fillers)
 
@@ -349,7 +352,8 @@ class _ColumnCheck:
             subject, values = _Subject.CURRENCY, [] if self._has_original_currencies(title) else values
         elif not self._is_descriptive(title) and consists_of(self._get_name(title), harmless, known.STATUS_FILLERS):
             # A flag such as `is_active`, or a time such as `settled_at`, must be set in every row.
-            subject, values = _Subject.STATUS, [value for value in profile.counts if not _is_set_flag(value)]
+            values = [value for value in profile.counts if not (_is_set_flag(value) or consists_of(value, harmless))]
+            subject = _Subject.STATUS
         elif self._has_statuses(title):
             values = [value for value in profile.counts if not consists_of(value, harmless, known.STATUS_FILLERS)]
             subject = _Subject.STATUS
@@ -447,13 +451,17 @@ class _ColumnCheck:
                 return True
             if known.mentions_status(value, table.kind):
                 return True
-            if value.isupper() and is_currency(value):
-                return not all(names_currency(value, code) for code in table.currencies)
+            currencies = [word for word in value.split() if word.isupper() and is_currency(word)]
+            if not all(names_currency(word, code) for word in currencies for code in table.currencies):
+                return True
             if value in sides and table.direction is Direction.FIXED:
                 return not consists_of(value, known.PAY_WORDS)
             if value in sides:
                 return table.direction is Direction.SIGN
-            return table.direction is not Direction.SIDE and consists_of(value, known.REFUND_WORDS, known.PAYMENT_WORDS)
+            has_refund = any(
+                consists_of(tag, known.REFUND_WORDS, known.PAYMENT_WORDS) for tag in re.split("[,;|]", value)
+            )
+            return has_refund and table.direction is not Direction.SIDE
 
         return list(filter(is_meaningful, filled))
 

@@ -103,7 +103,7 @@ vestiging opmerking opmerkingen functie medewerker kostenplaats kenmerk rentedat
 funktion eintritt département établissement poste salarié departamento empleado puesto reparto filial sede dział oddział
 uwagi avdelning avdeling beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum
 bokföringsdag land pays país paese kraj ort stadt ville ciudad città produkt produit producto prodotto projekt
-projet proyecto händler commerçant comercio kommentti
+projet proyecto händler commerçant comercio kommentti ni nino ssn social security national passport
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""
@@ -139,7 +139,7 @@ _UNSETTLED_WORDS: Final = _parse_words("""
 pending queued inflight scheduled draft expired unpaid hold held reserved auth authorization authorisation authorized
 authorised vorgemerkt ausstehend entwurf attente pendiente
 """)
-_NEGATIONS: Final = _parse_words("not don dont never nicht pas niet non")
+NEGATIONS: Final = _parse_words("no not don dont never nicht pas niet non")
 _CLAUSE_FILLERS: Final = STATUS_FILLERS | _parse_words("do t be yet already please bereits ne en umsatz")
 MEASURE_WORDS: Final = _parse_words("""
 currency ccy cur curr währung waehrung devise moneda divisa moeda munt waluta měna unit units einheit unité unidad scale
@@ -214,7 +214,8 @@ contractor full part time permanent payment transfer direct deposit gehalt lohn 
 _DOUBTFUL_STATUSES: Final = {
     kind: (EXCEPTION_WORDS | _UNSETTLED_WORDS) - REFUND_WORDS - harmless for kind, harmless in HARMLESS_STATUSES.items()
 }
-_DOUBTFUL_STATUSES[RowKind.PAYROLL] = _DOUBTFUL_STATUSES[RowKind.PAYROLL] - {"unpaid"} | {"paid", "bezahlt"}
+_DOUBTFUL_STATUSES[RowKind.PAYROLL] = _DOUBTFUL_STATUSES[RowKind.PAYROLL] - {"unpaid"} | {"paid", "bezahlt", "stop"}
+_PROHIBITION: Final = re.compile(r"(?i)\b(?:do not|don['’]?t|no payment)\b")
 _CLAUSE_END: Final = re.compile(r"(?i)[,;:.!()\[\]/|]|\s(?:[-–—]+|until|because|by)\s")
 
 
@@ -233,10 +234,15 @@ def states_status(text: str, kind: RowKind) -> bool:
 
 
 def denies_status(text: str, kind: RowKind) -> bool:
-    """Return whether a negation precedes a harmless status, as in `Do not pay this month` and `Not yet approved`."""
+    """Return whether a negation precedes a harmless status, as in `Do not pay this month` and `Not yet approved`.
+
+    In a payroll, any prohibition counts, because the payments are still to be made.
+    """
+    if kind is RowKind.PAYROLL and _PROHIBITION.search(text):
+        return True
     statuses = HARMLESS_STATUSES[kind] | {"paid"}
     pairs = (pair for words in _split_clauses(text) for pair in pairwise(words))
-    return any(first in _NEGATIONS and second in statuses for first, second in pairs)
+    return any(first in NEGATIONS and second in statuses for first, second in pairs)
 
 
 def _split_clauses(text: str) -> list[list[str]]:
