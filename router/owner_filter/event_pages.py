@@ -1,7 +1,8 @@
 """Holds a group's events with the owners of their accounts, and cuts the response for one filter by owner from them."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -27,6 +28,8 @@ from postingengine.wire.events import view_answer
 RESPONSE_EVENTS_MAX: Final = 8190
 LOOKUP_TIMEOUT_S: Final = 5.0
 LOOKUP_PAUSE_S: Final = 0.2
+TURN_WAIT_S_MAX: Final = 2.0
+"""The longest wait for other lookups, which may need an unavailable group."""
 DETAIL_FIELDS: Final = tuple(
     field.name
     for field in SubscribeResponse.DESCRIPTOR.fields
@@ -91,8 +94,12 @@ class EventPage:
         """The cursor after the page."""
         return self._last.next[0]
 
-    async def look_up_owners(self, directory: OwnerDirectory) -> None:
-        """Find the owners of all accounts. Wait while a group is unavailable, because a skip would leave a gap."""
+    async def look_up_owners(self, directory: OwnerDirectory, turn: asyncio.Lock | None = None) -> None:
+        """Find the owners of all accounts. Wait while a group is unavailable, because a skip would leave a gap.
+
+        Pages with the same `turn` read uncached accounts one page at a time. After a router's restart, the streams of
+        all tenants need the same accounts, and the first read then serves them all.
+        """
         keys, start, missing_items, missing_ids = np.empty(2 * len(self.rows), np.uint64), 0, [], []
         for part in self._parts:
             if start:
@@ -105,7 +112,8 @@ class EventPage:
             missing_ids.append(ids[items])
             start = end
         self._parts = []
-        keys[np.concatenate(missing_items)] = await _wait_for_keys(directory, np.concatenate(missing_ids))
+        ids = np.concatenate(missing_ids)
+        keys[np.concatenate(missing_items)] = await _wait_for_keys(directory, ids, turn or asyncio.Lock())
         self._index = _build_index(keys)
 
     def select(self, owners: Keys, position: int = 0) -> Selection:
@@ -184,11 +192,26 @@ def _list_accounts(rows: Words) -> Words:
     return accounts.reshape(-1, 2)
 
 
-async def _wait_for_keys(directory: OwnerDirectory, ids: Words) -> Keys:
+@asynccontextmanager
+async def _take_turn(turn: asyncio.Lock) -> AsyncIterator[None]:
+    """Hold `turn`, or continue without it after `TURN_WAIT_S_MAX`."""
+    is_held = False
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TURN_WAIT_S_MAX):
+                is_held = await turn.acquire()
+        yield
+    finally:
+        if is_held:
+            turn.release()
+
+
+async def _wait_for_keys(directory: OwnerDirectory, ids: Words, turn: asyncio.Lock) -> Keys:
     """Return the keys of accounts. Retry the failed reads until they succeed."""
     keys, items, loop = np.zeros(len(ids), np.uint64), np.arange(len(ids)), asyncio.get_running_loop()
     while len(items):
-        keys[items], faults = await directory.look_up(ids, loop.time() + LOOKUP_TIMEOUT_S)
+        async with _take_turn(turn):
+            keys[items], faults = await directory.look_up(ids, loop.time() + LOOKUP_TIMEOUT_S)
         if not faults:
             break
         is_failed = np.isin(ids.view("S16").reshape(-1), np.array(list(faults), "S16"))

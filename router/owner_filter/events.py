@@ -38,7 +38,7 @@ from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER, GroupClie
 from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest
+from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.group_events import CLOCK_SKEW_NS, GroupEventStream
 from router.owner_filter.event_pages import EventPage, Selection
 from router.reading.fan_out import gather_or_cancel
@@ -84,6 +84,8 @@ class SharedFeed:
         self.stream_count = 0
         self.positions: dict[object, int] = {}
         """The journal position of each stream that takes its events from this feed."""
+        self.lookup_turn = asyncio.Lock()
+        """Held by a stream that reads alone while it reads the owners of accounts."""
         self.task: asyncio.Task[None] | None = None
         self._pages, self._published_s, self._published = deque[_KeptPage](), -math.inf, asyncio.Event()
         self._unpublished, self._unpublished_bytes, self._turn = list[bytes](), 0, asyncio.Lock()
@@ -124,7 +126,12 @@ class SharedFeed:
         source = GroupEventStream(self._client, self._request, _FEED_CALLER)
         try:
             await source.begin()
-            await gather_or_cancel(self._publish((source.cursor or GroupPosition()).position), self._receive(source))
+            cursor = source.cursor or GroupPosition()
+            # An empty first page lets the streams join at once. Otherwise each would read the first events alone.
+            first_response = SubscribeResponse(group=source.group, next=[cursor], entries=self._request.entries)
+            self._unpublished.append(first_response.SerializeToString())
+            self._has_responses.set()
+            await gather_or_cancel(self._publish(cursor.position), self._receive(source))
         except CallFailed as error:  # Each stream then reads alone, and gets the fault if it concerns that stream.
             LOG.debug("the shared feed of group %d has ended: %s", self._client.group, error)
         finally:
@@ -250,7 +257,7 @@ class OwnerEventStream(GroupEventStream):
             self._from_ns = self._request.from_time if cursor is None else 0 if cursor.position else cursor.time
         self._unfiltered_from = cursor
         try:
-            await page.look_up_owners(self._directory)
+            await page.look_up_owners(self._directory, self._feed.lookup_turn)
         finally:
             self._unfiltered_from = None
         selection = page.select(self._owners)
