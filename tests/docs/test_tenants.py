@@ -1,15 +1,18 @@
 """Runs the recipe for tenants, and then the commands and the other recipes as one of its tenants."""
 
 import json
+import random
 import re
 import shlex
 import ssl
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from uuid import UUID
 
 import click
 import httpx
@@ -20,7 +23,8 @@ import postingengine
 from cli.main import posting_engine
 from engine.config import load_config
 from engine.rpc.security.certificates import client_name
-from postingengine import Account, AccountFlag, Client, Flag
+from postingengine import Account, AccountFlag, Client, Flag, Transfer, as_id
+from postingengine.testing import executable
 from tests.support.manual.example_cluster import COMMAND_S_MAX, ExampleCluster
 from tests.support.manual.examples import Example, read_examples, run_examples
 from tests.support.manual.shell import run_line
@@ -28,6 +32,7 @@ from tests.support.paths import ROOT
 from tests.support.security.secure_cluster import shown_by
 from tests.support.servers.nats_server import NatsServer
 from tests.support.servers.postgres_server import postgres_server
+from tests.support.servers.webhook_receiver import receiving
 
 pytestmark = pytest.mark.long
 
@@ -256,6 +261,63 @@ def test_a_tenants_brokers_receive_its_events_and_no_others(cluster: TenantClust
     cluster.require("subscriptions forget nats", "BOLT")
     listed = cluster.require("subscriptions list", "BOLT")
     assert "kafka" in listed and "nats" not in listed and cluster.count_denials() == denials
+
+
+def test_one_webhook_relay_follows_a_large_tenant_while_it_opens_accounts_and_a_group_is_added(tmp_path: Path) -> None:
+    cluster, rng, expected = TenantCluster(tmp_path), random.Random(1), list[bytes]()
+    with ExitStack() as stack:
+        stack.callback(cluster.stop)
+        cluster.start()
+        cluster.follow_recipe(only_roles=True)
+        bank, tenant = (
+            stack.enter_context(Client(cluster.address, timeout_s=COMMAND_S_MAX, **cluster.find_client_options(caller)))
+            for caller in ("operator", "acme")
+        )
+
+        def open_accounts(client: Client, owner: str, count: int) -> list[bytes]:
+            flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS if client is tenant else AccountFlag(0)
+            accounts = [Account(rng.randbytes(16), "EUR", flags=flags, owner=owner) for _ in range(count)]
+            assert not any(result.refused for result in client.create_accounts(accounts).results())
+            return [as_id(account.id) for account in accounts]
+
+        def open_and_pay() -> None:
+            wallets.extend(opened := open_accounts(tenant, "acme", 10))
+            payees = opened + rng.sample(wallets, 40)
+            deposits = [Transfer(rng.choice(foreign), payee, 5, "EUR") for payee in payees]
+            payments = [Transfer(payee, rng.choice(wallets[:1000]), 2, "EUR") for payee in opened]
+            others = [Transfer(*rng.sample(foreign, 2), 1, "EUR") for _ in range(50)]
+            for client, transfers in ((bank, deposits + others), (tenant, payments)):
+                assert all(result.posted for result in client.post_batch(transfers).results())
+            expected.extend(opened + [as_id(transfer.id) for transfer in deposits + payments])
+
+        def start(line: str) -> subprocess.Popen[bytes]:
+            process = subprocess.Popen([executable(), *shlex.split(line)], cwd=tmp_path, env=cluster.environment)
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+            return process
+
+        wallets = [account for _ in range(20) for account in open_accounts(tenant, "acme", 5000)]
+        foreign = open_accounts(bank, "bolt", 20) + open_accounts(bank, "", 20)
+        receiver = stack.enter_context(receiving(tmp_path / "webhook.secret"))
+        relay = start(f"relay webhook {receiver.url} --from {datetime.now(UTC).isoformat()} {VARIABLES['ACME']}")
+
+        def pay_and_wait_for_events() -> None:
+            open_and_pay()
+            deadline_s = time.monotonic() + COMMAND_S_MAX
+            while not set(expected) <= {UUID(event["subject"]).bytes for event in [*receiver.taken]}:
+                assert relay.poll() is None and time.monotonic() < deadline_s
+                time.sleep(0.1)
+
+        pay_and_wait_for_events()
+        adding = start("groups add --wait")
+        while adding.poll() is None:
+            open_and_pay()
+            time.sleep(0.5)
+        assert adding.returncode == 0
+        pay_and_wait_for_events()
+    subjects = {event["id"]: UUID(event["subject"]).bytes for event in receiver.taken}
+    assert sorted(subjects.values()) == sorted(expected)
+    assert {event_id.split("-")[1] for event_id in subjects} == {"0", "1", "2"}
 
 
 @pytest.fixture
