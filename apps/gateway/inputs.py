@@ -257,7 +257,14 @@ class DependentTransfer(TransferInput, kw_only=True):
     """The original's ledger."""
 
 
-class NewCommit(DependentTransfer, kw_only=True):
+class ConditionalDependent(DependentTransfer, kw_only=True):
+    """The fields of a commit, release or reversal. An adjustment has no conditions, because it cannot be in a chain."""
+
+    conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
+    """The balances that the request requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
+
+
+class NewCommit(ConditionalDependent, kw_only=True):
     """A request to move all or part of the money that a hold reserves."""
 
     amount: AmountOrAll | UnsetType | None = UNSET
@@ -266,7 +273,7 @@ class NewCommit(DependentTransfer, kw_only=True):
     """Keep the remaining amount reserved for further commits, instead of releasing it."""
 
 
-class NewRelease(DependentTransfer, kw_only=True):
+class NewRelease(ConditionalDependent, kw_only=True):
     """A request to end a hold without moving its remaining amount."""
 
 
@@ -279,7 +286,7 @@ class NewAdjustment(DependentTransfer, kw_only=True):
     """Seconds from this adjustment until the hold expires. 0 keeps the current expiry."""
 
 
-class NewReversal(DependentTransfer, kw_only=True):
+class NewReversal(ConditionalDependent, kw_only=True):
     """A request to move all or part of a transfer back."""
 
     offered_flags = _REVERSAL_FLAGS

@@ -178,7 +178,7 @@ async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
     posting = prepare_posting(
         id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest
     )
-    return await _post(call, posting)
+    return await _post(call, posting, body.conditions)
 
 
 async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
@@ -187,7 +187,8 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
     The remaining amount becomes available again.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    return await _post(call, prepare_posting(id, Kind.RELEASE, parties, body, None, original=call.path_id))
+    posting = prepare_posting(id, Kind.RELEASE, parties, body, None, original=call.path_id)
+    return await _post(call, posting, body.conditions)
 
 
 async def adjust_hold(call: Call, body: inputs.NewAdjustment) -> outputs.Receipt:
@@ -210,7 +211,8 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
     sources or parts is rejected, unless `debit` and `credit` select its first leg. Use `/refunds` for all legs.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
-    return await _post(call, prepare_posting(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
+    posting = prepare_posting(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id)
+    return await _post(call, posting, body.conditions)
 
 
 async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainReceipt:

@@ -324,6 +324,11 @@ def test_http_refusal_names_the_condition_that_is_not_met(books: Books) -> None:
     books.post("/v1/transfers", books.payment("paid", "1", conditions=[unmet]), 409)
     books.post("/v1/transfers", books.payment("paid", "1"), 409)
     assert books.balances() == ("99.00", "99.00")
+    books.post("/v1/holds", books.payment("hold", "2"))
+    hold, paid = f"/v1/holds/{books.id('hold')}", f"/v1/transfers/{books.id('paid')}"
+    for index, path in enumerate((f"{hold}/commit", f"{hold}/release", f"{paid}/reversals")):
+        assert books.post(path, {"id": books.id(f"no{index}"), "conditions": [unmet]}, 422)["field"] == "conditions[0]"
+    assert books.balances() == ("99.00", "97.00")
 
 
 def test_http_retry_of_a_modified_split_payment_or_refund_conflicts_and_names_the_field(books: Books) -> None:
