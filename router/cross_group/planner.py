@@ -403,9 +403,8 @@ def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
 
 ENTANGLED_AMOUNTS: Final = invalid(
     PlanFault.BALANCING_IN_CHAIN,
-    "nothing was posted, because no single group can compute the amounts of this chain's balancing legs: they depend "
-    "on more than one group, or on several buckets of a split account; split the chain, or see the manual's page on "
-    "transfers for the chains that can span groups",
+    "no single group can compute the amounts of this chain's balancing legs, because they depend on more than one "
+    "group, or on several buckets of a split account; give the balanced accounts one placement key, or split the chain",
 )
 PLAN_FAULT_MESSAGES: Final[Mapping[PlanFault, str]] = {
     PlanFault.CHAIN_TOO_LONG: "the chain has too many legs; split it into shorter chains",
