@@ -80,8 +80,8 @@ class ChainRouting(IntEnum):
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The replicated settings of a cluster.
 
-    Every group logs its own copy. The `changes` field differs between the copies, because it holds positions in that
-    group's journal.
+    Every group logs its own copy. The fields `changes` and `tested_codes` differ between the copies, because they
+    describe that group's journal.
     """
 
     cluster_id: str
@@ -112,6 +112,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     chain_routing: ChainRouting = ChainRouting.OFF
     """Whether chains run on the buckets of split accounts. It only advances."""
     books: Books = Books()
+    tested_codes: tuple[int, ...] = ()
+    """The codes of this group's accounts that conditions have tested, in ascending order. No ledger rule reads them."""
 
 
 def encode_settings(settings: Settings) -> bytes:
@@ -127,6 +129,7 @@ def encode_settings(settings: Settings) -> bytes:
         "unique_ids": False,
         "chain_routing": ChainRouting.OFF,
         "books": Books(),
+        "tested_codes": (),
     }
     for name, default in defaults.items():
         if fields[name] == default:

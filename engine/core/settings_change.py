@@ -186,6 +186,12 @@ class AdvanceChainRouting(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     stage: ChainRouting
 
 
+class AddTestedCodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="add tested codes"):
+    """A logged change that extends `Settings.tested_codes`. It needs log record version 22."""
+
+    codes: tuple[int, ...]
+
+
 class MoveSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
     """A logged change that moves slots and their accounts to a new group (`engine.core.reshard_history`)."""
 
@@ -257,6 +263,7 @@ SettingsChange: TypeAlias = (
     | SuspendDeadlines
     | SetChart
     | SetPeriodLock
+    | AddTestedCodes
 )
 
 
@@ -307,6 +314,9 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
             new_settings = msgspec.structs.replace(new_settings, placement_hash=KEYED_HASH_VERSION)
     elif isinstance(change, RequireUniqueIds):
         new_settings = msgspec.structs.replace(settings, unique_ids=True)
+    elif isinstance(change, AddTestedCodes):
+        tested_codes = tuple(sorted({*settings.tested_codes, *change.codes}))
+        new_settings = msgspec.structs.replace(settings, tested_codes=tested_codes)
     else:
         new_settings = _apply_ledger_or_role_change(settings, change)
     return None if new_settings == settings or check_change(settings, new_settings) is not None else new_settings
@@ -381,6 +391,7 @@ def describe_settings(settings: Settings) -> dict[str, str]:
         **describe_roles(settings.roles),
         **describe_days(settings.days),
         **describe_books(settings.books),
+        **{f"conditions on code {code}": "in use" for code in settings.tested_codes},
         **({"unique_ids": "on"} if settings.unique_ids else {}),
         **({"chain_routing": settings.chain_routing.name.lower()} if settings.chain_routing else {}),
     }

@@ -29,6 +29,7 @@ from engine.service.replica_core import ReplicaCore
 from engine.service.replica_identity import ReplicaIdentity
 from engine.service.split.bucket_scanner import BucketScanner
 from engine.service.split.hot_accounts.statistics import HotAccountStatistics
+from engine.service.split.hot_accounts.tested_codes import TestedCodes
 from engine.service.split.recall.recalls import Recalls
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.submission import (
@@ -87,11 +88,14 @@ class Replica(ReplicaCore):
         )
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
+        self._tested_codes = TestedCodes(self)
+        machine.on_rows.append(self._tested_codes.record_rows)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts,
             lambda: machine.ledger_state,
             lambda: self.is_leader,
             groups=len(place.config.groups),
+            list_tested_codes=self._tested_codes.list_codes,
         )
         machine.on_rows.append(self.hot_accounts.record_rows)
         self.repeats = RetryLog(machine.store.folder.parent)
@@ -123,6 +127,7 @@ class Replica(ReplicaCore):
         self.recalls.check_debts()
         self.annotation_copier.check()
         self.clock_exchange.check()
+        self._tested_codes.check()
 
     def _deliver(self, log_index: int, term: int, record: bytes | memoryview) -> None:
         if self.before_first_record is not None:

@@ -17,6 +17,7 @@ import grpc
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.group_client import GroupClient
+from engine.rpc.messages.split_advice import withdraw_advice_for_tested_codes
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
@@ -185,6 +186,7 @@ class ClusterStatusReader:
                 response.groups.extend(messages.ReportHeatResponse.FromString(result).groups)
             else:
                 response.groups.add(group=group, fault=faults.fault_to_status(result))
+        withdraw_advice_for_tested_codes(response.groups)
         return response
 
     async def report_day(self, request: ReportDayRequest, caller: CallerContext) -> ReportDayResponse:

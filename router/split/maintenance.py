@@ -14,7 +14,8 @@ import numpy as np
 from engine.config import HotAccountsPolicy
 from engine.core.split.bucket_digests import SECTIONS, find_differing_sections, find_sections, hash_buckets
 from engine.rpc.faults import CallFailed, Reason
-from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
+from engine.rpc.messages.split_advice import withdraw_advice_for_tested_codes
+from postingengine.v1.admin_service_pb2 import GroupHeat, HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
 from router.split.buckets import BUCKETS_PER_REQUEST_MAX, CALLER, BucketManager
 from router.split.splitting import AccountSplitter
@@ -193,16 +194,12 @@ class SplitMaintenance:
 
     async def _fetch_split_advice(self) -> Sequence[HotAccount]:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
-        advised_accounts = list[HotAccount]()
+        reports = list[GroupHeat]()
         for group in self._directory.groups:
             query = ReportHeatRequest(groups=[group], accounts_per_group=ADVISED_ACCOUNTS_MAX, only_unsplit=True)
             request, client = query.SerializeToString(), self._directory.client(group)
-            response = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
-            advised_accounts += [
-                candidate
-                for group_report in response.groups
-                for candidate in group_report.accounts
-                if candidate.split_advised
-            ]
+            reports += ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER)).groups
+        withdraw_advice_for_tested_codes(reports)
+        advised_accounts = (account for report in reports for account in report.accounts if account.split_advised)
         distinct_accounts = {candidate.account: candidate for candidate in advised_accounts}.values()
         return sorted(distinct_accounts, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))

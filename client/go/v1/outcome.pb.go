@@ -119,7 +119,8 @@ const (
 	Outcome_OUTCOME_CREDITS_BLOCKED Outcome = 79
 	// This leg is a condition, and the balance of its account does not meet it.
 	Outcome_OUTCOME_CONDITION_FAILED Outcome = 80
-	// This leg is a condition on a split account, whose balance no single group knows.
+	// This leg is a condition on a split account, whose balance no single group knows. To bound that balance,
+	// use a balance limit or a balancing leg instead.
 	Outcome_OUTCOME_CONDITION_ON_SPLIT_ACCOUNT Outcome = 81
 	// The original reservation or transfer, named by `followed`, does not exist or was refused.
 	Outcome_OUTCOME_FOLLOWED_MISSING Outcome = 100

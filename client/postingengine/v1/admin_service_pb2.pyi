@@ -560,7 +560,7 @@ class ReportHeatRequest(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[int]] = ..., accounts_per_group: _Optional[int] = ..., return_partial_success: _Optional[bool] = ..., only_unsplit: _Optional[bool] = ...) -> None: ...
 
 class HotAccount(_message.Message):
-    __slots__ = ("account", "debits", "credits", "crossing", "missed_max", "share_percent", "transfers_per_s", "split_advised", "reason")
+    __slots__ = ("account", "debits", "credits", "crossing", "missed_max", "share_percent", "transfers_per_s", "split_advised", "reason", "code")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     DEBITS_FIELD_NUMBER: _ClassVar[int]
     CREDITS_FIELD_NUMBER: _ClassVar[int]
@@ -570,6 +570,7 @@ class HotAccount(_message.Message):
     TRANSFERS_PER_S_FIELD_NUMBER: _ClassVar[int]
     SPLIT_ADVISED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     debits: int
     credits: int
@@ -579,10 +580,11 @@ class HotAccount(_message.Message):
     transfers_per_s: int
     split_advised: bool
     reason: str
-    def __init__(self, account: _Optional[bytes] = ..., debits: _Optional[int] = ..., credits: _Optional[int] = ..., crossing: _Optional[int] = ..., missed_max: _Optional[int] = ..., share_percent: _Optional[int] = ..., transfers_per_s: _Optional[int] = ..., split_advised: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+    code: int
+    def __init__(self, account: _Optional[bytes] = ..., debits: _Optional[int] = ..., credits: _Optional[int] = ..., crossing: _Optional[int] = ..., missed_max: _Optional[int] = ..., share_percent: _Optional[int] = ..., transfers_per_s: _Optional[int] = ..., split_advised: _Optional[bool] = ..., reason: _Optional[str] = ..., code: _Optional[int] = ...) -> None: ...
 
 class GroupHeat(_message.Message):
-    __slots__ = ("group", "replica", "window_ns", "transfers", "crossing", "accounts", "fault")
+    __slots__ = ("group", "replica", "window_ns", "transfers", "crossing", "accounts", "fault", "tested_codes")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     WINDOW_NS_FIELD_NUMBER: _ClassVar[int]
@@ -590,6 +592,7 @@ class GroupHeat(_message.Message):
     CROSSING_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
+    TESTED_CODES_FIELD_NUMBER: _ClassVar[int]
     group: int
     replica: str
     window_ns: int
@@ -597,7 +600,8 @@ class GroupHeat(_message.Message):
     crossing: int
     accounts: _containers.RepeatedCompositeFieldContainer[HotAccount]
     fault: _status_pb2.Status
-    def __init__(self, group: _Optional[int] = ..., replica: _Optional[str] = ..., window_ns: _Optional[int] = ..., transfers: _Optional[int] = ..., crossing: _Optional[int] = ..., accounts: _Optional[_Iterable[_Union[HotAccount, _Mapping]]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
+    tested_codes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, group: _Optional[int] = ..., replica: _Optional[str] = ..., window_ns: _Optional[int] = ..., transfers: _Optional[int] = ..., crossing: _Optional[int] = ..., accounts: _Optional[_Iterable[_Union[HotAccount, _Mapping]]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., tested_codes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportHeatResponse(_message.Message):
     __slots__ = ("groups", "unreachable")

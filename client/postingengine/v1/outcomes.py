@@ -98,7 +98,7 @@ class Outcome(IntEnum):
     CONDITION_FAILED = 80
     """This leg is a condition, and the balance of its account does not meet it."""
     CONDITION_ON_SPLIT_ACCOUNT = 81
-    """This leg is a condition on a split account, whose balance no single group knows."""
+    """This leg is a condition on a split account, whose balance no single group knows. To bound that balance, use a balance limit or a balancing leg instead."""
     FOLLOWED_MISSING = 100
     """The original reservation or transfer, named by `followed`, does not exist or was refused."""
     FOLLOWED_OF_WRONG_KIND = 101

@@ -40,7 +40,7 @@ from engine.service.reading.settings import read_settings
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.resharding.placement_reports import add_pinned_accounts
-from engine.service.split.hot_accounts.statistics import ActivityWindow, SplitAdvice
+from engine.service.split.hot_accounts.statistics import HotAccountReport, SplitAdvice
 from engine.service.subscriptions.cursors import select_listed_cursors
 from engine.settings.books import BookChanges
 from engine.settings.chain_routing import ChainRoutingChange
@@ -137,13 +137,14 @@ async def report_hot_accounts(replica: Replica, request: ReportHeatRequest, dead
         window_ns=window.length_ns,
         transfers=window.transfers,
         crossing=window.cross_group,
-        accounts=[_build_hot_account(advice, window) for advice in report.advice],
+        accounts=[_build_hot_account(advice, report) for advice in report.advice],
+        tested_codes=report.tested_codes,
     )
     return ReportHeatResponse(groups=[group_report])
 
 
-def _build_hot_account(advice: SplitAdvice, window: ActivityWindow) -> HotAccount:
-    activity = advice.activity
+def _build_hot_account(advice: SplitAdvice, report: HotAccountReport) -> HotAccount:
+    activity, window = advice.activity, report.window
     return HotAccount(
         account=activity.account,
         debits=activity.debits,
@@ -154,6 +155,7 @@ def _build_hot_account(advice: SplitAdvice, window: ActivityWindow) -> HotAccoun
         transfers_per_s=window.per_s(activity.entries),
         split_advised=advice.split,
         reason=advice.reason,
+        code=report.codes.get(activity.account, 0),
     )
 
 

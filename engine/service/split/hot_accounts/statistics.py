@@ -5,7 +5,7 @@ They are updated and read on the apply thread.
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -16,6 +16,7 @@ from engine.core.accounts.controls import has_controls
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import is_internal_id
+from engine.rpc.messages.split_advice import SPLIT_OBJECTION
 from engine.service.split.hot_accounts.sketch import COUNTERS_MAX, MANY_COUNTERS_MAX, AccountActivity, HeavyHitterSketch
 
 # Measurement windows.
@@ -80,6 +81,8 @@ def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
 BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 HAS_HAD_LIMITS: Final = 1 << 16
 """A bit above all account flags, for an account that has had velocity limits, which a split would rule out."""
+HAS_TESTED_CODE: Final = 1 << 17
+"""A further bit, for an account whose code conditions test (`engine.service.split.hot_accounts.tested_codes`)."""
 ONE_SIDED_SAMPLES_MIN: Final = 24
 OTHER_SIDE_DIVISOR: Final = 12
 """Traffic is one-sided if at most a twelfth goes the other way. Even traffic passes once in about 50,000 streaks."""
@@ -128,8 +131,8 @@ def advise(
 ) -> tuple[SplitAdvice, ...]:
     """Return a split recommendation for each account in the window.
 
-    `streaks` includes this window. `flags` gives each account's `AccountFlag` bits and `HAS_HAD_LIMITS`. `groups` is
-    the number of groups in the cluster.
+    `streaks` includes this window. `flags` gives each account's `AccountFlag` bits, `HAS_HAD_LIMITS` and
+    `HAS_TESTED_CODE`. `groups` is the number of groups in the cluster.
     """
     recommendations, split_count = list[SplitAdvice](), 0
     for activity in window.accounts:
@@ -189,7 +192,11 @@ def _reason_single_group(groups: int) -> str | None:
 def _reason_not_splittable(account: bytes, flags: int) -> str | None:
     if is_internal_id(account):
         return "it is a system account, which moves money between the buckets of a split account"
-    return "it is split already" if flags & AccountFlag.BUCKET else None
+    if flags & AccountFlag.BUCKET:
+        return "it is split already"
+    if flags & HAS_TESTED_CODE:
+        return SPLIT_OBJECTION
+    return None
 
 
 def _reason_too_recent(windows: int, policy: HotAccountsConfig) -> str | None:
@@ -232,6 +239,10 @@ class HotAccountReport(NamedTuple):
     window: ActivityWindow
     advice: tuple[SplitAdvice, ...]
     """Whether to split each of the busiest accounts, in the order of `window.accounts`."""
+    codes: Mapping[bytes, int]
+    """The code of each of those accounts that exists."""
+    tested_codes: list[int]
+    """The codes that conditions have tested in this group, in ascending order."""
 
 
 class HotAccountStatistics:
@@ -244,6 +255,7 @@ class HotAccountStatistics:
         is_leader: Callable[[], bool],
         *,
         groups: int,
+        list_tested_codes: Callable[[], Collection[int]] = tuple,
         clock_ns: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         """Create idle statistics.
@@ -252,7 +264,7 @@ class HotAccountStatistics:
         groups in the cluster.
         """
         self.policy, self._ledger_state, self._is_leader, self.groups = policy, ledger_state, is_leader, groups
-        self._clock_ns = clock_ns
+        self._list_tested_codes, self._clock_ns = list_tested_codes, clock_ns
         self._sketch = self._create_sketch()
         self._buffered: list[Words] = []
         self._buffered_rows = 0
@@ -283,14 +295,15 @@ class HotAccountStatistics:
         With `only_unsplit`, one-sided accounts overtake all but the hottest, so that busy customers cannot hide them.
         """
         window = (self._update_window() and self._last_window) or self._current_window()
-        flags = self._read_account_flags(window)
+        tested_codes = sorted(self._list_tested_codes())
+        flags, codes = self._read_flags_and_codes(window, tested_codes)
         omitted_flags = int(AccountFlag.BUCKET) if only_unsplit else 0
         accounts = tuple(activity for activity in window.accounts if not flags.get(activity.account, 0) & omitted_flags)
         if only_unsplit:
 
             def is_proven(account: bytes) -> bool:
-                streak = self._streaks.get(account)
-                return streak is not None and _is_one_sided(streak, flags.get(account, 0))
+                streak, bits = self._streaks.get(account), flags.get(account, 0)
+                return streak is not None and not bits & HAS_TESTED_CODE and _is_one_sided(streak, bits)
 
             head, tail = accounts[:HOT_ACCOUNTS_MAX], accounts[HOT_ACCOUNTS_MAX:]
             accounts = (*head, *sorted(tail, key=lambda activity: not is_proven(activity.account)))
@@ -298,6 +311,8 @@ class HotAccountStatistics:
         return HotAccountReport(
             reported_window,
             advise(reported_window, self._streaks, flags, self.groups, self.policy),
+            codes,
+            tested_codes,
         )
 
     def _update_window(self) -> bool:
@@ -344,10 +359,14 @@ class HotAccountStatistics:
         self._flush_buffer()
         return read_window(self._sketch, self._clock_ns() - start_ns)
 
-    def _read_account_flags(self, window: ActivityWindow) -> dict[bytes, int]:
+    def _read_flags_and_codes(
+        self, window: ActivityWindow, tested_codes: list[int]
+    ) -> tuple[dict[bytes, int], dict[bytes, int]]:
         ledger_state = self._ledger_state()
         ids = np.frombuffer(bytearray().join(activity.account for activity in window.accounts), np.uint64)
         rows = ledger_state.find_accounts(ids.reshape(-1, 2))
         accounts = ledger_state.account_rows()[rows[rows >= 0]].view(ACCOUNT_DTYPE).ravel()
         flags = accounts["flags"].astype(np.int64) | np.where(accounts["partner"], HAS_HAD_LIMITS, 0)
-        return dict(zip(accounts["id"].tolist(), flags.tolist(), strict=True))
+        flags |= np.where(np.isin(accounts["code"], tested_codes), HAS_TESTED_CODE, 0)
+        found_ids, codes = accounts["id"].tolist(), accounts["code"].tolist()
+        return dict(zip(found_ids, flags.tolist(), strict=True)), dict(zip(found_ids, codes, strict=True))

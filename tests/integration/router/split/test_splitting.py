@@ -27,16 +27,16 @@ from engine.rpc.cross_group.steps import StepRequestOptions, send_steps
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.groups.group_client import SEARCHES_ORIGINALS
 from operations.common.values import id_text
-from postingengine import AsyncClient
+from postingengine import AsyncClient, Condition, Transfer, with_conditions
 from postingengine.v1.account_pb2 import AccountFlag
-from postingengine.v1.admin_service_pb2 import SplitAccountResponse
+from postingengine.v1.admin_service_pb2 import ReadSettingsRequest, SplitAccountResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
 from router.directory import ClusterDirectory
 from router.split import maintenance
 from router.split.buckets import CALLER, MAKE_BUCKETS
 from tests.support.clusters.metrics_scrape import figures
 from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups, until
-from tests.support.clusters.running_node import running_node
+from tests.support.clusters.running_node import Node, channel_to, running_node
 
 LIMITED = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 NEVER_MS = 10**9
@@ -133,6 +133,44 @@ async def test_merchants_far_below_the_thresholds_of_a_hot_account_are_split_aut
         loading.cancel()
         await asyncio.gather(loading, return_exceptions=True)
         assert {split.account for split in cluster.buckets.map.splits} == set(merchants)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("payee_group", "tested_group"), [(0, 0), (1, 0), (1, 1)])
+async def test_policy_splits_no_account_whose_code_a_condition_tested_before_a_restart(
+    tmp_path: Path, payee_group: int, tested_group: int
+) -> None:
+    policy = HotAccountsConfig(policy=HotAccountsPolicy.AUTOMATIC, window_s=1, windows_min=1)
+    config = msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)
+
+    async def pay_out(merchant: bytes) -> list[str]:
+        async with AsyncClient(config.routers[0].grpc) as client:
+            legs = with_conditions([Condition(merchant, at_least=-1)], [Transfer(merchant, bank, 1, 1)])
+            return [result.outcome.name for result in await client.post_chain(legs)]
+
+    async with running(config) as cluster:
+        (untested, fees), customers = cluster.accounts(0, 2), cluster.accounts(1, 30)
+        tested, bank = cluster.accounts(tested_group, 35)[-1], cluster.accounts(payee_group, 40)[-1]
+        await cluster.node.make_accounts(tested, untested, code=210)
+        await cluster.node.make_accounts(bank, fees)
+        await cluster.node.make_accounts(*customers, flags=[LIMITED])  # The limit keeps the policy from splitting them.
+        assert await pay_out(tested) == ["POSTED"] * 2
+        address = config.groups[tested_group].replicas[0].grpc
+        async with asyncio.timeout(CALL_S), channel_to(address) as channel:
+            admin = Node(address, channel).admin
+            while "conditions on code 210" not in str(await admin.ReadSettings(ReadSettingsRequest())):
+                await asyncio.sleep(0.1)
+    async with running(config) as cluster:
+        assert set(await cluster.post(*(cluster.pay(bank, customer, MONEY) for customer in customers))) == {POSTED}
+        loading = asyncio.create_task(
+            pay_fees(cluster, {untested: 30, fees: 20} | ({} if tested_group else {tested: 30}), customers)
+        )
+        await until(lambda: fees in cluster.buckets.map, "the least busy account is split")
+        advice = await cluster.command("hot", "--json")
+        loading.cancel()
+        await asyncio.gather(loading, return_exceptions=True)
+        assert "leave it: conditions test accounts with its code" in advice
+        assert await pay_out(tested) + await pay_out(untested) == ["POSTED"] * 4
 
 
 @pytest.mark.long
