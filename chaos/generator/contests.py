@@ -10,6 +10,7 @@ from enum import StrEnum, auto
 from typing import Final, NamedTuple
 
 from chaos.generator.features import Feature, FeatureSet
+from chaos.generator.locks import draw_lock
 from chaos.generator.operations import (
     Accounts,
     Act,
@@ -31,7 +32,7 @@ from chaos.generator.operations import (
     legs_of,
 )
 from chaos.generator.transfers import METADATA, AccountSet, LedgerEstimate, TransferGenerator
-from postingengine import Flag, Kind
+from postingengine import Condition, Flag, Kind
 
 WALLET_TOTALS: Final = Totals(label="Wallets:*")
 BALANCE_MAXIMA: Final = (8, 12, 15)
@@ -96,6 +97,7 @@ class ContestGenerator:
             if Feature.SPLITS in self._features
             else []
         )
+        transfers.tested = [name for name in transfers.hot if name not in self._split_names] or transfers.plain
         homes = *rng.sample(range(self._groups), 2), rng.randrange(self._groups)
         for name, home in zip(transfers.hot, homes, strict=True):
             transfers.accounts[name] = self._draw_wallet(name, home, theme)
@@ -106,6 +108,8 @@ class ContestGenerator:
         rng = self._rng
         limit = rng.choice(("debits",) * 8 + ("credits", ""))
         wallet = Opening(name, home, limit, rng.choice((0, 0, 0, 5)) if limit else 0, label=f"Wallets:{name}")
+        if self.transfers.uses(Feature.DESTINATIONS, 0.2):  # A loan, whose debt a repayment fills.
+            wallet, limit = replace(wallet, limit="credits", overdraft=0), "credits"
         if name in self._split_names:  # A split account can have no other controls.
             return wallet
         if limit != "credits" and rng.random() < (0.3 if theme is Theme.SWEEPS else 0.85):
@@ -131,6 +135,13 @@ class ContestGenerator:
         readers = [self._observe(rng.choice(writes)) for _ in range(rng.choice((0, 1, 1, 2)))]
         return Contest(preparation, writers + readers)
 
+    def draw_lock_change(self) -> list[Act]:
+        """Return a caller who moves the period lock, reads the totals, and then tries to change a past day."""
+        rng, transfers = self._rng, self.transfers
+        debit, credit = rng.sample(transfers.plain + transfers.hot[:1], 2)
+        payment = transfers.build_leg(Kind.POST, debit, credit, 1)
+        return [draw_lock(rng), Totals(), build_request(replace(payment, day=-rng.randint(1, 6), flags=Flag.LATE))]
+
     def _refill(self, *, fills_up: bool) -> Iterator[Chain]:
         rng, transfers = self._rng, self.transfers
         for name in transfers.hot:
@@ -148,13 +159,52 @@ class ContestGenerator:
         rng = self._rng
         ring = self.transfers.hot[:2] if rng.random() < 0.6 else rng.sample(self.transfers.hot, rng.randint(2, 3))
         pairs = list(zip(ring, ring[1:] + ring[:1], strict=True)) * rng.choice((1, 1, 2))
-        chains = [self._pay(*pair, theme if rng.random() < 0.85 else None) for pair in pairs]
+        if {*ring} <= {*self.transfers.tested} and self.transfers.uses(Feature.CONDITIONS, 0.15):
+            chains = self._break_conditions(pairs)
+        elif self.transfers.uses(Feature.DESTINATIONS, 0.05) and rng.random() < 0.6:
+            chains = [self._overpay_debt(*pair) for pair in pairs]
+        else:
+            chains = [self._pay(*pair, theme if rng.random() < 0.85 else None) for pair in pairs]
         if Feature.BATCHES in self._features and rng.random() < 0.25:
             requests = [Batch(tuple(chains[:2])), *(build_request(*chain) for chain in chains[2:])]
             return Contest([], [[request] for request in requests])
         return Contest([], [[build_request(*chain)] for chain in chains])
 
+    def _break_conditions(self, pairs: list[tuple[str, str]]) -> list[Chain]:
+        """Return chains that each require one wallet's present balance, and change the balance of the next wallet.
+
+        No chain moves money on the wallet that it tests, so only the condition's lock keeps the chains apart.
+        """
+        rng, transfers, chains = self._rng, self.transfers, list[Chain]()
+        is_credit = rng.random() < 0.5
+        for tested, changed in pairs:
+            balance, bank = self._ledger.estimate_account(tested).balance, rng.choice(transfers.plain)
+            payment = transfers.build_leg(Kind.POST, *((bank, changed) if is_credit else (changed, bank)), 1)
+            condition = Condition(1, at_most=balance) if is_credit else Condition(1, at_least=balance)
+            chains.append((transfers.build_condition(tested, condition, payment), payment))
+        return chains
+
+    def _overpay_debt(self, payer: str, debtor: str) -> Chain:
+        """Return a payment of more than a wallet's debt, so that its parts depend on every change of that debt."""
+        build_leg, rest = self.transfers.build_leg, self._rng.choice(self.transfers.plain)
+        first = build_leg(Kind.POST, payer, debtor, 50, flags=Flag.BALANCING_CREDIT)
+        return first, build_leg(Kind.POST, payer, rest, first.amount, flags=Flag.REMAINDER)
+
     def _pay(self, payer: str, payee: str, theme: Theme | None = None) -> Chain:
+        """Return a payment of a theme, or a repayment of debts. It may test a wallet that other callers change."""
+        rng, transfers = self._rng, self.transfers
+        if {payer, payee} <= set(transfers.hot) and transfers.uses(Feature.DESTINATIONS, 0.2):
+            bank, rest = rng.sample(transfers.plain, 2)
+            names = rng.choice(((payer, payee, rest), (bank, payer, payee, rest), (bank, payer, payee)))
+            legs = transfers.pay_to_destinations(*names)
+        else:
+            legs = self._pay_unconditionally(payer, payee, theme)
+        if not transfers.uses(Feature.CONDITIONS, 0.3):
+            return legs
+        tested = payer if payer in transfers.tested and rng.random() < 0.7 else ""
+        return transfers.draw_condition(legs[0], tested), *legs
+
+    def _pay_unconditionally(self, payer: str, payee: str, theme: Theme | None) -> Chain:
         """Return a plain payment, a sweep, a payment from two sources or a payment with a fee, by default any."""
         rng, transfers, build_leg = self._rng, self.transfers, self.transfers.build_leg
         kind = Kind.RESERVE if Feature.RESERVATIONS in self._features and rng.random() < 0.25 else Kind.POST

@@ -61,7 +61,7 @@ class Feature(StrEnum):
     DESTINATIONS = auto()
     """Payments to several destinations, and their backward refunds. Only `add_lending` turns them on."""
     CONDITIONS = auto()
-    """Conditions on the balances of accounts that are never split. Only `add_lending` turns them on."""
+    """Conditions on the balances of accounts. Only `add_lending` turns them on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -77,6 +77,8 @@ FIRST_CONTROL_SEED: Final = 10_000
 """The first seed with account controls. Lower seeds have none, because tests rely on their histories."""
 FIRST_LENDING_SEED: Final = 60_000
 """The first seed with the features of `_LENDING`, for the same reason."""
+FIRST_LOCK_SEED: Final = 80_000
+"""The first seed that also locks and unlocks periods."""
 _LENDING: Final = (Feature.DESTINATIONS, Feature.CONDITIONS)
 FOCUS_CHANCE: Final = 0.85
 """The probability that the generator uses the focus feature wherever it has the choice."""
@@ -107,9 +109,13 @@ def add_controls(features: FeatureSet, seed: int) -> FeatureSet:
     return FeatureSet(enabled, Feature.CONTROLS if seed % 2 else features.focus)
 
 
-def add_lending(features: FeatureSet, seed: int) -> FeatureSet:
-    """Turn on the features of `_LENDING` from `FIRST_LENDING_SEED` on, and make one the focus of every third seed."""
+def add_lending(features: FeatureSet, seed: int, turn: int | None = None) -> FeatureSet:
+    """Turn on the features of `_LENDING` from `FIRST_LENDING_SEED` on, and make one the focus of every third `turn`.
+
+    By default, each seed is a turn.
+    """
     if seed < FIRST_LENDING_SEED:
         return features
-    focus = features.focus if seed % 3 else _LENDING[seed // 3 % len(_LENDING)]
+    turn = seed if turn is None else turn
+    focus = features.focus if turn % 3 else _LENDING[turn // 3 % len(_LENDING)]
     return FeatureSet(features.enabled | {*_LENDING}, focus)

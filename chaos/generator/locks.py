@@ -21,4 +21,9 @@ def add_locks(history: Iterable[Step], rng: random.Random, start: Step | None = 
             is_blocked = isinstance(operation, Away)
         elif isinstance(operation, Batch) and not is_blocked and rng.random() < chance:
             chance = LOCK_CHANCE
-            yield Lock(rng.choice((1, 1, 1, 2, 5, 12, 0)))
+            yield draw_lock(rng)
+
+
+def draw_lock(rng: random.Random) -> Lock:
+    """Return a change after which usually all, but sometimes only some or none of the past value dates are locked."""
+    return Lock(rng.choice((1, 1, 1, 2, 5, 12, 0)))

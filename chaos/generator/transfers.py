@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol
 
+from chaos.generator.conditions import CONDITION_FLAGS, encode_condition
 from chaos.generator.features import FOCUS_CHANCE, Feature, FeatureSet
 from chaos.generator.limits import AMOUNT_LIMITS, draw_size
 from chaos.generator.operations import Batch, Chain, Leg, Opening, build_request, legs_of
@@ -21,7 +22,6 @@ from postingengine import (
     Kind,
     Transfer,
     legs_to_destinations,
-    with_conditions,
 )
 
 EXPIRY_PERIOD_S: Final = 1000
@@ -102,6 +102,8 @@ class TransferGenerator:
         """The chains that later requests may refer to."""
         self.avoided_group: int | None = None
         """An unavailable group. Payments prefer other counterparties, so that they can get outcomes."""
+        self.tested = self.plain[2:] if Feature.SPLITS in features.enabled else self.plain
+        """The accounts that conditions test. By default, they are never split, so that a model can predict outcomes."""
         self._last_allocation: Chain = ()
         self._exhaustion_chance = rng.choice((0.1, 0.3, 0.9))
 
@@ -159,25 +161,28 @@ class TransferGenerator:
         legs = self._draw_unconditional_chain()
         if legs[0].kind == Kind.ADJUST or not self.uses(Feature.CONDITIONS, 0.25):
             return legs
-        return (*(self._draw_condition(legs[0]) for _ in range(self.rng.choice((1, 1, 2)))), *legs)
+        return (*(self.draw_condition(legs[0]) for _ in range(self.rng.choice((1, 1, 2)))), *legs)
 
-    def _draw_condition(self, first_leg: Leg) -> Leg:
+    def draw_condition(self, first_leg: Leg, name: str = "") -> Leg:
         """Return a condition that an account probably just meets or just misses, as the client builds it."""
-        unsplit_names = self.plain[2:] if Feature.SPLITS in self.features.enabled else self.plain
-        rng, name = self.rng, self.rng.choice(unsplit_names)
+        rng, name = self.rng, name or self.rng.choice(self.tested)
         is_available, is_upper = rng.random() < 0.4, rng.random() < 0.5
         estimate = self.ledger.estimate_account(name)
         bound = estimate.available if is_available and self.accounts[name].limit == "debits" else estimate.balance
         bound += rng.choice((-1, 0, 0, 0, 3)) * (1 if is_upper else -1)
         condition = Condition(1, None if is_upper else bound, bound if is_upper else None, is_available)
-        leg, _ = with_conditions([condition], [Transfer(2, 3, 1, 1, id=1)])
+        return self.build_condition(name, condition, first_leg)
+
+    def build_condition(self, name: str, condition: Condition, first_leg: Leg) -> Leg:
+        """Return the leg that precedes `first_leg`, and tests the account `name` against the bound of `condition`."""
+        amount, code = encode_condition(condition)
         other = first_leg.debit if first_leg.credit == name else first_leg.credit
-        return Leg(Kind.POST, name, other, int(leg.amount), self.new_id(), flags=leg.flags, code=leg.code)
+        return Leg(Kind.POST, name, other, amount, self.new_id(), flags=CONDITION_FLAGS, code=code)
 
     def _draw_unconditional_chain(self) -> Chain:
         rng = self.rng
         if self.uses(Feature.DESTINATIONS, 0.25):
-            return self._refund_backwards() or self._pay_to_destinations()
+            return self._refund_backwards() or self.pay_to_destinations()
         if self.uses(Feature.SOURCES, 0.3):
             return self.pay_from_sources(Kind.RESERVE if self.uses(Feature.RESERVATIONS, 0.5) else Kind.POST)
         if not self.uses(Feature.CHAINS, 0.4):
@@ -202,10 +207,13 @@ class TransferGenerator:
             self.build_leg(kind, source, payee, amount, flags=flag) for source, flag in zip(sources, flags, strict=True)
         )
 
-    def _pay_to_destinations(self) -> Chain:
-        """Return a payment that fills debts and caps in order, with the legs that the client builds."""
+    def pay_to_destinations(self, *accounts: str) -> Chain:
+        """Return a payment that fills debts and caps in order, with the legs that the client builds.
+
+        `accounts` are the payer and the destinations. By default, they are random.
+        """
         rng = self.rng
-        payer, *names = rng.sample([*self.hot, *self.plain], rng.choice((3, 4, 4)))
+        payer, *names = accounts or rng.sample([*self.hot, *self.plain], rng.choice((3, 4, 4)))
         caps = [rng.choice((None, None, rng.randint(1, 4))) for _ in names[1:]]
         debt = max(0, -self.ledger.estimate_account(names[0]).balance)
         amount = max(1, min(rng.choice((debt, self.get_available(payer))), 10 * self.price_max) + rng.randint(-2, 5))
@@ -232,7 +240,7 @@ class TransferGenerator:
         if chain[0].kind == Kind.POST and chain[0].flags & Flag.KEEP_REST:  # This changes the condition's account.
             accounts = self.rng.sample((chain[0].debit, self._draw_counterparty(chain[0].debit, 0.5)), 2)
             payment = self.build_leg(Kind.POST, accounts[0], accounts[1], self.rng.randint(1, 4))
-            return (self._draw_condition(payment), payment) if self.rng.random() < 0.5 else (payment,)
+            return (self.draw_condition(payment), payment) if self.rng.random() < 0.5 else (payment,)
         legs = [replace(leg, id=self.new_id(), day=0) for leg in reversed(chain)]
         if any(leg.flags & Flag.REMAINDER for leg in chain):
             return tuple(

@@ -11,6 +11,7 @@ from chaos.generator.operations import (
     Expire,
     Legs,
     List,
+    Lock,
     Opening,
     Read,
     Statement,
@@ -25,7 +26,7 @@ from tests.checker.violations import Violation
 
 CheckedRead: TypeAlias = Read | Transfer | Legs | operations.History | Statement | List | Accounts | Totals
 """The reads that must fit into the serial order."""
-StepItem: TypeAlias = Item | Expire | CheckedRead
+StepItem: TypeAlias = Item | Expire | Lock | CheckedRead
 """A part of a request that takes effect atomically. A single transfer is a chain of one leg."""
 
 

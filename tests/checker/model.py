@@ -124,6 +124,7 @@ class LedgerModel:
             frozenset((key, account.counters, account.velocity_limits) for key, account in accounts.items()),
             frozenset((record.event, record.outcome, record.moved, record.remaining) for record in records.values()),
             frozenset(self.updates.values()),
+            self.ledger.settings.books.lock,
         )
         snapshot = Snapshot([(part, vars(part).copy()) for part in parts], hash(fingerprint))
         self._copy_containers()
@@ -158,6 +159,13 @@ class LedgerModel:
         through = ClosedDay(day.day, day.date_ns + DAY_NS - 1) if days_ago else NO_CLOSED_DAY
         version = self.ledger.settings.books.lock.version + 1
         self.ledger.apply_change(SetPeriodLock(PeriodLock(version, through)), self.time_ns)
+
+    def apply_under_lock(self, chain: Chain) -> None:
+        """Apply a chain as if every past day were locked, and leave the lock as it is."""
+        settings = self.ledger.settings
+        self.set_lock(1)
+        self.apply(chain)
+        self.ledger.settings = settings
 
     def apply(self, item: Item, booked_ns: Sequence[int] = (), *, is_refused: bool = False) -> Result:
         """Apply an item, or with `is_refused` only record its ids as refused."""

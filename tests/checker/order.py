@@ -6,6 +6,8 @@ difference cannot hide an unknown one later in the same run.
 
 With `unique_ids`, an attempt that ends in a fault may still have claimed its ids. Another transfer with such an id then
 gets a conflict although the model has not stored the id, and only the claiming chain may post under that id afterwards.
+
+A change of the period lock reaches one group after another. Until its response, either lock may refuse a transfer.
 """
 
 import math
@@ -14,12 +16,14 @@ from functools import cache, partial
 from typing import Final, NamedTuple
 
 from chaos.generator import operations
-from chaos.generator.operations import Chain, Transfer
+from chaos.generator.operations import Chain, Lock, Transfer
 from chaos.serial_order import Conclusion, Span, find_serial_order
+from engine.core.outcomes import Outcome
 from tests.checker.batch_contract import are_ordered, list_limited_resources
 from tests.checker.history import CheckedRead, History, Step, StepItem, to_command
 from tests.checker.known_differences import Mismatch, find_known_difference
-from tests.checker.model import INVALID, LedgerModel, Snapshot
+from tests.checker.model import INVALID, REFUSED, LedgerModel, Snapshot
+from tests.checker.period_locks import is_locked
 from tests.checker.responses import FAULT, ID_REUSED, NOT_FOUND, POSTED, agrees, predict_response
 from tests.checker.scenario import Command
 from tests.checker.violations import Violation
@@ -69,6 +73,7 @@ class _Rules:
         self.initial_state = _State(self._model.take_snapshot())
         self._current: Snapshot | None = None
         self._list_races = cache(partial(_list_races, [step for step in history.steps if step.response is not None]))
+        self._locks = [step for step in history.steps if isinstance(step.item, Lock)]
         failed = [request for request in history.requests if request.faults and history.scenario.unique_ids]
         self._failed_chains = [(request.start_s, step.chain) for request in failed for step in request.steps]
 
@@ -83,8 +88,8 @@ class _Rules:
             return None
         expected = self.predict(state, step)
         if not agrees(step.response, expected):
-            if step.chain and (claimed_state := self._lose_claim(state, step)):
-                return claimed_state
+            if step.chain and (refused_state := self._lose_claim(state, step) or self._meet_lock_change(state, step)):
+                return refused_state
             if not allows_known:
                 return None
             mismatch = Mismatch(to_command(step.item), step.response, expected, self._commands, self._list_races(step))
@@ -96,6 +101,20 @@ class _Rules:
             self._model.restore(state.snapshot)
             self._model.apply(step.chain, is_refused=True)
         self._current = self._current or self._model.take_snapshot()
+        return state._replace(snapshot=self._current)
+
+    def _meet_lock_change(self, state: _State, step: Step) -> _State | None:
+        """Return the state after a refusal by the lock before or after a concurrent change, or None if neither fits."""
+        if step.response not in (REFUSED, Outcome.PERIOD_LOCKED.name) or not any(
+            is_locked(step.chain, lock.item)
+            for index, change in enumerate(self._locks)
+            if step.overlaps(change)
+            for lock in self._locks[max(0, index - 1) : index + 1]
+        ):
+            return None
+        self._model.restore(state.snapshot)
+        self._model.apply_under_lock(step.chain)
+        self._current = self._model.take_snapshot()
         return state._replace(snapshot=self._current)
 
     def _lose_claim(self, state: _State, step: Step) -> _State | None:

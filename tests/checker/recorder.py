@@ -6,7 +6,7 @@ from contextlib import aclosing, suppress
 from itertools import islice
 from typing import Any, Final
 
-from chaos.generator.operations import Chain, Expire, Grow, Merge, Split, Wait
+from chaos.generator.operations import Chain, Expire, Grow, Lock, Merge, Split, Wait
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Logged
 from engine.service.cross_group.writing.cross_group_pause import _ABOUT_TO_MOVE_MESSAGE
@@ -16,6 +16,7 @@ from router.posting.background_work import STILL_IN_PROGRESS
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, send, send_until_final
 from tests.checker.history import History, Request, Step, items_of
 from tests.checker.model import NS
+from tests.checker.period_locks import try_to_move_lock
 from tests.checker.responses import build_message, describe_attempt, describe_fault
 from tests.checker.scenario import Clock, Operation, RouteChains, Until, format_command
 from tests.checker.violations import Violation
@@ -61,6 +62,8 @@ class Recorder:
             case Expire(periods):
                 await skip_periods(cluster, periods)
                 request.steps = [Step(command, request.start_s, self._loop.time(), "")]
+            case Lock():
+                await self._move_lock(request, command)
             case Grow():
                 await self._add_group(request)
             case Merge(name):  # A merge may fail for as long as a reservation is open, so it gets one attempt.
@@ -146,6 +149,11 @@ class Recorder:
         meets_cutover = any(not other.end_s or other.end_s > request.start_s for other in cutovers)
         messages = CUTOVER_MESSAGES if meets_cutover and self._history.scenario.is_shared else ()
         return [fault for fault in request.faults if not fault.message.startswith(messages)]
+
+    async def _move_lock(self, request: Request, lock: Lock) -> None:
+        while not await try_to_move_lock(self._cluster, request.operation.router, lock):
+            self._check_progress(request)
+        request.steps = [Step(lock, request.start_s, self._loop.time(), "")]
 
     async def _add_group(self, request: Request) -> None:
         group_count = len(self._cluster.begun)

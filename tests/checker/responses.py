@@ -15,6 +15,7 @@ from chaos.generator.operations import (
     History,
     Legs,
     List,
+    Lock,
     Opening,
     Read,
     Statement,
@@ -165,7 +166,7 @@ def predict_response(model: LedgerModel, item: StepItem) -> str:
     """Apply an item to the model, and return the response of one group."""
     if isinstance(item, CheckedRead):
         return _join(_predict_read(model, item))
-    if isinstance(item, Expire):
+    if isinstance(item, Expire | Lock):
         model.predict(item)
         return ""
     return _format_result(item, model.apply(item))

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Final
 
 from chaos.generator.contests import ContestGenerator, Theme
-from chaos.generator.features import Feature, draw_features
-from chaos.generator.operations import Act, Wait
+from chaos.generator.features import FIRST_LOCK_SEED, Feature, add_lending, draw_features
+from chaos.generator.operations import Act, Lock, Wait
 from tests.checker.limits import draw_limits
 from tests.checker.model import LedgerModel
 from tests.checker.scenario import Action, Audit, Interruption, Operation, Scenario, Start
@@ -45,6 +45,10 @@ def generate_scenario(seed: int) -> Scenario:
     features, groups = draw_features(rng, FEATURES, chance=0.6 if theme is Theme.MIXED else 0.2), rng.choice((2, 2, 3))
     if rng.random() < (0.8 if theme is Theme.FLOODS else 0.3):
         features = features._replace(enabled=features.enabled | {Feature.SPLITS})
+    if seed >= FIRST_LOCK_SEED:
+        features = features._replace(enabled=features.enabled | {Feature.VALUE_DATES})
+    # Consecutive seeds take the themes in turn, so the focus must change more slowly to meet every theme.
+    features = add_lending(features, seed, turn=seed // len(Theme))
     contests = ContestGenerator(rng, features, groups, model)
     impatience, interruption_chance = rng.choice(((0, 0), (0, 0), (0, 0), (0.3, 0), (0.5, 0), (0.1, 0.5)))
     if theme is Theme.FLOODS:  # Dozens of abandoned calls would be too many for the search for an order.
@@ -68,6 +72,8 @@ def generate_scenario(seed: int) -> Scenario:
         for command in contests.prepare_wallets(contest_theme):
             add(Operation(command, rng.choice((ROUTER, OTHER_ROUTER))))
         preparation, callers = contests.draw_contest(contest_theme)
+        if seed >= FIRST_LOCK_SEED and rng.random() < 0.5:
+            callers.append(contests.draw_lock_change())
         for command in preparation:
             add(Operation(command, rng.choice((ROUTER, OTHER_ROUTER))))
         if rng.random() < 0.5:  # The routers send their last commits meanwhile.
@@ -93,7 +99,7 @@ def generate_scenario(seed: int) -> Scenario:
 
 def _draw_operation(rng: random.Random, command: Act, router: str, impatience: float, *, may_fail: bool) -> Operation:
     """Choose how to send a command. `impatience` is the probability that the caller cuts its first attempt short."""
-    if isinstance(command, Wait):
+    if isinstance(command, Wait | Lock):
         return Operation(command)
     operation = Operation(command, router, is_sent_once=may_fail and rng.random() < 0.6)
     if rng.random() < impatience:

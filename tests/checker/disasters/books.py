@@ -5,23 +5,26 @@ against the model at the end of a run.
 """
 
 import asyncio
+import math
 from collections import Counter
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from chaos.generator.limits import REQUEST_ITEMS_MAX
-from chaos.generator.operations import Batch, Opening, Update, Write, legs_of
+from chaos.generator.operations import Batch, Lock, Opening, Update, Write, legs_of
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Reason, fault_from_status
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
+from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest, ReadBookSettingsRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN
 from tests.checker.caller import Attempt, omits_amount, send_until_final
 from tests.checker.disasters.cluster import WAIT_S_MAX, DisasterCluster
 from tests.checker.disasters.recovery import Loss
 from tests.checker.model import MOVING_KINDS, Item, list_ids
+from tests.checker.period_locks import format_last_day, is_locked, try_to_move_lock
 from tests.checker.responses import ID_REUSED, build_message
 from tests.checker.scenario import Operation
 from tests.checker.violations import Violation
@@ -56,6 +59,11 @@ class Books:
         self._acknowledged_s: dict[Item, float] = {}
         self._restored_items = set[Item]()
         """The acknowledged items that must have survived a recovery, until they are resent."""
+        self._lock: Lock | None = Lock(0)
+        """The period lock that every group must have, or None if its last change is unfinished or may be lost."""
+        self._locked_s, self._is_moving_lock = -math.inf, False
+        self._locked_chains = set[Item]()
+        """The chains that were first sent under `_lock`, and whose value dates it covers."""
 
     def _send(self, request: Any, cancel_s: float = 0.0) -> Any:
         routers = self._cluster.rng.sample((ROUTER, OTHER_ROUTER), 2)
@@ -63,11 +71,38 @@ class Books:
 
     async def write(self, operation: Operation) -> None:
         """Send a write until it has a final response, or only once if its caller gives up. Raises `Violation`."""
-        self.writes[write := operation.command] = None
+        if isinstance(write := operation.command, Batch) and self._lock is not None:
+            sent_ids = {leg.id for earlier in self.writes for leg in legs_of(earlier)}
+            new_chains = (chain for chain in write.chains if chain[0].id not in sent_ids)
+            self._locked_chains.update(chain for chain in new_chains if is_locked(chain, self._lock))
+        self.writes[write] = None
         async for attempt in self._send(build_message(write), operation.cancel_ms / 1000):
             self._check_attempt(write, attempt)
             if operation.is_sent_once:
                 return
+
+    async def move_lock(self, lock: Lock) -> None:
+        """Make one attempt to move the period lock, unless another attempt is running."""
+        if self._is_moving_lock:
+            return
+        # A failed change can still arrive after the next one, so the lock then stays unknown.
+        was_known, self._lock, self._is_moving_lock = self._lock is not None, None, True
+        self._locked_chains.clear()
+        try:
+            if await try_to_move_lock(self._cluster, ROUTER, lock) and was_known:
+                self._lock, self._locked_s = lock, self._cluster.loop.time()
+        finally:
+            self._is_moving_lock = False
+
+    async def check_lock(self) -> None:
+        """Require that every group has the last period lock, if that is known. Raises `Violation`."""
+        if self._lock is not None:
+            await self._require_eventually(partial(self._find_wrong_lock, format_last_day(self._lock)))
+
+    async def _find_wrong_lock(self, last_day: str) -> Violation | None:
+        settings = (await self.call(ReadBookSettingsRequest())).settings
+        is_right = settings.locked_through == last_day and not settings.unreachable
+        return None if is_right else Violation("period lock is lost", f"{settings} instead of {last_day!r}")
 
     async def write_promptly(self, write: Write) -> None:
         """Send a write to a repaired cluster. Raises `Violation` unless it has a final response within a minute."""
@@ -103,6 +138,8 @@ class Books:
         elif response.is_posted:
             if len(set(response.outcomes)) > 1:
                 raise Violation("chain is posted in part", f"{list_ids(item)} has {response}")
+            if item in self._locked_chains:
+                raise Violation("locked period changes", f"{list_ids(item)} has {response}")
             moved, booked_ns = zip(*((number(result.moved), result.timestamp) for result in results), strict=True)
             response = response._replace(moved=moved, booked_ns=booked_ns)
         first = self.responses.setdefault(item, response)
@@ -118,6 +155,9 @@ class Books:
             if loss.may_include(map(id_of, list_ids(item)), acknowledged_s):
                 del self.responses[item], self._acknowledged_s[item]
         self._restored_items = set(self.responses)
+        if self._locked_s >= loss.safe_until_s:
+            self._lock = None
+            self._locked_chains.clear()
 
     async def resend_all(self) -> None:
         """Resend every write in the original order, as the manual prescribes after a recovery."""

@@ -10,9 +10,10 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
-from chaos.generator.features import Feature, FeatureSet, draw_features
+from chaos.generator.features import FIRST_LOCK_SEED, Feature, FeatureSet, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.limits import LIVE_BATCH_TRANSFERS_MAX
+from chaos.generator.locks import add_locks
 from chaos.generator.operations import (
     Batch,
     Expire,
@@ -119,10 +120,16 @@ def generate_scenario(seed: int) -> Scenario:
         enabled |= {Feature.COLD_HISTORY, Feature.REVERSALS} if additions_rng.random() < 0.2 else set()
         enabled |= {Feature.LARGE_REQUESTS} if seed % LARGE_EVERY == 0 else set()
         generator_type = ImportingGenerator if additions_rng.random() < 0.25 else FlowGenerator
-    features, groups = FeatureSet(enabled, focus), rng.choice((2, 2, 2, 3))
-    generator = generator_type(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
-    requests = list[Command]()
-    for operation in generator.generate_history(LARGE_FLOWS if Feature.LARGE_REQUESTS in enabled else FLOWS):
+    enabled |= {Feature.VALUE_DATES} if seed >= FIRST_LOCK_SEED else set()
+    features, groups = add_lending(FeatureSet(enabled, focus), seed), rng.choice((2, 2, 2, 3))
+    transfers = TransferGenerator(rng, features, draw_accounts(rng, features, groups), model)
+    transfers.tested = transfers.hot + transfers.plain  # No model predicts outcomes, so conditions may meet splits.
+    flow_count, requests = LARGE_FLOWS if Feature.LARGE_REQUESTS in enabled else FLOWS, list[Command]()
+    history = generator_type(transfers, groups).generate_history(flow_count)
+    if seed >= FIRST_LOCK_SEED:
+        start = Import() if generator_type is ImportingGenerator else None
+        history = add_locks(history, random.Random(f"locks {seed}"), start)
+    for operation in history:
         model.predict(operation)
         if not isinstance(operation, Reading):
             requests.append(operation)

@@ -118,6 +118,7 @@ class _Run:
         await self._catch_up()
         await self._stop_callers()
         await self._books.resend_all()
+        await self._books.check_lock()
         await self._books.check_accounts()
         await self._cluster.wait_for_followers()
 
@@ -154,6 +155,8 @@ class _Run:
                 await skip_periods(cluster, periods)
             case operations.Split() | operations.Merge() | operations.Close() | RouteChains():
                 await self._start_caller(self._administer(command))
+            case operations.Lock():
+                await self._start_caller(self._books.move_lock(command))
             case events.Voters(group, names):
                 await self._start_caller(self._change_voters(group % len(cluster.logs), names), 0.0)
             case operations.MoveHistory() if cluster.shape.runs_all_tasks:
@@ -280,6 +283,7 @@ class _Run:
         cluster.on_record = [self._times.check_record, self._operator.note_record]
         self._times.note_recovery()
         await cluster.start()
+        await books.check_lock()
         await books.check_balance()
         await books.resend_all()
         await books.check_accounts()

@@ -4,7 +4,7 @@ import random
 
 from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.annotations import add_annotations
-from chaos.generator.features import Feature, FeatureSet, add_controls, add_lending, draw_features
+from chaos.generator.features import FIRST_LOCK_SEED, Feature, FeatureSet, add_controls, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.locks import add_locks
 from chaos.generator.operations import Crash, Depose, Grow, MoveHistory, Opening, legs_of
@@ -23,8 +23,6 @@ FIRST_IMPORT_SEED = 20_000
 """From this seed on, two of three histories start from an import. Tests rely on the histories of lower seeds."""
 FIRST_ANNOTATION_SEED = 40_000
 """From this seed on, histories also annotate and redact transfers."""
-FIRST_LOCK_SEED = 80_000
-"""From this seed on, histories also lock and unlock periods, and change the chart of accounts."""
 
 
 def choose_shape(scenario: Scenario) -> Shape:

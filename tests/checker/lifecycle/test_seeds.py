@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from chaos.generator.features import FIRST_CONTROL_SEED
+from chaos.generator.features import FIRST_CONTROL_SEED, FIRST_LOCK_SEED
 from engine.core.cross_group.runs.request import decode_runs
 from engine.core.cross_group.runs.results import RunResults
 from engine.core.formats.log_record import decode_log_record
@@ -13,7 +13,6 @@ from tests.checker.__main__ import main
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.histories import (
     FIRST_ANNOTATION_SEED,
-    FIRST_LOCK_SEED,
     draw_seed_features,
     generate_scenario,
 )
