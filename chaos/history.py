@@ -3,14 +3,14 @@
 The first line identifies the run and its accounts. A request is written before it is sent. Requests and responses have
 `n`, the call's number, and `at`, nanoseconds on a monotonic clock that starts with the run. A request also has:
 
-- `do`: the operation, which is post, update, balances, own, stale, past, holds, lookups, statement or events.
+- `do`: the operation, which is post, update, lock, balances, own, stale, past, holds, lookups, statement or events.
 - `by`: the scenario that made the call.
 - `through`: the number of the server that was tried first.
 - `legs`: for a post, the transfers that take effect together or not at all (`RecordedLeg`).
 - `names`: for a read, the account names or transfer ids.
 - `update`: for an update, the change to the account in `names` (`RecordedUpdate`).
 - `timeout_s`: for a post, how long its caller waits.
-- `time`: for a historical read, nanoseconds since 1970.
+- `time`: for a historical read, nanoseconds since 1970. For a lock, the end of the last locked day.
 
 A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
 long result is preceded by `page` lines. A request without a response was interrupted by the end of the run.
@@ -41,6 +41,7 @@ SKIPPED_LINE_BYTES_MAX: Final = 60
 """How many bytes of an unparseable line are kept for the report."""
 POST: Final = "post"
 UPDATE: Final = "update"
+LOCK: Final = "lock"
 ACCOUNT_UPDATED: Final = "ACCOUNT_UPDATED"
 BALANCES: Final = "balances"
 OWN: Final = "own"
@@ -88,6 +89,11 @@ class RecordedLeg(NamedTuple):
     metadata: str = ""
     """The pairs in the order of their keys, such as "order:17,shop:north"."""
     effective_at: int = 0
+
+    @property
+    def is_condition(self) -> bool:
+        """Whether the leg tests the balance of its debit account, and moves nothing."""
+        return self.kind == "POST" and self.keep_rest
 
 
 class Control(StrEnum):
@@ -528,6 +534,7 @@ _CALL_LINE_PREFIX: Final = b'{"n":'
 _RESULT_TYPES: Final = {
     POST: LegResult,
     UPDATE: LegResult,
+    LOCK: LegResult,
     BALANCES: ObservedBalance,
     OWN: ObservedBalance,
     STALE: ObservedBalance,

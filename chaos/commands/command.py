@@ -209,7 +209,7 @@ def chaos(
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run
             with target._replace(server=address).connect(AllGroupsServer) as other_server:
                 _require_same_cluster(server, other_server)
-        plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
+        plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max, locks=own is not None)
         announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
         print_line(
             f"{announcement}. Requests and responses are recorded in {path}. Ctrl-C ends the load and starts the check."

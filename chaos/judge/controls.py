@@ -70,7 +70,8 @@ class _ControlRules:
 
     def find_ignored_controls(self, payment: ObservedPayment, leg: RecordedLeg) -> Iterator[tuple[Control, str]]:
         """Yield each control that should have refused a posted leg, with the name of its account."""
-        if leg.kind in ("RELEASE", "ADJUST"):  # An adjustment passes every control if it lowers its reservation.
+        # An adjustment passes every control if it lowers its reservation.
+        if leg.kind in ("RELEASE", "ADJUST") or leg.is_condition:
             return
         for control, side in (*CONTROL_REFUSALS.values(), (Control.BALANCE_LIMIT, "debit")):
             name = getattr(leg, side)

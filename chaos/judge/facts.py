@@ -108,6 +108,13 @@ class HistoryFacts:
             call.names[0] for call in self.answered_calls(STATEMENT) if len({line.group for line in call.result}) > 1
         }
         """The accounts whose statement lines come from several groups, because they were split or moved."""
+        self.split_accounts = self.multi_group_accounts | {
+            name
+            for call in self.answered_calls(BALANCES)
+            for name, balance in zip(call.names, call.result, strict=True)
+            if balance.overdraft is None
+        }
+        """Those accounts, and the accounts that a read has shown as split."""
         self.overdrafts = {
             name
             for call in self.answered_calls(BALANCES)

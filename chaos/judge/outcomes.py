@@ -5,12 +5,13 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
-from chaos.history import Control, LegResult, RecordedLeg
+from chaos.history import BALANCES, Control, LegResult, RecordedLeg
 from chaos.judge.control_periods import ControlPeriods
 from chaos.judge.controls import CONTROL_REFUSALS, list_causes
 from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment, is_variable
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
+from chaos.judge.locks import PERIOD_LOCKED
 from chaos.judge.promises import CheckFindings, Promise
 
 ABORTED: Final = "CHAIN_ABORTED"
@@ -125,7 +126,7 @@ def _check_refusal_reason(
     results: list[LegResult],
     findings: CheckFindings,
 ) -> None:
-    """Check that a refusal has a plausible reason. The `funds` and `holds` modules check amounts and expiry times."""
+    """Check that a refusal has a plausible reason. Other modules check amounts, expiry times and locks."""
     reasons = [
         (leg, result.outcome)
         for leg, result in zip(payment.legs, results, strict=True)
@@ -139,7 +140,7 @@ def _check_refusal_reason(
         )
     for leg, outcome in reasons:
         if (
-            outcome in (POSTED, ABORTED)
+            outcome in (POSTED, ABORTED, PERIOD_LOCKED)
             or outcome in EXTERNAL_REFUSALS
             or _is_refusal_plausible(facts, periods, payment, leg, outcome)
         ):
@@ -175,6 +176,12 @@ def _is_refusal_plausible(
         return any(
             other_payment is not payment and other_payment.first_sent_ns < payment.first_response_ns
             for other_payment in facts.by_id[leg.id]
+        )
+    if leg.is_condition:  # The search for a serial order checks the balance.
+        reads = (call for call in facts.answered_calls(BALANCES) if call.sent_ns > payment.first_response_ns)
+        return outcome == "CONDITION_FAILED" or (
+            outcome == "CONDITION_ON_SPLIT_ACCOUNT"
+            and (leg.debit in facts.split_accounts or not any(leg.debit in call.names for call in reads))
         )
     if outcome == "INSUFFICIENT_FUNDS":
         # a commit uses reserved funds

@@ -12,6 +12,7 @@ from chaos.judge.events import check_events, check_positions, check_replayed_fla
 from chaos.judge.facts import HistoryFacts
 from chaos.judge.funds import check_funds
 from chaos.judge.holds import check_reservations
+from chaos.judge.locks import check_locks
 from chaos.judge.outcomes import check_journal_order, check_outcomes, check_responses_agree
 from chaos.judge.promises import CheckFindings, Promise, SerialCoverage, Violation
 from chaos.judge.reads import check_reads
@@ -32,6 +33,7 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_reads: (Promise.READ, Promise.SUMS),
     check_amounts: (Promise.SUMS,),
     check_controls: (Promise.LIMIT, Promise.REFUSAL, Promise.READ),
+    check_locks: (Promise.LIMIT, Promise.REFUSAL),
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
     check_rejections: (Promise.REJECTED,),
@@ -116,7 +118,7 @@ def judge(history: History) -> CheckResult:
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
         checks += [check_reads, check_amounts, check_controls, check_funds, check_reservations]
-        checks += [check_rejections, check_serial_order]
+        checks += [check_locks, check_rejections, check_serial_order]
     for check in checks:
         check(facts, findings)
     unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]

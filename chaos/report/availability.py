@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from chaos.history import BALANCES, EVENTS, HOLDS, LOOKUPS, POST, HistoryNote, RecordedCall
+from chaos.history import BALANCES, EVENTS, HOLDS, LOCK, LOOKUPS, POST, HistoryNote, RecordedCall
 from chaos.judge.facts import HistoryFacts
 
 PROMPT_S_MAX: Final = 1
@@ -89,7 +89,7 @@ def _needs_only(facts: HistoryFacts, call: RecordedCall, accounts: set[str]) -> 
             any(payment.first_response_ns <= call.sent_ns for payment in facts.by_id.get(id, ())) for id in call.names
         )
         return are_stored and _collect_accounts(facts, call.names) <= accounts
-    return accounts.issuperset(call.names)
+    return call.operation != LOCK and accounts.issuperset(call.names)
 
 
 def _collect_accounts(facts: HistoryFacts, ids: Iterable[str]) -> set[str]:

@@ -11,14 +11,15 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from chaos.generator.features import Feature, draw_features
+from chaos.generator.features import FIRST_LENDING_SEED, Feature, add_lending, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Batch, Expire, Leg, Opening, Transfer, parse_metadata
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountSet, TransferGenerator
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
 from chaos.workload.controls import FORMER_CUSTOMERS, ControlScenarios
-from chaos.workload.races import RACE_ACCOUNTS, SCENARIO, RaceScenarios
+from chaos.workload.locks import DAY_NS, LockScenario
+from chaos.workload.races import LOAN_ACCOUNTS, RACE_ACCOUNTS, SCENARIO, RaceScenarios
 from chaos.workload.recorder import CallRecorder, Send, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
@@ -67,7 +68,10 @@ RECENT_PAYMENTS_MAX: Final = 2000
 HISTORICAL_READ_AGE_S_MIN: Final = 1.0
 """Minimum age of the point in time that a historical read requests."""
 NS_PER_S: Final = 10**9
-DAY_NS: Final = 86_400 * NS_PER_S
+LENDING_FRACTION: Final = 0.25
+"""The fraction of flows that also have destinations and conditions."""
+WALLET_CODE: Final = 200
+"""The code of the accounts that conditions test. The cluster can then still split the other accounts by itself."""
 
 Scenario = Callable[[], Awaitable[None]]
 
@@ -85,8 +89,13 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
         name: RunAccount(
             id_of_name(f"chaos-{run}-{name}").hex, name in limited_names, day_max * name.startswith("wallet")
         )
-        for name in [*unlimited_names, *limited_names, *FORMER_CUSTOMERS]
+        for name in [*unlimited_names, *limited_names, *FORMER_CUSTOMERS, *LOAN_ACCOUNTS]
     }
+
+
+def get_account_code(name: str) -> int:
+    """Return the code of one of a run's accounts."""
+    return WALLET_CODE if name.startswith("wallet") or name in RACE_ACCOUNTS else 0
 
 
 def new_post(debit: str, credit: str, amount: int) -> RecordedLeg:
@@ -132,8 +141,10 @@ class _ResponseEstimate:
 class Scenarios:
     """Runs randomly chosen client scenarios against the accounts of one run."""
 
-    def __init__(self, recorder: CallRecorder, accounts: dict[str, RunAccount], rng: random.Random) -> None:
-        """Set up the scenarios for `accounts`. All calls go through `recorder`."""
+    def __init__(
+        self, recorder: CallRecorder, accounts: dict[str, RunAccount], rng: random.Random, *, locks: bool = False
+    ) -> None:
+        """Set up the scenarios for `accounts`. All calls go through `recorder`. With `locks`, they lock old days."""
         self._recorder, self._rng = recorder, rng
         self._wallets = [name for name in accounts if name.startswith("wallet")]
         self._shops = [name for name in accounts if name.startswith("shop")]
@@ -175,6 +186,10 @@ class Scenarios:
             self.post_in_bulk,
         ]
         """The rare scenarios with which every run starts, so that even a short run has them."""
+        if locks:
+            lock_next_day = LockScenario(recorder, self._post_in_race, [BANK, *self._shops], rng).lock_next_day
+            self.scenarios[lock_next_day] = 0.5
+            self._first_scenarios.append(lock_next_day)
 
     async def fund(self) -> None:
         """Post the opening balances of the wallets and the payroll account, and record each account's group."""
@@ -195,12 +210,15 @@ class Scenarios:
         """Run one generated flow, with its own subset of features, on `hot_names` and a few random accounts."""
         rng, estimate, now_ns = self._rng, _ResponseEstimate(self._balances), time.time_ns()
         features = draw_features(rng, FEATURES, chance=0.3)
+        if rng.random() < LENDING_FRACTION:
+            features = add_lending(features, FIRST_LENDING_SEED, turn=rng.randrange(6))
         wallets = self._wallets[-FORCED_WALLET_COUNT:] if Feature.FORCE in features.enabled else self._wallets
         wallets = rng.sample([name for name in wallets if name not in hot_names], 3 - len(hot_names))
         payees = rng.sample([name for name in (FEES, *self._shops) if name not in hot_names], 2)
         *hot, other = (Opening(name, limit="debits") for name in (*hot_names, *wallets))
         accounts = AccountSet(tuple(hot), (*map(Opening, payees), other), PRICE_MAX)
         transfers = TransferGenerator(rng, features, accounts, estimate, lambda: new_id().hex)
+        transfers.tested = wallets
         for operation in FlowGenerator(transfers).draw_flow():
             transfers.note_sent(operation)
             match operation:

@@ -5,12 +5,15 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from chaos.generator.conditions import encode_condition
 from chaos.history import RecordedLeg
 from chaos.workload.recorder import CallRecorder
-from postingengine import AMOUNT_ALL, new_id
+from postingengine import AMOUNT_ALL, Condition, new_id
 
 RACE_ACCOUNTS: Final = tuple(f"racer-{number}" for number in range(1, 10))
 """The wallets that only races use, so that a counterexample stays small."""
+LOAN_ACCOUNTS: Final = tuple(f"loan-{number}" for number in range(1, len(RACE_ACCOUNTS) + 1))
+"""The debt of each of those wallets."""
 ACCOUNTS_PER_RACE: Final = 3
 TOP_UP_MAX: Final = 100
 SWEEP_AMOUNT: Final = 10**9
@@ -43,7 +46,8 @@ class RaceScenarios:
         self._rng.shuffle(self._idle_accounts)
         names = [self._idle_accounts.pop() for _ in range(ACCOUNTS_PER_RACE)]
         await self._post([_new_leg(self._bank, name, self._rng.randint(2, TOP_UP_MAX)) for name in names[:2]])
-        await self._rng.choice((self._sweep_in_a_circle, self._pay_each_other, self._watch_a_capture))(names)
+        races = self._sweep_in_a_circle, self._pay_each_other, self._watch_a_capture, self._break_conditions
+        await self._rng.choice((*races, self._repay_twice))(names)
         await self._recorder.read_balances(SCENARIO, names, self._pick_server(), READ_TIMEOUT_S)
         self._idle_accounts += names
 
@@ -65,6 +69,31 @@ class RaceScenarios:
         await asyncio.gather(*map(self._post, payments))
         for name in names[:2]:  # Otherwise later payments would need no credit.
             await self._post([_new_leg(name, self._bank, SWEEP_AMOUNT, "BALANCING_DEBIT")])
+
+    async def _break_conditions(self, names: list[str]) -> None:
+        """Pay each of two accounts only if the other has received nothing, so that at most one chain can post."""
+        balances = await self._recorder.read_balances(SCENARIO, names[:2], self._pick_server(), READ_TIMEOUT_S)
+        chains = []
+        for name, other, balance in zip(names, names[1::-1], balances or (), strict=False):
+            is_available = self._rng.random() < 0.5
+            bound = balance.available if is_available else balance.credits - balance.debits
+            amount, code = encode_condition(Condition(1, at_most=bound, available=is_available))
+            condition = _new_leg(name, other, amount, "BALANCING_DEBIT")._replace(keep_rest=True, code=code)
+            chains.append([condition, _new_leg(self._bank, other, 1)])
+        await asyncio.gather(*map(self._post, chains))
+
+    async def _repay_twice(self, names: list[str]) -> None:
+        """Send two repayments of the same two debts at once, and then clear what is left of those debts."""
+        *debtors, wallet = names
+        loans = [LOAN_ACCOUNTS[RACE_ACCOUNTS.index(name)] for name in debtors]
+        await self._post([_new_leg(loan, self._bank, self._rng.randint(2, TOP_UP_MAX)) for loan in loans])
+
+        def build_repayment(amount: int) -> list[RecordedLeg]:
+            parts = zip([*loans, wallet], ("BALANCING_CREDIT", "BALANCING_CREDIT,REMAINDER", "REMAINDER"), strict=True)
+            return [_new_leg(self._bank, name, amount, flags) for name, flags in parts]
+
+        await asyncio.gather(*(self._post(build_repayment(self._rng.randint(1, TOP_UP_MAX))) for _ in range(2)))
+        await self._post(build_repayment(2 * TOP_UP_MAX))
 
     async def _watch_a_capture(self, names: list[str]) -> None:
         """Commit a reservation with a fee, and look up the reservation as soon as a lookup shows the fee."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from datetime import UTC, datetime
 from functools import partial
 from itertools import cycle
 from typing import Any, Final, TypeVar
@@ -12,6 +13,7 @@ from chaos.history import (
     BALANCES,
     EVENTS,
     HOLDS,
+    LOCK,
     LOOKUPS,
     OWN,
     PAST,
@@ -162,6 +164,16 @@ class CallRecorder:
         response = LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
         self._writer.write_response(number, self.now_ns(), [response])
         return response.outcome
+
+    async def lock_period(self, end_ns: int, client_number: int, timeout_s: float) -> bool:
+        """Lock the days before the midnight `end_ns`, and return whether every group has the lock."""
+
+        async def lock() -> list[LegResult]:
+            last_day = datetime.fromtimestamp(end_ns // NS_PER_S - 1, UTC).date()
+            await self.servers[client_number].lock_period(last_day, timeout_s=timeout_s)
+            return []
+
+        return await self._read(LOCK, "locks", client_number, (), lock, end_ns) is not None
 
     def track_positions(self, results: Iterable[LegResult]) -> None:
         """Update the highest known journal position of each group from `results`."""
@@ -343,6 +355,8 @@ def is_unsupported(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
     """Return whether a payment is invalid or cannot span its groups, so that no attempt can succeed."""
     if fault.reason in ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS"):  # Other chains only need an upgrade.
         return any("BALANCING" in leg.flags for leg in legs)
+    if fault.reason == "CALL_UNKNOWN":  # The cluster's upgrade is not final.
+        return legs[0].is_condition
     return fault.code.name == "INVALID_ARGUMENT"
 
 

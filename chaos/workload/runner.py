@@ -15,7 +15,7 @@ from chaos.fault_injection.injector import FaultInjector
 from chaos.history import EVENTS, HistoryWriter, RunAccount
 from chaos.judge.facts import HistoryFacts
 from chaos.judge.rejections import list_rejected_ids
-from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accounts
+from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accounts, get_account_code
 from chaos.workload.recorder import NS_PER_S, CallRecorder
 from postingengine import Account as NewAccount
 from postingengine import AccountFlag, AsyncClient, Limits
@@ -59,6 +59,8 @@ class RunPlan(NamedTuple):
     seed: int
     day_max: int = 0
     """Each wallet's daily debit limit in minor units, or 0 for no limit."""
+    locks: bool = False
+    """Whether the run may lock periods, which affects all ledgers of the cluster."""
 
 
 class RunProgress(NamedTuple):
@@ -93,7 +95,7 @@ async def run(
         )
         begin_ns = await _open_accounts(servers[0], accounts, plan.ledger)
         recorder = CallRecorder(servers, writer, accounts, plan.ledger)
-        callers = Scenarios(recorder, accounts, rng)
+        callers = Scenarios(recorder, accounts, rng, locks=plan.locks)
         await callers.fund()
         subscriber = _EventSubscriber(recorder, begin_ns)
         progress_task = asyncio.create_task(_report_progress(recorder, callers, report_progress))
@@ -178,10 +180,11 @@ async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], l
         NewAccount(
             bytes.fromhex(account.id),
             ledger,
+            get_account_code(name),
             flags=no_overdraft_flag if account.is_limited else AccountFlag.NONE,
             debit_limits=Limits(day_max=account.day_max) if account.day_max else None,
         )
-        for account in accounts.values()
+        for name, account in accounts.items()
     ]
     results = (await server.create_accounts(new_accounts, timeout_s=DEFAULT_TIMEOUT_S)).results()
     return min(result.timestamp for result in results)

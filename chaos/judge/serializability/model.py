@@ -1,7 +1,8 @@
 """The ledger's rules, which translate each payment and linearizable read into changes and conditions on counters.
 
-An account has the counters "debits", "credits", "reserved debits" and "reserved credits". Its "funds" are its balance
-minus its reserved debits. Its "exposure" is its balance plus its reserved credits, which a maximum balance limits.
+An account has the counters "debits", "credits", "reserved debits" and "reserved credits". Its "funds" are its
+"balance" minus its reserved debits. Its "exposure" is its balance plus its reserved credits, which a maximum balance
+limits. A day that the run locks has the counter "locked".
 A transfer has the counters "posted" (0 or 1) and "reversed". A reservation also has "remaining" and "ended" (0 or 1).
 
 The counters ignore expiries. A condition allows for them instead (see `ReservationEffects`).
@@ -15,6 +16,7 @@ from typing import Final
 from chaos.history import (
     BALANCES,
     HOLDS,
+    LOCK,
     LOOKUPS,
     Control,
     ObservedReservation,
@@ -33,10 +35,13 @@ from chaos.judge.facts import (
     is_variable,
     moves_money,
 )
+from chaos.judge.locks import is_covered
 from chaos.judge.serializability.clocks import ClusterClock
 from chaos.judge.serializability.operations import Condition, CounterKey, Operation
 from chaos.judge.serializability.reservations import ReservationEffects
 
+AT_MOST, AVAILABLE, NEGATIVE = 1, 2, 4
+"""The bits of a condition's code, as transfer.proto defines them."""
 BALANCE_QUANTITIES: Final = ("debits", "credits", "reserved debits", "reserved credits")
 EXPIRY_EFFECTS: Final = {
     "reserved debits": ("debit", -1),
@@ -57,9 +62,11 @@ class LedgerModel:
         groups = {result.group for payment in facts.payments for result in payment.first_results or ()}
         groups |= {balance.group or 0 for call in facts.answered_calls(BALANCES) for balance in call.result}
         self._has_several_groups = len(groups) > 1
-        self._split_accounts = facts.multi_group_accounts | _find_split_accounts(facts)
+        self._split_accounts = facts.split_accounts
         self._forced = _index_forced_legs(facts) if self._has_several_groups else {}
         self._changed_accounts = facts.overdrafts | _find_changed_accounts(facts)
+        self._tested_accounts = {leg.debit for payment in facts.payments for leg in payment.legs if leg.is_condition}
+        self._locks = sorted(facts.answered_calls(LOCK), key=lambda lock: lock.time)
         self._unknown_since_ns: dict[str, int] = {}
         """For each account or transfer id, when the first payment with an unknown effect on it was sent."""
         for payment in sorted(filter(_has_unknown_effect, facts.payments), key=lambda payment: payment.first_sent_ns):
@@ -68,7 +75,10 @@ class LedgerModel:
                     self._unknown_since_ns.setdefault(subject, payment.first_sent_ns)
 
     def iter_operations(self) -> Iterator[Operation]:
-        """Yield an operation for each payment, each read of balances, and each id of a lookup."""
+        """Yield an operation for each payment, each lock, each read of balances, and each id of a lookup."""
+        for lock in self._locks:
+            description, changes = f"call {lock.number} locked a day", {_name_counter(lock): 1}
+            yield Operation(description, lock.sent_ns, lock.responded_ns or 0, changes=changes)
         for payment in self._facts.payments:
             if payment.responses or payment.may_have_posted:
                 yield self._translate_payment(payment)
@@ -137,6 +147,12 @@ class LedgerModel:
         elif payment.took_effect:
             unpaid = 0
             for sent_leg, leg in zip(payment.sent_legs, payment.legs, strict=True):
+                if leg.is_condition:
+                    self._require_balance(operation, sent_leg, is_met=True)
+                    self._add_changes(operation, leg, 0)
+                    continue
+                if lock := next((lock for lock in self._locks if is_covered(leg, lock)), None):
+                    self._require(operation, _name_counter(lock), 0, 0)
                 unpaid = (unpaid if "REMAINDER" in leg.flags else sent_leg.amount) - leg.amount
                 self._require_original(operation, leg, takes_all=sent_leg.amount == AMOUNT_ALL)
                 self._require_limits(operation, payment, leg, is_capped=unpaid > 0)
@@ -153,6 +169,8 @@ class LedgerModel:
             ((leg.debit, "reserved debits"), reserved),
             ((leg.debit, "funds"), -moved - reserved),
             ((leg.debit, "exposure"), -moved),
+            ((leg.debit, "balance"), -moved * (leg.debit in self._tested_accounts)),
+            ((leg.credit, "balance"), moved * (leg.credit in self._tested_accounts)),
             ((leg.credit, "credits"), moved),
             ((leg.credit, "reserved credits"), reserved),
             ((leg.credit, "funds"), moved),
@@ -164,6 +182,17 @@ class LedgerModel:
         ):
             if change:
                 operation.changes[counter] = operation.changes.get(counter, 0) + change
+
+    def _require_balance(self, operation: Operation, condition: RecordedLeg, *, is_met: bool) -> None:
+        """Require that an account meets or misses a condition, unless a split or an overdraft limit may interfere."""
+        if condition.debit in self._split_accounts or condition.debit in self._changed_accounts:
+            return
+        bound = -condition.amount if condition.code & NEGATIVE else condition.amount
+        met, missed = (
+            ((-inf, bound), (bound + 1, inf)) if condition.code & AT_MOST else ((bound, inf), (-inf, bound - 1))
+        )
+        counter = condition.debit, "funds" if condition.code & AVAILABLE else "balance"
+        self._require(operation, counter, *(met if is_met else missed))
 
     def _require_original(self, operation: Operation, leg: RecordedLeg, *, takes_all: bool) -> None:
         """Require that the original of a posted leg exists, and that a reservation is open and covers a commit."""
@@ -205,6 +234,10 @@ class LedgerModel:
     def _explain_refusal(self, operation: Operation, payment: ObservedPayment) -> None:
         """Require the reason of a refusal, unless it depends on amounts that a refused payment does not report."""
         for leg, result in zip(payment.legs, payment.responses[0][1], strict=True):
+            if leg.is_condition:
+                if result.outcome == "CONDITION_FAILED":
+                    self._require_balance(operation, leg, is_met=False)
+                continue
             if result.outcome in ("RESERVATION_ALREADY_COMMITTED", "RESERVATION_ALREADY_RELEASED"):
                 self._require(operation, (leg.of, "remaining"), 0, 0)
             elif result.outcome == "AMOUNT_EXCEEDS_RESERVATION":
@@ -229,6 +262,10 @@ class LedgerModel:
         return not may_miss_debt and self._changed_accounts.isdisjoint((leg.debit, leg.credit))
 
 
+def _name_counter(lock: RecordedCall) -> CounterKey:
+    return f"the day before {lock.time}", "locked"
+
+
 def _has_unknown_effect(payment: ObservedPayment) -> bool:
     if not payment.took_effect:
         return payment.took_effect is None
@@ -245,15 +282,6 @@ def _index_forced_legs(facts: HistoryFacts) -> dict[tuple[str, str], Periods]:
                 for side in ((leg.debit, "debit"), (leg.credit, "credit")):
                     calls[side].append((payment.first_sent_ns, payment.first_response_ns))
     return {side: Periods(periods) for side, periods in calls.items()}
-
-
-def _find_split_accounts(facts: HistoryFacts) -> set[str]:
-    return {
-        name
-        for call in facts.answered_calls(BALANCES)
-        for name, balance in zip(call.names, call.result, strict=True)
-        if balance.overdraft is None
-    }
 
 
 def _find_changed_accounts(facts: HistoryFacts) -> set[str]:

@@ -70,12 +70,17 @@ BROKEN = {
     Lie.ADDED_LIMIT_IGNORED: Promise.LIMIT,
     Lie.CLOSING_IGNORED: Promise.LIMIT,
     Lie.REDACTION_IGNORED: Promise.READ,
+    Lie.CONDITION_IGNORED: Promise.SERIAL,
+    Lie.CONDITION_TOO_STRICT: Promise.SERIAL,
+    Lie.DEBT_SKIPPED: Promise.SERIAL,
+    Lie.LOCK_IGNORED: Promise.LIMIT,
+    Lie.LOCK_TOO_LONG: Promise.REFUSAL,
 }
 QUICK_LIES = (Lie.OLDER_READ, Lie.NEW_PLACE, Lie.REMAINDER_IGNORED)
 
 
 def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS) -> CheckResult:
-    plan = RunPlan(ledger=1, rate=50.0, seconds=seconds, settle_s=240.0, seed=seed)
+    plan = RunPlan(ledger=1, rate=50.0, seconds=seconds, settle_s=240.0, seed=seed, locks=True)
 
     async def play() -> None:
         await run([ledger, ledger], path, plan, asyncio.Event(), lambda _: None)
@@ -93,6 +98,9 @@ def test_history_checker_passes_a_correct_ledger_despite_lost_responses(tmp_path
     assert {leg.kind for leg in legs} == {kind.name for kind in Kind}
     flags = {name for leg in legs for name in (*leg.flags.split(","), "KEEP_REST" * leg.keep_rest) if name}
     assert flags == {flag.name for flag in Flag} - {"LINKED"}
+    outcomes = {result.outcome for payment in found.facts.payments for result in payment.first_results}
+    assert {"CONDITION_FAILED", "PERIOD_LOCKED"} <= outcomes
+    assert any(leg.is_condition for leg in legs)
 
 
 @pytest.mark.long

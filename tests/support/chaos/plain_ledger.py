@@ -9,12 +9,14 @@ import copy
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import date
 from enum import StrEnum
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import grpc
 
+from engine.core.conditions import AT_MOST, AVAILABLE, NEGATIVE
 from postingengine import (
     AMOUNT_ALL,
     NO_LIMIT,
@@ -29,6 +31,7 @@ from postingengine import (
     Side,
     Transfer,
 )
+from postingengine.conditions import is_condition
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.faults import Told, fault_of
 from postingengine.results import NO_POSITION
@@ -97,6 +100,11 @@ class Lie(StrEnum):
     ADDED_LIMIT_IGNORED = "acknowledges a balance limit but does not enforce it"
     CLOSING_IGNORED = "acknowledges a closing but goes on paying"
     REDACTION_IGNORED = "acknowledges a redaction but keeps the name"
+    CONDITION_IGNORED = "posts a chain whose condition is not met"
+    CONDITION_TOO_STRICT = "refuses a balance that equals the bound of a condition"
+    DEBT_SKIPPED = "pays a later destination before an earlier debt"
+    LOCK_IGNORED = "acknowledges a lock but goes on posting into its days"
+    LOCK_TOO_LONG = "locks one day too many"
 
 
 class Line(NamedTuple):
@@ -153,7 +161,7 @@ class PlainLedger:
         self.bodies: dict[bytes, tuple[tuple[Transfer, ...], list[Result]]] = {}
         self.journals: list[list[Any]] = [[], []]
         """The journal of each group, indexed by position."""
-        self.lies = 0
+        self.lies = self.locked_before_ns = 0
 
     # -- client methods
 
@@ -171,6 +179,12 @@ class PlainLedger:
                     return Result(IdBytes(update.id), Outcome.LIMIT_BELOW_USE, self.now_ns(), 0, NO_POSITION, 0)
                 self.apply_update(book, update)
             return Result(IdBytes(update.id), Outcome.ACCOUNT_UPDATED, self.now_ns(), 0, NO_POSITION, int(not is_new))
+
+    async def lock_period(self, last_day: date, *, timeout_s: float) -> None:
+        async with self.answering(timeout_s):
+            day_count = (last_day - date(1970, 1, 1)).days + 1 + self.lies_now(Lie.LOCK_TOO_LONG, 1.0)
+            if not self.lies_now(Lie.LOCK_IGNORED, 1.0):
+                self.locked_before_ns = max(self.locked_before_ns, day_count * 86_400 * NS)
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
         assert timeout_s is not None
@@ -371,6 +385,8 @@ class PlainLedger:
 
     def resolve_amount(self, leg: Transfer, wanted: int) -> int:
         """Return the amount that a leg moves if it is posted."""
+        if is_condition(leg) or (leg.flags & Flag.BALANCING_CREDIT and self.lies_now(Lie.DEBT_SKIPPED, 0.5)):
+            return 0
         if wanted == AMOUNT_ALL:
             return self.holds[leg.followed].left if leg.followed in self.holds else self.reversible.get(leg.followed, 0)
         debit, credit = self.books[leg.debit], self.books[leg.credit]
@@ -389,6 +405,10 @@ class PlainLedger:
             resolved.append(replace(leg, amount=trial.resolve_amount(leg, wanted)))
             unpaid = wanted - resolved[-1].amount
             reason = trial.check_frozen(leg) or trial.reason(resolved[-1]) or trial.check_controls(resolved[-1])
+            if is_condition(leg):
+                reason = self.check_condition(leg)
+            elif 0 < leg.effective_at < self.locked_before_ns:
+                reason = Outcome.PERIOD_LOCKED
             if reason is not None:
                 if reason is Outcome.INSUFFICIENT_FUNDS:
                     self.hold_up(legs[0])
@@ -406,6 +426,13 @@ class PlainLedger:
             for one in legs:
                 self.take_effect(one, timestamp)
         return self.results(legs, [Outcome.POSTED] * len(legs), timestamp, group)
+
+    def check_condition(self, leg: Transfer) -> Outcome | None:
+        book = self.books[leg.debit]
+        balance = book.credits - book.debits - book.reserved * bool(leg.code & AVAILABLE)
+        excess = balance - (-leg.amount if leg.code & NEGATIVE else leg.amount)
+        is_met = (-excess if leg.code & AT_MOST else excess) >= self.lies_now(Lie.CONDITION_TOO_STRICT, 1.0)
+        return None if is_met or self.lies_now(Lie.CONDITION_IGNORED, 1.0) else Outcome.CONDITION_FAILED
 
     def check_frozen(self, leg: Transfer) -> Outcome | None:
         if leg.kind in (Kind.RELEASE, Kind.ADJUST):
