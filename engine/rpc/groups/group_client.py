@@ -22,6 +22,7 @@ from engine.host.eager_tasks import enter_task
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
+from engine.rpc.groups.channels import ReplicaChannels
 from engine.rpc.groups.cut_off import CutOffDetector
 from engine.rpc.groups.outages import SHORT_DEADLINE_S_MAX, SHORT_PROBE_S, OutageDetector, ProbeResult
 from engine.rpc.messages.message_parts import MessageParts, count_bytes, join_parts
@@ -30,7 +31,6 @@ from engine.rpc.reads.near_replicas import NearReplicas, accepts_follower, is_li
 from engine.rpc.reads.queue import Read
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import Security
-from engine.rpc.sockets import open_channel
 from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall, TransportCallFailed
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, STEP, Metadata, encode_greeting
 from postingengine import read_frames
@@ -272,8 +272,6 @@ PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 DOWN_PAUSE_S: Final = 3.0
 """The pause between attempts while the group is down. It ends as soon as a probe finds a leader."""
-CHANNEL_DRAIN_S_MAX: Final = 30.0
-"""Time that calls in flight get to finish on a channel that has been replaced."""
 GROUP_UNRESPONSIVE_S: Final = 0.4
 """A group counts as unresponsive if it leaves normally fast requests unanswered for this long.
 
@@ -338,15 +336,13 @@ class GroupClient:
         self._probe_tasks = dict[str, asyncio.Task[None]]()
         self._links = links
         self.addresses = tuple(addresses)
-        self._channels = {address: open_channel(address, credentials) for address in self.addresses}
-        self._retiring: set[asyncio.Task[None]] = set()
+        self._channels = ReplicaChannels(self.addresses, credentials)
         self._leader = self.addresses[0]
         self._watch = LeaderWatch(self._query_leader, self.addresses, self._set_leader)
         self._foreign_addresses: set[str] = set()
         """Addresses at which a server of another cluster has responded."""
         self._endpoints: dict[str, ServedAt] = {}
         """The addresses on which each replica serves, by replica id."""
-        self._credentials = credentials
         self._refresh_task: asyncio.Task[None] | None = None
         self._near_replicas: NearReplicas | None = None
         self._cut_off = CutOffDetector(self._is_reachable, self._is_followed, self._on_cut_off)
@@ -365,15 +361,7 @@ class GroupClient:
 
     def reconnect(self, credentials: grpc.ChannelCredentials) -> None:
         """Open new channels with new credentials. Calls in flight may finish on the old channels."""
-        self._credentials = credentials
-        old_channels, self._channels = (
-            self._channels,
-            {address: open_channel(address, credentials) for address in self.addresses},
-        )
-        for channel in old_channels.values():
-            close_task = asyncio.get_running_loop().create_task(channel.close(CHANNEL_DRAIN_S_MAX))
-            self._retiring.add(close_task)
-            close_task.add_done_callback(self._retiring.discard)
+        self._channels.reopen(self.addresses, credentials)
 
     async def close(self) -> None:
         """Close every channel."""
@@ -385,11 +373,11 @@ class GroupClient:
             self._near_replicas.close()
         if self._refresh_task is not None:
             self._refresh_task.cancel()
-        for task in (*self._retiring, *self._probe_tasks.values()):
+        for task in self._probe_tasks.values():
             task.cancel()
         if self._links is not None:
             await self._links.close()
-        await asyncio.gather(*(channel.close() for channel in self._channels.values()))
+        await self._channels.close()
 
     def set_replica_addresses(self, replica: str, endpoints: ServedAt) -> None:
         """Record the addresses of a replica. They come from cluster.yml at first, and later from the replica itself."""
@@ -643,7 +631,7 @@ class GroupClient:
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata = ()
     ) -> bytes:
         """Send one gRPC request to one replica, without retrying. Raises `grpc.aio.AioRpcError`."""
-        send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel(address).unary_unary(method)
+        send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channels.choose(address).unary_unary(method)
         response: bytes = await send(request, timeout=timeout_s, metadata=tuple(metadata))
         return response
 
@@ -651,7 +639,8 @@ class GroupClient:
         self, address: str, method: str, request: bytes, metadata: Metadata = ()
     ) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
         """Start a server-streaming gRPC call to one replica, without a deadline."""
-        start_call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel(address).unary_stream(method)
+        channel = self._channels.choose(address)
+        start_call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
         return start_call(request, metadata=tuple(metadata))
 
     @property
@@ -724,15 +713,6 @@ class GroupClient:
             # Measure twice, because the first round trip may include connecting or the end of a stall.
             for _ in range(2):
                 await self._round_trip(address, ADAPTIVE_TIMEOUT_S_MAX)
-
-    def _channel(self, address: str) -> grpc.aio.Channel:
-        """Return the channel to an address, opening it if needed.
-
-        Channels to former addresses stay open, because calls may still be waiting on them.
-        """
-        if address not in self._channels:
-            self._channels[address] = open_channel(address, self._credentials)
-        return self._channels[address]
 
     def _send(
         self, address: str, method: str, request: MessageParts, timeout_s: float, metadata: Metadata

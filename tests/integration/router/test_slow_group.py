@@ -14,7 +14,7 @@ import pytest
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.bounds import SLOTS
 from engine.core.outcomes import Outcome
-from engine.rpc.groups import group_client
+from engine.rpc.groups import channels
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import event_pb2 as events
 from postingengine.v1 import posting_service_pb2 as posting
@@ -53,11 +53,11 @@ async def one_late(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     replicas = [one.replicas for one in config.groups] + [(third,)]
     groups = tuple(GroupConfig(group=at, replicas=replicas[at], slots=(slots[at],)) for at in range(GROUPS))
     config = msgspec.structs.replace(config, groups=groups)
-    open_channel = group_client.open_channel
+    open_channel = channels.open_channel
     async with AsyncExitStack() as stack:
         proxy = await stack.enter_async_context(SilentProxy(third.grpc))
         way = {third.grpc: proxy.address}
-        monkeypatch.setattr(group_client, "open_channel", lambda to, *more: open_channel(way.get(to, to), *more))
+        monkeypatch.setattr(channels, "open_channel", lambda to, *more: open_channel(way.get(to, to), *more))
         for group in range(GROUPS):
             await stack.enter_async_context(running_node(config, group=group))
         yield await stack.enter_async_context(routing(config)), proxy

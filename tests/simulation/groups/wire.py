@@ -225,7 +225,7 @@ class SimulatedClient(GroupClient):
 
     def __init__(self, group: int, addresses: Sequence[str], *_: object, **__: object) -> None:
         """Create the client without a gRPC channel or binary transport, because all calls use the simulated network."""
-        with mock.patch("engine.rpc.groups.group_client.open_channel", lambda *_: None):
+        with mock.patch("engine.rpc.groups.channels.open_channel", lambda *_: None):
             super().__init__(group, addresses)
 
     async def close(self) -> None:

@@ -404,7 +404,7 @@ async def test_client_uses_grpc_until_binary_transport_is_connected(tmp_path: Pa
         answer = await client.call(POST_TRANSFERS, PostTransfersRequest(packed=bytes(128)).SerializeToString(), soon())
         await client.close()
     assert PostTransfersResponse.FromString(answer).faults
-    assert isinstance(client._channels[config.groups[0].replicas[0].grpc], grpc.aio.Channel)
+    assert isinstance(client._channels.choose(config.groups[0].replicas[0].grpc), grpc.aio.Channel)
 
 
 async def test_nothing_is_posted_to_a_different_cluster_at_the_same_address(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ class Group(GroupClient):
     def __init__(self, group: int, *late_s: float) -> None:
         self.late_s = {f"{name}{group}:1": one for name, one in zip("abc", late_s, strict=False)}
         self.leads = next(iter(self.late_s))
-        with mock.patch("engine.rpc.groups.group_client.open_channel", lambda *_: None):
+        with mock.patch("engine.rpc.groups.channels.open_channel", lambda *_: None):
             super().__init__(group, list(self.late_s))
 
     async def call_replica(self, address: str, method: str, request: bytes, timeout_s: float, *_: object) -> bytes:

@@ -127,7 +127,7 @@ async def test_read_only_call_is_not_limited_by_the_attempt_timeout(monkeypatch:
 
 
 async def test_call_interrupted_by_a_reconnect_is_retried_on_the_new_channel(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_client, "CHANNEL_DRAIN_S_MAX", 0.0)
+    monkeypatch.setattr("engine.rpc.groups.channels.CHANNEL_DRAIN_S_MAX", 0.0)
     asked = asyncio.Event()
 
     async def answer(request: bytes, _: object) -> bytes:

@@ -48,7 +48,7 @@ class Group(GroupClient):
     """A client of the replicas a, b and c, each of which responds with its name after its round trip."""
 
     def __init__(self, *round_trips_s, has_other_routers=True):
-        with mock.patch.object(group_client, "open_channel"):
+        with mock.patch("engine.rpc.groups.channels.open_channel"):
             super().__init__(0, "abc")
         self.configure_for_router(has_other_routers=has_other_routers)
         self.round_trips_s, self.stale_ms = dict(zip("abc", round_trips_s, strict=True)), dict.fromkeys("abc", 100)
