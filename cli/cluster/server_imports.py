@@ -1,8 +1,24 @@
-"""Keeps the garbage collector from slowing down the imports of a server or a command."""
+"""Keeps garbage collections out of the imports of a server or a command, and detects imports that start threads."""
 
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+
+def _list_threads() -> set[Path]:
+    """Return this process's threads, including native ones, or nothing on a system without /proc."""
+    return set(Path("/proc/self/task").glob("*"))
+
+
+_INITIAL_THREADS: Final = _list_threads()
+"""The main thread, and any thread of an emulator such as QEMU, which handles forks itself."""
+
+
+def has_started_threads() -> bool:
+    """Return whether a thread runs that has started after this module's import, which must precede the libraries'."""
+    return not _list_threads() <= _INITIAL_THREADS
 
 
 @contextmanager

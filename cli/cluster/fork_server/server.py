@@ -13,12 +13,11 @@ import signal
 import socket
 import sys
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
-from cli.cluster.server_imports import import_without_collections
+from cli.cluster.server_imports import has_started_threads, import_without_collections
 from engine.exit_codes import ExitCode, require
 from engine.host.forking import IS_FORK_SAFE
 from engine.host.local_messages import receive_message
@@ -26,8 +25,6 @@ from engine.host.parent_exit import signal_on_parent_exit
 from engine.host.process_title import set_process_title
 from engine.rpc.process import logs as log_file
 from operations.common.child_process import exit_with_parent
-
-THREADS_FOLDER: Final = Path("/proc/self/task")
 
 
 def serve(parent: int) -> bool:
@@ -56,9 +53,8 @@ def _preload_modules() -> None:
         from operations.local_cluster.kernels import pin_loaded_kernels
 
     pin_loaded_kernels()
-    is_single_threaded = not THREADS_FOLDER.exists() or len(list(THREADS_FOLDER.iterdir())) == 1
     require(
-        is_single_threaded,
+        not has_started_threads(),
         ExitCode.FAILED,
         "the fork server has threads, which its forks would lack: report this as a defect",
     )
