@@ -3,6 +3,7 @@
 `leader_links` decides about the connections to leaders, `balancer` chooses a router, and `retry` schedules retries.
 """
 
+import ipaddress
 import os
 import re
 from typing import Final
@@ -33,6 +34,17 @@ def find_socket_address(address: str, credentials: Shown | None) -> tuple[str, i
     if match is None or GRPC_PROXY in os.environ or (credentials is not None and credentials.tls is None):
         return None
     return match[1].strip("[]"), int(match[2])
+
+
+def has_host_name(address: str) -> bool:
+    """Return whether an address must be resolved, so that its server can move to another IP address."""
+    if (match := HOST_AND_PORT.fullmatch(address)) is None:
+        return address.startswith("dns:")
+    try:
+        ipaddress.ip_address(match[1].strip("[]"))
+    except ValueError:
+        return True
+    return False
 
 
 class SilenceCheck:

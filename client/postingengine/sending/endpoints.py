@@ -16,7 +16,13 @@ from google.protobuf.message import Message
 from postingengine import read_frames, real_time
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
-from postingengine.sending.connection_policy import GRPC_PROXY, HOST_AND_PORT, UNRESPONSIVE_S_MAX, find_socket_address
+from postingengine.sending.connection_policy import (
+    GRPC_PROXY,
+    HOST_AND_PORT,
+    UNRESPONSIVE_S_MAX,
+    find_socket_address,
+    has_host_name,
+)
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.leader_links import LEADERS_PER_READ_MAX, LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
@@ -145,6 +151,7 @@ The pause doubles each time a stream ends without a response.
 """
 READS_BEFORE_STREAM: Final = 8
 """Number of reads after which a stream is opened for them. A short-lived program would not gain from a stream."""
+_UNCONNECTED_STATES: Final = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 _CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
@@ -210,6 +217,8 @@ class Endpoint:
         self._retiring: set[asyncio.Task[None]] = set()
         """Tasks that are closing replaced connections."""
         self._channel: grpc.aio.Channel | None = None
+        self._has_host_name, self._opened_s = has_host_name(address), 0.0
+        """Whether the server's IP address can change, and the event loop time at which the channel was opened."""
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
         self._stream: PostingStream | None = None
         self.leaders: LeaderLinks[PostingStream] | None = None
@@ -308,6 +317,7 @@ class Endpoint:
 
     async def _call(self, path: str, request: bytes, timeout_s: float, traceparent: str = "") -> bytes:
         await self.may_connect.wait()
+        self._drop_stale_channel()
         started_s, method = self._loop.time(), self._method(path)
         credentials_version = self.version
         metadata = ((TRACEPARENT, traceparent),) if traceparent else None
@@ -333,6 +343,7 @@ class Endpoint:
     async def subscribe(self, request: bytes) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
         """Start a Subscribe call with serialized messages."""
         await self.may_connect.wait()
+        self._drop_stale_channel()
         method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._open().unary_stream(SUBSCRIBE)
         return method(request)
 
@@ -464,8 +475,19 @@ class Endpoint:
             method = self._methods[path] = self._open().unary_unary(path)
         return method
 
+    def _drop_stale_channel(self) -> None:
+        """Replace a channel that has no connection, so that the next call resolves the host name again.
+
+        gRPC would first dial a restarted server's old address until `CONNECT_MS_MAX`. A channel with calls in flight
+        stays, because `_unsent_status` can vouch only for the current channel.
+        """
+        is_due = self._has_host_name and not self.calls and self._loop.time() > self._opened_s + RECONNECT_MS_MAX / 1000
+        if is_due and self._channel is not None and self._channel.get_state() in _UNCONNECTED_STATES:
+            self._replace_channel()
+
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
+            self._opened_s = self._loop.time()
             if (
                 self._credentials is not None and self._credentials.tls is None
             ):  # Only such credentials can carry a token.

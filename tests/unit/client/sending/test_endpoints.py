@@ -3,11 +3,13 @@
 import asyncio
 from urllib.parse import urlunsplit
 
+import grpc
 import pytest
 
 from postingengine import AsyncClient
 from postingengine.sending import endpoints
 from postingengine.sending import endpoints as watch
+from postingengine.sending.stream import AttemptFailed
 from tests.support.clients.fakes import FakePosting, ServingStreams
 from tests.support.ports import free_address
 from tests.support.servers.stalling_proxy import SilentProxy
@@ -101,3 +103,24 @@ async def test_client_fails_over_from_a_frozen_server_but_waits_for_a_busy_one(
         assert (await client.post(A, B, 5, ledger=1)).posted
         assert len(await asked) == 3
         assert (len(first.stored), len(other.stored)) == (2, 1)
+
+
+@pytest.mark.parametrize(("address", "channel_count"), [("router.test:7000", 2), ("192.0.2.1:7000", 1)])
+async def test_unconnected_channel_is_replaced_only_if_its_name_may_have_a_new_address(
+    address: str, channel_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened, open_channel, closed_port = [], grpc.aio.insecure_channel, free_address()
+
+    def open_refused_channel(target: str, options: tuple) -> grpc.aio.Channel:
+        opened.append(target)
+        return open_channel(closed_port, options)
+
+    monkeypatch.setattr(grpc.aio, "insecure_channel", open_refused_channel)
+    monkeypatch.setattr(endpoints, "RECONNECT_MS_MAX", -1)
+    endpoint = endpoints.Endpoint(address, None)
+    for _ in range(2):
+        with pytest.raises(AttemptFailed) as failure:
+            await endpoint.call("/test.Service/Call", b"", WAIT_S_MAX)
+        assert failure.value.status.logged == "no"
+    await endpoint.close()
+    assert opened == channel_count * [address]
