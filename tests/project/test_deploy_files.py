@@ -94,6 +94,13 @@ def test_each_group_has_a_disruption_budget_of_one_and_is_spread_across_zones() 
         assert spread["whenUnsatisfiable"] == "ScheduleAnyway", "a machine without a zone label would get no replica"
 
 
+def test_each_replica_has_a_memory_limit_equal_to_its_request() -> None:
+    """A request alone sets no limit on the control group, so the replica would plan with its whole machine."""
+    for statefulset in resources("StatefulSet"):
+        (container,) = statefulset["spec"]["template"]["spec"]["containers"]
+        assert container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"]
+
+
 def test_prometheus_discovers_the_kubernetes_routers_that_targets_leaves_out(tmp_path: Path) -> None:
     (tmp_path / "cluster.yml").write_text(next(resources("ConfigMap"))["data"]["cluster.yml"])
     result = CliRunner().invoke(posting_engine, ["targets", "--config", str(tmp_path / "cluster.yml")])

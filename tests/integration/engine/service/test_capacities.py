@@ -5,10 +5,12 @@ import json
 from pathlib import Path
 
 import grpc
+import msgspec
 import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from engine.host.memory import find_memory_bytes_max
 from engine.rpc.faults import Reason, fault_from_rpc_error
 from tests.support.clusters.metrics_scrape import figures, with_metrics
 from tests.support.clusters.running_node import cluster, identity, running_node, transfer
@@ -48,3 +50,11 @@ async def test_node_above_its_limits_starts_refuses_new_rows_and_reports_the_ful
         assert "note: accounts at 100% (2 of 2)" in text
         output = (await asyncio.to_thread(CliRunner().invoke, posting_engine, [*command, "--json"])).output
         assert json.loads(output)["groups"][0]["replicas"][0]["capacities"].keys() >= RESOURCES
+
+
+async def test_node_plans_with_its_share_of_the_memory_if_another_replica_is_on_loopback(tmp_path: Path) -> None:
+    config = with_metrics(cluster(tmp_path), address := free_address())
+    second_group = msgspec.structs.replace(cluster(tmp_path / "second").groups[0], group=1)
+    async with running_node(msgspec.structs.replace(config, groups=(*config.groups, second_group))):
+        metrics = await figures(address)
+    assert metrics["posting_engine_capacity_limit", "memory_bytes"] == find_memory_bytes_max() // 2

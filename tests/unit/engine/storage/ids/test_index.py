@@ -167,6 +167,9 @@ def test_lmdb_large_value_address_is_stable_across_other_writes(tmp_path: Path) 
 
 @pytest.mark.parametrize("is_padded", [True, False], ids=["padded", "padded-for-smaller-pages"])
 def test_small_parts_are_found_after_lmdb_has_moved_its_leaves(ids: Ids, is_padded: bool, monkeypatch) -> None:
+    with monkeypatch.context() as host:
+        host.setattr("mmap.PAGESIZE", ids.environment.stat()["psize"] // 16)  # As for a store with 64 KiB pages.
+        ids.restart()
     if not is_padded:
         monkeypatch.setattr("engine.storage.ids.run_store.pad_part", lambda value, _: value)
     for _ in range(30):
