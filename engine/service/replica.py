@@ -9,7 +9,7 @@ from typing import Final
 
 from engine.config import ClusterConfig
 from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.records import Words
+from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
@@ -209,16 +209,19 @@ class Replica(ReplicaCore):
             await self.resolve_flags(submission, rows, deadline_s)
         return submission
 
-    def can_post_single(self, row_count: int = 1) -> bool:
-        """Return whether a call may skip `post` and go straight to `Batcher.post_single`.
+    def can_post_single(self, packed: bytes) -> bool:
+        """Return whether packed transfers may skip `post` and go straight to `Batcher.post_single`.
 
-        If its result has flags, the caller must continue with `resolve_flags`. A group with buckets always needs
-        `post`, because a transfer may have to wait for a recall before it is logged. So does a group whose
-        tables may have no room for `row_count` more rows.
+        If a result has flags, the caller must continue with `resolve_flags`. A transfer that may have to wait for a
+        recall needs `post`. So does a group whose tables may have no room for the rows.
         """
         ledger_state = self.machine.ledger_state
         is_ready = self._role is _LEADER and ledger_state.settings is not None and not ledger_state.is_source_copy
-        return is_ready and not self.recalls.buckets.has_buckets and self.batcher.table_budget.has_room(row_count)
+        if not (is_ready and self.batcher.table_budget.has_room(len(packed) // RECORD_BYTES)):
+            return False
+        if not self.recalls.buckets.has_buckets:
+            return True
+        return bool(packed) and not self.recalls.needs_attention(as_words(packed), are_local=True)
 
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
         """Retry the transfers of an applied submission that are in doubt, and count its duplicates."""

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import Words
+from engine.core.formats.records import CREDIT, DEBIT, Words
 from engine.core.routing.id_tables import hash_ids
 from engine.core.split.anchors import FILTER_BITS, FILTER_SHIFT, route_to_anchors
 from engine.core.split.buckets import AccountPlacement
@@ -93,6 +93,11 @@ class SplitMap:
         indexes = self._sorted_keys.searchsorted(hash_ids(ids, self._seed))
         is_equal: npt.NDArray[np.bool_] = self._ids.take(indexes, axis=0, mode="clip") == ids
         return is_equal[:, 0] & is_equal[:, 1]
+
+    def select_split(self, transfers: Words) -> list[bytes]:
+        """Return the distinct split accounts of a few transfers, shape (n, 16)."""
+        ids = transfers[:, DEBIT : CREDIT + 2].tobytes()
+        return sorted(self._epoch_by_account.keys() & {ids[start : start + 16] for start in range(0, len(ids), 16)})
 
     def limited_side(self, account: bytes) -> AccountSide | None:
         """Return the side (debit or credit) on which a split account has a balance limit, or None if it has none.

@@ -68,18 +68,20 @@ class PostTransfersRequest(_message.Message):
     def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.Transfer, _Mapping]]] = ..., packed: _Optional[bytes] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., with_balances: _Optional[bool] = ..., strict_order: _Optional[bool] = ...) -> None: ...
 
 class PostTransfersResponse(_message.Message):
-    __slots__ = ("results", "packed_results", "faults", "log_indexes", "packed_moved")
+    __slots__ = ("results", "packed_results", "faults", "log_indexes", "packed_moved", "split_accounts")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_RESULTS_FIELD_NUMBER: _ClassVar[int]
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEXES_FIELD_NUMBER: _ClassVar[int]
     PACKED_MOVED_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.TransferResult]
     packed_results: bytes
     faults: _containers.RepeatedCompositeFieldContainer[_fault_pb2.ItemFault]
     log_indexes: _containers.RepeatedCompositeFieldContainer[_types_pb2.GroupLogIndex]
     packed_moved: bytes
-    def __init__(self, results: _Optional[_Iterable[_Union[_transfer_pb2.TransferResult, _Mapping]]] = ..., packed_results: _Optional[bytes] = ..., faults: _Optional[_Iterable[_Union[_fault_pb2.ItemFault, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ..., packed_moved: _Optional[bytes] = ...) -> None: ...
+    split_accounts: bytes
+    def __init__(self, results: _Optional[_Iterable[_Union[_transfer_pb2.TransferResult, _Mapping]]] = ..., packed_results: _Optional[bytes] = ..., faults: _Optional[_Iterable[_Union[_fault_pb2.ItemFault, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ..., packed_moved: _Optional[bytes] = ..., split_accounts: _Optional[bytes] = ...) -> None: ...
 
 class StreamTransfersRequest(_message.Message):
     __slots__ = ("batch_number", "batch", "timeout_ms", "traceparent", "in_parts")

@@ -1,6 +1,7 @@
 """Sends a first attempt directly to a leader if the Python client's own routing rules would."""
 
 import copy
+import random
 from typing import Any
 
 import grpc
@@ -12,6 +13,7 @@ from postingengine.faults import decode_status
 from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
 from postingengine.sending.routes import Routes, list_read_accounts
+from postingengine.sending.split_accounts import list_accounts
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from postingengine.wire import POST_TRANSFERS, SERVICE
 from tests.equality.cluster import ROUTER, Cluster
@@ -64,7 +66,11 @@ class DirectClient:
         is_one_chain = request.transfers and all(TRANSFER_FLAG_LINKED in leg.flags for leg in request.transfers[:-1])
         if request.attempt > 1 or not is_one_chain or request.with_balances or getattr(self._cluster, "deposed", None):
             return None
-        if not (leader := self._find_leader(routes.group_of(read_batch(data).words.tobytes(), is_shared=is_shared))):
+        packed = read_batch(data).words.tobytes()
+        group = routes.group_of(packed, is_shared=is_shared)
+        if group is None:
+            group = routes.group_of(packed, is_shared=is_shared, split_accounts=_guess_split_accounts(packed))
+        if not (leader := self._find_leader(group)):
             return None
         try:
             data = await self._cluster.wire.call(CLIENTS, leader.address, POST_TRANSFERS, data, timeout_s, ())
@@ -88,3 +94,9 @@ class DirectClient:
     def _find_leader(self, group: int | None) -> Node | None:
         nodes = (getattr(self._cluster, "deposed", None), *self._cluster.begun)
         return next((node for node in nodes if node and node.group == group and node.leads), None)
+
+
+def _guess_split_accounts(packed: bytes) -> set[bytes]:
+    """Return a random half of a chain's accounts, because a client's hints can be missing or outdated."""
+    rng = random.Random(packed)
+    return {account for account in sorted(set(list_accounts(packed))) if rng.random() < 0.5}

@@ -157,6 +157,26 @@ async def test_concurrent_posts_reach_their_leaders_and_only_the_handed_back_one
         assert [balance.posted for balance in balances] == [before[0].posted + 10, before[1].posted + 10, 0]
 
 
+async def test_client_learns_split_accounts_from_a_router_and_then_pays_them_directly(tmp_path):
+    async with session(tmp_path, AsyncClient) as current:
+        (bank, other, fees), (abroad, _, _) = current.accounts
+        await current.split(fees, bank)
+        await current.post(abroad, fees)
+        await current.reach_leaders()
+        hints = current.client._loop_state.coalescer._split_accounts
+        assert not (await current.post(abroad, fees))[1]
+        await asyncio.gather(*(current.client.post(abroad, fees, 1, ledger=1) for _ in range(2)))
+        assert hints == {fees}
+        payment, is_direct = await current.post(abroad, fees)
+        assert (payment.posted, payment.group, is_direct) == (True, 1, True)
+
+        hints.add(other)  # A restore can undo a split.
+        before = await current.client.balance(other)
+        payment, _ = await current.post(abroad, other, 7)
+        assert (payment.posted, payment.replayed, hints) == (True, False, {fees})
+        assert (await current.client.balance(other)).posted == before.posted + 7
+
+
 @pytest.mark.long
 async def test_concurrent_local_posts_use_the_router_only_while_many_other_posts_need_it(tmp_path):
     async with session(tmp_path, AsyncClient) as current:

@@ -66,6 +66,17 @@ def test_chain_goes_to_a_leader_only_if_it_has_one_group_and_no_dependent_transf
     assert routes.group_of(first + pack(Kind.COMMIT, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1)) is None
 
 
+def test_shared_chain_goes_to_the_group_of_its_unsplit_accounts() -> None:
+    routes, accounts = routes_for(cluster_settings()), (bytes([number]) * 16 for number in range(1, 99))
+    home = routes.group_of_accounts([ACCOUNT])
+    shop, fees, *_ = (account for account in accounts if routes.group_of_accounts([account]) != home)
+    sale = pack(Kind.POST, ACCOUNT, ACCOUNT, shop, 1, 1, flags=Flag.LINKED) + pack(Kind.POST, ACCOUNT, shop, fees, 1, 1)
+    assert routes.group_of(sale, is_shared=True, split_accounts={shop, fees}) == home is not None
+    assert routes.group_of(sale, is_shared=True, split_accounts={shop}) is None
+    assert routes.group_of(sale, split_accounts={shop, fees}) is None
+    assert routes.group_of(sale, is_shared=True, split_accounts={ACCOUNT, shop, fees}) is None
+
+
 @pytest.mark.parametrize(
     "header", ["", "c 1 1 9 0/0-4095/a:1", "c 1 1 1 0/0-4094/a:1", "c 1 1 1 0/0-4096/a:1", "c 1 x"]
 )
