@@ -358,6 +358,21 @@ def test_rounds_do_not_wait_twice_for_a_slow_group(delay_s):
     run(work())
 
 
+def test_rounds_skip_a_distant_group_that_would_respond_within_their_wait():
+    async def work():
+        cluster, clock = FourGroups(Weather(late_s_max=0)), asyncio.get_running_loop().time
+        cluster.network.delays_s = {0: 0.001, 1: 0.001, 2: 0.001, 3: 0.02}
+        for number in range(12):
+            slow_chains = [build_purchase(f"slow{number}{name}", 3, amount=3) for name in "ab"]
+            slow_call, started_s = asyncio.create_task(cluster.dispatcher(slow_chains).run()), clock()
+            await cluster.dispatcher([build_purchase(f"quick{number}{name}", amount=3) for name in "ab"]).run()
+            duration_s = clock() - started_s
+            await slow_call
+        assert duration_s < 0.02
+
+    run(work())
+
+
 def test_shared_batch_reports_most_of_its_outcomes_before_its_last_rounds():
     async def work():
         partial_rows = []

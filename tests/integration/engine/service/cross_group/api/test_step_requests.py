@@ -66,6 +66,7 @@ class Leader:
     def __init__(self, groups, replica, monkeypatch):
         self.groups, self.replica, self._numbers = groups, replica, count(1)
         self.payee, self.records, self.barriers = accounts_of(groups.config, 0, 2)[1], [], []
+        self._handler = StepRequestHandler(replica)
         propose, barrier = replica.log.propose, replica.log.barrier
 
         def note_record(record, callback, *, at_once=False):
@@ -86,10 +87,10 @@ class Leader:
         request = peer.StepRequest(cluster_id=self.groups.config.cluster_id, rows=b"".join(rows), parts=messages)
         return request.SerializeToString()
 
-    def start(self, *parts, timeout_s=30):
+    def start(self, *parts, timeout_s=30, router="router"):
         """Start a call as the binary transport does, and return it with the future of its response."""
-        context, loop = SimpleNamespace(invocation_metadata=tuple, peer=lambda: "router"), asyncio.get_running_loop()
-        call, response = StepRequestHandler(self.replica).accept(self.encode(parts), context), loop.create_future()
+        context, loop = SimpleNamespace(invocation_metadata=tuple, peer=lambda: router), asyncio.get_running_loop()
+        call, response = self._handler.accept(self.encode(parts), context), loop.create_future()
         with short_path.using(short_path.ALWAYS):
             call.start(loop.time() + timeout_s, response.set_result)
         return call, response
@@ -258,6 +259,20 @@ async def test_steps_runs_and_transfers_are_served_without_a_task_or_cyclic_garb
     leader.require_nothing_in_flight()
 
 
+async def test_routers_share_a_record_and_a_request_that_is_cancelled_before_its_turn_is_not_logged(leader):
+    await leader.start(steps_part(Step.RESERVE, leader.build_crossing()), router="earlier")[1]
+    leader.records = []
+    calls = [leader.start(steps_part(Step.RESERVE, leader.build_crossing()), router=name) for name in "abc"]
+    calls[1][0].cancel()
+    first, cancelled, last = [await response for _, response in calls]
+    assert cancelled == CALLER_CANCELLED
+    assert [read_step_states(*peer.StepResponse.FromString(data).parts) for data in (first, last)] == [
+        [State.RESERVED]
+    ] * 2
+    assert [len(record.rows) for record, _ in leader.records if len(record.rows)] == [2]
+    leader.require_nothing_in_flight()
+
+
 @pytest.mark.parametrize("obstacle", ["cancelled", "expired", "overloaded", "full"])
 async def test_parts_that_are_cancelled_late_or_over_a_limit_are_not_logged(leader, monkeypatch, obstacle):
     batcher, leader.records = leader.replica.batcher, []
@@ -266,6 +281,7 @@ async def test_parts_that_are_cancelled_late_or_over_a_limit_are_not_logged(lead
     if obstacle == "full":
         monkeypatch.setattr(batcher.table_budget, "limits", batcher.table_budget.limits._make((1000, 0, 0)))
     parts = leader.build_all_kinds()[: 2 if obstacle == "full" else 3]
+    batcher.wake(at_once=False)  # The parts stay queued until the next iteration.
     call, response = leader.start(*parts, timeout_s=0 if obstacle == "expired" else 30)
     if obstacle == "cancelled":
         call.cancel()
