@@ -290,6 +290,16 @@ def test_payroll_stops_at_each_note_at_which_earlier_releases_stopped(tmp_path: 
         assert f"{note!r}" in refuse(read_payments, tmp_path, build_file(title, [*SENTENCES, note]))
 
 
+@pytest.mark.parametrize("title", ["Notes", "description"])
+def test_payroll_stops_at_a_note_after_more_wordings_than_a_profile_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, title: str
+) -> None:
+    monkeypatch.setattr("operations.files.column_profiles.VALUES_MAX", 4)
+    # The first block of rows fills the counts, the second fills the wordings, and the third has the note.
+    notes = [f"{sentence} {number}" for number in range(400) for sentence in SENTENCES]
+    assert "'Do not pay'" in refuse(read_payments, tmp_path, build_file(title, [*notes, "Do not pay"]))
+
+
 def test_advice_fits_the_contents_of_the_column(tmp_path: Path) -> None:
     output = refuse(
         read_payments, tmp_path, build_file("note", [""], (), "Pay (thousands)"), 'amount = "Pay (thousands)"'
