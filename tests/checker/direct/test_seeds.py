@@ -52,4 +52,5 @@ def test_chain_between_keyed_accounts_goes_to_their_leader_and_can_spend_another
     with mock.patch.object(post_requests, "post", wraps=post_requests.post) as post:
         assert MODES["direct-routes"].check(parse_script(script), 1).violation is None
     direct_rows = [call.args[1].tobytes() for call in post.call_args_list if not call.args[3].is_router]
-    assert [rows.count(KEY_MARKER) for rows in direct_rows][:2] == [4, 4]
+    direct_chains = [rows for rows in direct_rows if len(rows) > 128]  # The deposit may be direct too.
+    assert [rows.count(KEY_MARKER) for rows in direct_chains][:2] == [4, 4]
