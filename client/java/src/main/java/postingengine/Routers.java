@@ -12,6 +12,7 @@ import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.Grpc;
 import io.grpc.ManagedChannel;
+import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.Status.Code;
 import io.grpc.stub.MetadataUtils;
@@ -48,14 +49,14 @@ final class Routers implements AutoCloseable {
 
   private static ManagedChannel connect(
       String address, ChannelCredentials credentials, List<ClientInterceptor> interceptors) {
-    return Grpc.newChannelBuilder("dns:///" + address.replace("[", "%5B").replace("]", "%5D"), credentials)
+    String target = "dns:///" + address.replace("[", "%5B").replace("]", "%5D");
+    ManagedChannelBuilder<?> builder = Grpc.newChannelBuilder(target, credentials)
         .intercept(interceptors)
         .maxInboundMessageSize(MESSAGE_BYTES_MAX)
         .keepAliveTime(10, SECONDS)
         .keepAliveTimeout(3, SECONDS)
-        .proxyDetector(target -> null)
-        .disableRetry() // The client must see every attempt to know whether an outcome is unknown.
-        .build();
+        .disableRetry(); // The client must see every attempt to know whether an outcome is unknown.
+    return RouterResolver.buildChannel(builder, address);
   }
 
   int count() {
