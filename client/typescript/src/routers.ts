@@ -1,8 +1,9 @@
 // Holds one gRPC channel per router, and chooses the router for the next call.
 
+import { isIP } from "node:net";
 import { inspect } from "node:util";
 
-import { type ChannelCredentials, Client, status } from "@grpc/grpc-js";
+import { type ChannelCredentials, Client, connectivityState, status } from "@grpc/grpc-js";
 
 import type { Told } from "./faults.js";
 import { callUnary, isShutDown } from "./transport.js";
@@ -24,6 +25,12 @@ const CHANNEL_OPTIONS = {
 
 /** How long a router may let attempts time out. One shorter timeout shows only that a caller had a short deadline. */
 const UNRESPONSIVE_MS_MAX = 1000;
+/** How long a channel to a host name is kept in each state, counted from its creation. Other states have no limit. */
+const CHANNEL_AGE_MS_MAX: Partial<Record<connectivityState, number>> = {
+  [connectivityState.IDLE]: 500,
+  [connectivityState.TRANSIENT_FAILURE]: 500,
+  [connectivityState.CONNECTING]: 3000,
+};
 const PROBE_INTERVAL_FIRST_MS = 2000;
 const PROBE_INTERVAL_MS_MAX = 32_000;
 /** The reasons that concern the server itself. A failed connection has no reason. */
@@ -34,6 +41,8 @@ export class Routers {
   readonly #addresses: readonly string[];
   readonly #credentials: ChannelCredentials;
   readonly #clients: Client[];
+  /** For each router, when its channel was created. It is Infinity for an IP address, which needs no new channel. */
+  readonly #createdAtMs: number[] = [];
   /** For each channel, the start of the first attempt that timed out after its last response. */
   readonly #unresponsiveSinceMs = new WeakMap<Client, number>();
   #index = 0;
@@ -45,7 +54,7 @@ export class Routers {
   constructor(addresses: string | readonly string[], credentials: ChannelCredentials) {
     this.#addresses = parseAddresses(addresses);
     this.#credentials = credentials;
-    this.#clients = this.#addresses.map((address) => new Client(address, credentials, CHANNEL_OPTIONS));
+    this.#clients = this.#addresses.map((_, router) => this.#createChannel(router));
   }
 
   get count(): number {
@@ -61,8 +70,27 @@ export class Routers {
     return this.#index;
   }
 
+  /**
+   * Returns the channel for the next call to a router.
+   *
+   * A channel without a connection is renewed, so that the host name is resolved again. gRPC would dial a restarted
+   * router's old address without a timeout, and that address may drop all packets.
+   */
   channel(router: number): Client {
+    const client = this.#clients[router]!;
+    const ageMsMax = CHANNEL_AGE_MS_MAX[client.getChannel().getConnectivityState(false)] ?? Infinity;
+    if (performance.now() - this.#createdAtMs[router]! > ageMsMax) {
+      client.close(); // Calls in flight can still complete.
+      this.#clients[router] = this.#createChannel(router);
+    }
     return this.#clients[router]!;
+  }
+
+  #createChannel(router: number): Client {
+    const address = this.#addresses[router]!;
+    const hasName = !GRPC_TARGET.test(address) && !isIP(address.replace(/^\[|\]?:\d+$/g, ""));
+    this.#createdAtMs[router] = hasName || address.startsWith("dns:") ? performance.now() : Infinity;
+    return new Client(address, this.#credentials, CHANNEL_OPTIONS);
   }
 
   /** Notes a response, and from time to time checks in the background whether a preferred router is back. */
@@ -115,7 +143,7 @@ export class Routers {
   replace(router: number, stalled: Client): void {
     if (!isShutDown(stalled)) {
       stalled.close(); // Calls in flight can still complete.
-      this.#clients[router] = new Client(this.#addresses[router]!, this.#credentials, CHANNEL_OPTIONS);
+      this.#clients[router] = this.#createChannel(router);
       this.leave(router);
     }
   }
