@@ -85,8 +85,7 @@ def test_the_store_limit_of_the_sizing_example_is_valid_and_large_enough() -> No
         re.findall(r"```yaml\n(.+?)```", (OPERATING / name).read_text(), re.DOTALL)[0]
         for name in ("deploy.md", "sizing.md")
     )
-    (needed_gb,) = re.findall(
-        r"\| Store limit, if you set one \|.+\| (\d+) GB \|", (OPERATING / "sizing.md").read_text()
-    )
+    example = (ROOT / "docs/reference/measurements.md").read_text()
+    (needed_gb,) = re.findall(r"\| Store limit, if you set one \|.+\| (\d+) GB \|", example)
     config = parse_config((cluster + limits).encode(), folder=Path("/base"))
     assert config.limits.store_map_bytes_max >= int(needed_gb) * 10**9
