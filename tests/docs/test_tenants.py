@@ -238,6 +238,12 @@ def test_a_denied_payment_advises_only_a_grant_to_credit_the_payee(cluster: Tena
     assert "post --owner OWNER" in cluster.run("post key:bolt~bob key:acme~shop 1 --ledger EUR", "ACME")[1]
 
 
+def test_a_denied_release_of_the_banks_reservation_advises_no_grant(cluster: TenantCluster) -> None:
+    cluster.require("post key:acme~shop name:bank 1 --reserve --id name:lien")
+    code, output = cluster.run("release name:lien", "ACME")
+    assert code and "ask that side to end the reservation" in output and "roles grant" not in output
+
+
 def test_a_tenants_brokers_receive_its_events_and_no_others(cluster: TenantCluster, tmp_path: Path) -> None:
     denials, options = cluster.count_denials(), "--from 2020-01-01 --once --kind post"
     expected = sorted(re.findall(r" id (\S+)", cluster.require("events --kind post --owner bolt")))

@@ -72,6 +72,10 @@ _PAYEE: Final = "the account that the money would reach, or that account does no
 _PAYEE_BALANCE: Final = "the account that the money would reach, whose balance BALANCING_CREDIT would reveal"
 _ORIGINAL: Final = "the original transfer, or no transfer with that id and these accounts exists"
 _RESERVATION: Final = "the account that a reservation credits, which it needs because another side has placed it"
+_REMEDIES: Final = {
+    _PAYEE_BALANCE: "post a fixed amount instead",
+    _RESERVATION: "ask that side to end the reservation",
+}
 
 
 class OwnerScope:
@@ -168,7 +172,8 @@ class OwnerScope:
             if subjects := [subject for subject, is_denied in denied.items() if is_denied.any()]:
                 self._access.record_owner_denial(self.name, role, subjects[0])
                 for subject in subjects:  # A full grant for a payee would let the caller debit that owner's accounts.
-                    fault = self._access.build_owner_denial(self.name, role, subject, credit_only=subject == _PAYEE)
+                    remedy, is_payee = _REMEDIES.get(subject, ""), subject == _PAYEE
+                    fault = self._access.build_owner_denial(self.name, role, subject, remedy, credit_only=is_payee)
                     causes.append((fault, denied[subject]))
         if not self.is_enforced:
             return []
