@@ -16,6 +16,7 @@ MAINS: Final = {
     "bench.peers": "bench.peers.__main__",
     "bench.secure": "bench.secure",
     "bench.smoke": "bench.smoke",
+    "bench.tenants": "bench.tenants",
 }
 """Maps each benchmark's `python -m` name to the module that defines its `main`."""
 RunBenchmark = Callable[..., "CompletedProcess[str]"]
