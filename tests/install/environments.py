@@ -128,11 +128,3 @@ def repository_in(folder: Path) -> str:
     for words in (["init", "-q"], ["-c", "core.compression=0", "add", "-A"], [*who, "commit", "-q", "-m", "All"]):
         subprocess.run(["git", *words], cwd=folder, check=True, timeout=60)
     return f"git+file://{folder}"
-
-
-def wheel_of(source: Path, folder: Path) -> str:
-    """Build the wheel of a package; return its path."""
-    command = [*PIP, "wheel", "--quiet", "--no-deps", "--wheel-dir", str(folder), str(source)]
-    subprocess.run(command, check=True, timeout=INSTALL_S_MAX)
-    (wheel,) = folder.glob("*.whl")
-    return str(wheel)

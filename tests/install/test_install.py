@@ -12,8 +12,9 @@ from zipfile import ZipFile
 import numba
 import pytest
 
+from deploy.release import Release, build_python_client
 from postingengine.testing import Engine
-from tests.install.environments import INSTALL_S_MAX, ROOT, Environment, repository_in, service_in, wheel_of
+from tests.install.environments import INSTALL_S_MAX, ROOT, Environment, repository_in, service_in
 
 pytestmark = pytest.mark.long
 
@@ -68,18 +69,23 @@ def test_server_installs_from_a_git_url_and_announces_kernel_compilation_once(tm
         assert environment.run("python", "pay.py", address, cwd=service) == PAID
 
 
-def test_client_package_includes_readme_and_license_but_no_server_code(tmp_path: Path) -> None:
+def test_client_package_pays_and_includes_readme_and_license_but_no_server_code(tmp_path: Path) -> None:
     url = repository_in(tmp_path / "repository")
+    release, service = Release(tmp_path / "repository", tmp_path / "wheels"), service_in(tmp_path / "service")
+    build_python_client(release)
+    (wheel,) = release.output.glob("*.whl")
     looks = (
         "from importlib.metadata import files, metadata; from importlib.util import find_spec; import postingengine;"
         "print(bool(metadata('posting-engine-client').get_payload()),"
         "any(file.name == 'LICENSE' for file in files('posting-engine-client')),"
         "[name for name in ('engine', 'router', 'cli', 'posting_engine', 'numba') if find_spec(name)])"
     )
-    for number, source in enumerate((wheel_of(ROOT / "client", tmp_path / "wheels"), f"{url}#subdirectory=client")):
+    for number, source in enumerate((str(wheel), f"{url}#subdirectory=client")):
         environment = Environment(tmp_path / f"environment{number}")
         environment.install(source)
         assert environment.run("python", "-c", looks, cwd=tmp_path / "wheels") == "True True []\n"
+        with Engine() as engine:
+            assert environment.run("python", "pay.py", engine.address, cwd=service) == PAID
 
 
 def test_lowest_allowed_dependency_versions_work(tmp_path: Path) -> None:
