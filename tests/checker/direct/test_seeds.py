@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 
 from engine.service.api import post_requests
+from engine.service.replica import Replica
 from postingengine.ids import KEY_MARKER
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
@@ -49,7 +50,11 @@ def test_chain_between_keyed_accounts_goes_to_their_leader_and_can_spend_another
         post fees_k1 shop_k1 1 id=c + post shop_k1 fees_k1 40 id=d
         read shop_k1
     """
-    with mock.patch.object(post_requests, "post", wraps=post_requests.post) as post:
+    assert MODES["direct-routes"].check(parse_script(script), 1).violation is None
+    with (
+        mock.patch.object(Replica, "can_post_single", return_value=False),  # The short path skips `post`.
+        mock.patch.object(post_requests, "post", wraps=post_requests.post) as post,
+    ):
         assert MODES["direct-routes"].check(parse_script(script), 1).violation is None
     direct_rows = [call.args[1].tobytes() for call in post.call_args_list if not call.args[3].is_router]
     direct_chains = [rows for rows in direct_rows if len(rows) > 128]  # The deposit may be direct too.
