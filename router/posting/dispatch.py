@@ -24,6 +24,7 @@ from engine.core.cross_group.rounds.table import Integers
 from engine.core.cross_group.states import State, TransactionState
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Words
+from engine.core.outcomes import Outcome
 from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT
 from engine.core.routing.row_copies import mask_undecided
 from engine.core.settings import ChainRouting
@@ -72,6 +73,8 @@ EARLY_SHARE_MIN: Final = 0.75
 
 Its callers then return to the next rounds, which would otherwise carry only a few slow transactions.
 """
+CLEAN_BATCHES_MIN: Final = 4
+"""A shared batch with fewer plain posts uses runs only after this many batches in which runs would skip nothing."""
 CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
 """The longest pause between checks of whether a conflicting transfer with the same id has ended."""
@@ -237,9 +240,13 @@ class BatchDispatcher:
             on_partial,
         )
         try:
-            return await self._run_parts(running_rows, on_partial, None)
+            results = await self._run_parts(running_rows, on_partial, None)
         finally:
             self._on_partial = None
+        between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
+        has_skips = ((between_groups["outcome"] != Outcome.POSTED.value) | (between_groups["flags"] != 0)).any()
+        self._state.clean_batches = 0 if has_skips else self._state.clean_batches + 1
+        return results
 
     async def _run_parts(
         self, earlier_rows: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
@@ -443,10 +450,12 @@ class BatchDispatcher:
         return work
 
     async def _post_in_rounds(self, rows: RowIndexes, groups: set[int]) -> None:
+        context = self._context
+        prefers_runs = self._state.clean_batches >= CLEAN_BATCHES_MIN or (self._is_plain and not context.is_shared)
         async with asyncio.TaskGroup() as tasks:
             hand_back, on_progress = partial(self._take_back, tasks), partial(self._report_progress, groups)
-            call = RoundCall(self._context, self._results, rows, self._claims, hand_back, on_progress)
-            await self._state.rounds.post(call)
+            call = RoundCall(context, self._results, rows, self._claims, hand_back, on_progress)
+            await self._state.rounds.post(call, prefers_runs=prefers_runs)
 
     def _report_progress(self, groups: set[int]) -> None:
         """Send a partial response if most transfers have finished, or if the others may need a slow group."""

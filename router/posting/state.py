@@ -17,3 +17,5 @@ class PostingState:
     claims: IdClaimRegistry = field(default_factory=IdClaimRegistry)
     unfinished: BackgroundWork = field(default_factory=lambda: BackgroundWork(lambda _: False))
     rounds: Rounds = field(default_factory=Rounds)
+    clean_batches: int = 0
+    """How many shared batches in a row have had no refusal or retry between groups, which a run would skip."""

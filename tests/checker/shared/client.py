@@ -24,6 +24,10 @@ GATHER_S: Final = 0.004
 CALL_WAIT_S_MAX: Final = 0.05
 """The longest time for which a batch waits for the first response to the previous batch."""
 CHAIN_LEGS_MAX: Final = 32
+THRESHOLDS: Final = {
+    "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
+}
+"""Lets a dozen callers take the paths that would otherwise need hundreds of callers and no refusals."""
 
 
 @contextmanager
@@ -36,6 +40,8 @@ def share_batches(cluster: Cluster) -> Iterator[None]:
         return handlers.post(request, request_deadline_s(context, 0), context, client.receivers.get((name, request)))
 
     with ExitStack() as patches:
+        for target, value in THRESHOLDS.items():
+            patches.enter_context(mock.patch(target, value))
         patches.enter_context(mock.patch.object(PostHandlers, "post_transfers", serve))
         patches.enter_context(mock.patch.object(cluster, "call", client.call))
         yield

@@ -299,13 +299,13 @@ def plan_transactions(
     claim_groups: Integers,
     call: int,
     chain_groups_max: int,
-) -> tuple[int, Integers]:
+) -> tuple[int, int, Integers]:
     """Write the entries and roles of complete chains from the row `start` on. `start_transactions` must follow.
 
     `claim_groups` has one entry per row, which is `NO_CLAIM` for all legs of a chain or for none. Returns the number of
-    plain posts between groups, and all groups that the call needs.
+    plain posts between groups, the number of other cross-group transactions, and all groups that the call needs.
     """
-    first_row, table_end, post_count = start, start + len(claim_groups), 0
+    first_row, table_end, counts = start, start + len(claim_groups), np.zeros(_DRIVER + 1, np.int64)
     is_needed, call_rows = np.zeros(GROUPS_MAX + 1, np.bool_), rows[:table_end]
     while start < table_end:
         end, entry = find_chain_end(call_rows, start), entries[start]
@@ -313,12 +313,12 @@ def plan_transactions(
         entry[LEG_COUNT], entry[CALL] = end - start, call
         entry[TRAITS] = NEEDS_CLAIMS * (claim_groups[start - first_row] != NO_CLAIM)
         entry[CARRIER] = _choose_carrier(rows, sides, start, end, entry, roles, chain_groups_max)
-        post_count += entry[CARRIER] == _RUN
+        counts[entry[CARRIER]] += 1
         for row in range(start, end):
             entries[row, CLAIM_GROUP] = claim_group = claim_groups[row - first_row]
             is_needed[sides[row, 0]] = is_needed[sides[row, 1]] = is_needed[claim_group] = True
         start = end
-    return post_count, np.flatnonzero(is_needed[:GROUPS_MAX])
+    return counts[_RUN], counts[_STEPS] + counts[_DRIVER], np.flatnonzero(is_needed[:GROUPS_MAX])
 
 
 @cached_jit(

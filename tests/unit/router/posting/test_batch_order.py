@@ -53,6 +53,5 @@ def test_retry_of_a_posted_batch_of_dependent_transfers_needs_few_requests_per_g
 @pytest.mark.parametrize("posted_count", [0, 10, 22])
 def test_retry_of_a_partly_posted_batch_sends_the_remainder_in_order_as_bulk_requests(posted_count, monkeypatch):
     monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
-    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 1)
     sent_rows = b"".join(request.rows.tobytes() for _, request in retry_relay(posted_count, 2).run_requests)
     assert all(hop[:16] in sent_rows for hop in RELAY[posted_count:])

@@ -299,15 +299,16 @@ def test_bulk_cross_group_balances_match_outcomes_despite_faults_mixed_versions_
     run(work())
 
 
-@pytest.mark.parametrize(("post_count", "run_count"), [(4, 0), (5, 1)])
-def test_posts_of_a_shared_batch_use_runs_only_if_they_are_many(monkeypatch, post_count, run_count):
-    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 5)
+@pytest.mark.parametrize(("chain_payee", "run_count"), [(2, 1), (3, 0)])
+def test_posts_of_a_shared_batch_use_runs_if_its_chains_stay_in_their_groups(monkeypatch, chain_payee, run_count):
+    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 256)
 
     async def scenario() -> None:
         cluster = FourGroups()
-        chain = linked(*(transfer(f"leg{leg}", 2, 3, 1) for leg in range(2)))
-        posts = [transfer(f"post{index}", 0, 1, 1) for index in range(post_count)]
-        assert list_results(await cluster.dispatcher([chain, *posts]).run_shared())[2:] == [NEW] * post_count
+        for batch in range(dispatch.CLEAN_BATCHES_MIN + 1):
+            chain = linked(*(transfer(f"leg{batch}-{leg}", 2, chain_payee, 1) for leg in range(2)))
+            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(dispatch.FEW_TRANSACTIONS_MAX + 1)]
+            assert list_results(await cluster.dispatcher([chain, *posts]).run_shared())[2:] == [NEW] * len(posts)
         await cluster.router.lanes.background.drain()
         assert sum(Step.RESERVE in runs.step_kinds for _, runs in cluster.network.run_requests) == run_count
 

@@ -237,7 +237,6 @@ async def test_settlements_share_the_part_of_their_callers_runs_and_arrive_even_
     cluster, monkeypatch, second_caller, response, expected_parts
 ):
     monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 0)
-    monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 1)
     assert is_posted(await post(cluster, transfer("first", 0, 1)))
     cluster.network.sent.clear()
     cluster.network.intercept = lambda _, part: response if len(part.steps) == 2 else None
