@@ -7,7 +7,9 @@ from unittest import mock
 import numpy as np
 
 from engine.core.accounts.metadata import SetAccountMetadata, apply_metadata_change, describe_metadata_changes
+from engine.core.conditions import has_conditions
 from engine.core.formats.log_record import WITHDRAWAL_RULES
+from engine.core.formats.records import LAST_WORD, Flag, extract_flags
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import encode_change
 from engine.service.api.post_requests import post
@@ -32,12 +34,23 @@ def _find_obstacles_without_limits(transaction, coordinator):
     return {obstacle for obstacle in _find_obstacles(transaction, coordinator) if not obstacle.flags}
 
 
+def _fills_debts(record) -> bool:
+    flags = int(np.bitwise_or.reduce(extract_flags(record.rows[:, LAST_WORD])))
+    return bool(flags & Flag.BALANCING_CREDIT and flags & Flag.REMAINDER)
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "rejected-payment-posts": {
         "engine.service.writing.write_scope.WriteScope.__exit__": lambda *_: None,
         "engine.service.split.underfunded_steps.Reason": mock.Mock(),
     },
     "sweeps-swap-balances": log_steps_with(lambda record: WITHDRAWAL_RULES if has_prepare(record) else None),
+    "condition-takes-no-lock": log_steps_with(
+        lambda record: WITHDRAWAL_RULES if has_prepare(record) and has_conditions(record.rows.tobytes()) else None
+    ),
+    "repayment-locks-no-debt": log_steps_with(
+        lambda record: WITHDRAWAL_RULES if has_prepare(record) and _fills_debts(record) else None
+    ),
     "full-wallets-deadlock": {"engine.service.cross_group.recovery.deadlocks.must_step_back": lambda *_: False},
     "sources-exceed-maximum": {
         "router.cross_group.coordinator_choice._find_obstacles_by_shape": _find_obstacles_without_limits

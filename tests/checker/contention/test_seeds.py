@@ -16,6 +16,9 @@ from tests.support.seeds import seeds
 FINDINGS = {
     "rejected-payment-posts": (79, "reported as not logged.*POSTED"),
     "sweeps-swap-balances": (46, "write fits no serial order.*BALANCING"),
+    "condition-takes-no-lock": (60024, "write fits no serial order.*KEEP_REST.*POSTED.*refused"),
+    "repayment-locks-no-debt": (60264, "write fits no serial order.*BALANCING_CREDIT.*REMAINDER"),
+    "lock-stays-in-first-group": (80000, "write fits no serial order.*PERIOD_LOCKED"),
     "full-wallets-deadlock": (0, "request is late in a healthy cluster"),
     "sources-exceed-maximum": (11, "write fits no serial order.*REMAINDER.*refused"),
     "name-has-its-own-record": (14, "fits no serial order.*Wallets:"),
@@ -45,7 +48,7 @@ def test_checker_accepts_an_unusual_but_valid_history(mode: str, seed: int) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", PLANTED_FAULTS)
+@pytest.mark.parametrize("name", sorted({*PLANTED_FAULTS, *FINDINGS}))
 def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> None:
     seed, _ = FINDINGS[name]
     assert check(generate_scenario(seed), seed).violation is None
@@ -53,7 +56,7 @@ def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> 
 
 @pytest.mark.long
 @pytest.mark.full_run
-@pytest.mark.parametrize("name", PLANTED_FAULTS)
+@pytest.mark.parametrize("name", sorted({*PLANTED_FAULTS, *FINDINGS}))
 def test_seeds_find_a_past_fault_only_if_its_fix_is_reverted(name: str) -> None:
     first_seed, pattern = FINDINGS[name]
     for seed in range(first_seed, first_seed + TRIED_SEEDS_MAX * len(Theme), len(Theme)):
