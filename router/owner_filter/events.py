@@ -84,6 +84,8 @@ class SharedFeed:
         self.stream_count = 0
         self.positions: dict[object, int] = {}
         """The journal position of each stream that takes its events from this feed."""
+        self._is_looking_up = False
+        """Whether a page waits for its owners. That is no stall, because each stream would need the same owners."""
         self.lookup_turn = asyncio.Lock()
         """Held by a stream that reads alone while it reads the owners of accounts."""
         self.task: asyncio.Task[None] | None = None
@@ -97,7 +99,7 @@ class SharedFeed:
 
     def covers(self, position: int) -> bool:
         """Return whether the feed is running, and has or will have all events from a journal position on."""
-        is_running = asyncio.get_running_loop().time() < self._published_s + STALL_S
+        is_running = self._is_looking_up or asyncio.get_running_loop().time() < self._published_s + STALL_S
         return is_running and bool(self._pages) and self._pages[0].start <= position
 
     def find_page(self, position: int) -> EventPage | None:
@@ -116,8 +118,9 @@ class SharedFeed:
 
     async def wait_for_page(self) -> None:
         """Wait for the next page, for at most `STALL_S`."""
+        slow_lookup_s = asyncio.get_running_loop().time() + PROGRESS_MARK_INTERVAL_S
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(self._published_s + STALL_S):
+            async with asyncio.timeout_at(slow_lookup_s if self._is_looking_up else self._published_s + STALL_S):
                 await self._published.wait()
         async with self._turn:  # The streams wake one at a time, so that payments need not wait for all of them.
             await asyncio.sleep(0)
@@ -161,7 +164,11 @@ class SharedFeed:
             self._has_responses.clear()
             self._is_full.clear()
             self._has_room.set()
-            await page.look_up_owners(self._directory)
+            self._is_looking_up = True
+            try:
+                await page.look_up_owners(self._directory)
+            finally:
+                self._is_looking_up = False
             pages = self._pages
             pages.append(_KeptPage(position, position := page.cursor.position, size_bytes, page))
             published, self._published = self._published, asyncio.Event()

@@ -19,12 +19,16 @@ NORTH = np.array([1 << OWNER_SHIFT], np.uint64)
 WAIT_S = 30
 
 
-def build_page() -> EventPage:
+def build_response() -> bytes:
     rows = np.zeros((1, RECORD_WORDS), np.uint64)
     rows[0, [DEBIT, CREDIT, LAST_WORD]] = 1, 2, Kind.POST << 16
-    cursor = GroupPosition(position=1)
+    cursor = GroupPosition(position=8)
     response = SubscribeResponse(packed=rows.tobytes(), positions=bytes(8), asked_by=bytes(2), next=[cursor])
-    return EventPage([response.SerializeToString()])
+    return response.SerializeToString()
+
+
+def build_page() -> EventPage:
+    return EventPage([build_response()])
 
 
 def build_directory(reads: list[int]) -> OwnerDirectory:
@@ -51,24 +55,30 @@ async def test_a_lookup_that_is_stuck_does_not_stop_the_other_streams(monkeypatc
         assert turn.locked() and page.select(NORTH).events.tolist() == [0]
 
 
-async def test_streams_can_join_a_feed_before_its_first_event(monkeypatch):
-    class IdleSource:
-        group, cursor = 0, GroupPosition(position=7)
+async def test_streams_join_a_feed_before_its_first_event_and_stay_during_a_slow_lookup(monkeypatch):
+    responses, is_reading = asyncio.Queue(), asyncio.Event()
 
-        def __init__(self, *_):
-            self.next, self.close = asyncio.Event().wait, lambda: None
+    async def read_forever(*_):
+        is_reading.set()
+        await asyncio.Event().wait()
 
-        async def begin(self):
-            pass
-
-    monkeypatch.setattr(events, "GroupEventStream", IdleSource)
-    feed = events.SharedFeed(SimpleNamespace(group=0), SubscribeRequest(), build_directory([]))
+    source = SimpleNamespace(
+        group=0, cursor=GroupPosition(position=7), begin=lambda: asyncio.sleep(0), next=responses.get, close=list
+    )
+    monkeypatch.setattr(events, "GroupEventStream", lambda *_: source)
+    feed = events.SharedFeed(source, SubscribeRequest(), OwnerDirectory(read_forever, OwnerNumbers()))
     feed.start()
     try:
         async with asyncio.timeout(WAIT_S):
             while not feed.covers(7):
                 await asyncio.sleep(0.01)
-        assert feed.find_page(7) is None and not feed.covers(6)
+            assert feed.find_page(7) is None and not feed.covers(6)
+            monkeypatch.setattr(events, "STALL_S", 0)
+            assert not feed.covers(7)
+            responses.put_nowait(build_response())
+            await is_reading.wait()
+        assert feed.covers(7)
     finally:
         feed.task.cancel()
         await asyncio.wait([feed.task])
+    assert not feed.covers(7)

@@ -128,6 +128,7 @@ async def test_tenants_share_a_feed_and_each_receives_exactly_its_events(bank, n
 async def test_a_feed_waits_for_slow_streams_before_it_drops_their_page(bank, monkeypatch):
     for name, value in {"KEPT_PAGES_MAX": 1, "DROP_WAIT_S_MAX": WAIT_S, "STALL_S": WAIT_S, "CLOCK_SKEW_NS": 0}.items():
         monkeypatch.setattr(owner_events, name, value)
+    monkeypatch.setattr(owner_events, "DROPPED_STREAMS_MAX", 0)  # The streams may pause in different pages.
     streams, lone_reads, may_read = set(), [], asyncio.Event()
     stream_type = owner_events.OwnerEventStream
     read_next, read_alone = stream_type.next, stream_type._read_alone
@@ -146,7 +147,7 @@ async def test_a_feed_waits_for_slow_streams_before_it_drops_their_page(bank, mo
             await asyncio.sleep(0.05)
         monkeypatch.setattr(stream_type, "_read_alone", lambda stream: lone_reads.append(stream) or read_alone(stream))
         may_read.clear()
-        while len(feed._pages) < 2 or max(feed.positions.values()) >= feed._pages[0].end:
+        while len(feed._pages) < 2 or min(feed.positions.values()) >= feed._pages[0].end:
             ids.append((await bank.post(FEES, wallet, 1, ledger="EUR", code=9)).id)
         may_read.set()
         await asyncio.gather(*(follower.wait_for(ids) for follower in followers))
