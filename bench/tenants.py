@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -139,7 +139,7 @@ async def _measure_round(cluster: BenchCluster, load: _Load, callers: list[str],
     process.start()
     child_pipe.close()
 
-    async def receive() -> object:
+    async def receive() -> Any:
         try:
             return await asyncio.to_thread(pipe.recv)
         except EOFError:
@@ -160,7 +160,7 @@ async def _measure_round(cluster: BenchCluster, load: _Load, callers: list[str],
         ended_s = time.perf_counter()
         pipe.send(expected)
         if (received := await receive()) != expected:
-            raise RuntimeError(f"the subscribers have received {received} events instead of {expected}")
+            raise RuntimeError(f"the subscribers have received {np.sum(received)} events instead of {sum(expected)}")
         return figures | {"lag_s": time.perf_counter() - ended_s}
     finally:
         process.kill()
