@@ -50,6 +50,7 @@ FINDINGS = {
     "mover-forgets-cold-ids": (3077, "outcome changes"),
     "leader-ignores-cold-outage": (3034, "uncaught exception"),
     "router-repeats-cancelled-post": (3056, "account differs from its transfers"),
+    "lock-stays-in-first-group": (80005, "locked period changes"),
 }
 """The first seed to try for each planted fault, and the violation. A change of timing can move it to a later seed."""
 TRIED_SEEDS_MAX = 100
@@ -94,7 +95,7 @@ def test_printed_history_parses_to_the_same_scenario() -> None:
 
 @pytest.mark.long
 @pytest.mark.full_run
-@pytest.mark.parametrize("name", PLANTED_FAULTS)
+@pytest.mark.parametrize("name", sorted({*PLANTED_FAULTS, *FINDINGS}))
 def test_seeds_find_a_fault_only_if_it_is_planted(name: str) -> None:
     mode, (first_seed, kind) = MODES["disasters"], FINDINGS[name]
     for seed in range(first_seed, first_seed + TRIED_SEEDS_MAX):
