@@ -3,7 +3,7 @@
 import itertools
 import json
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Final
 
 import click
@@ -41,6 +41,7 @@ from operations.common.event_stream import (
     translate_stream_faults,
 )
 from operations.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
+from operations.common.signals import stop_on_sigterm
 from operations.common.transfer_display import list_overrides
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text
 from operations.options.common import with_cluster, with_server
@@ -120,6 +121,7 @@ def events(
     for unreachable in unreachable_groups if follow else ():
         click.echo(f"some events are not shown: {unreachable.fault.message}", err=True)
     with (
+        stop_on_sigterm() if follow else nullcontext(),
         translate_stream_faults(server),
         server.build_client() as client,
         closing(

@@ -1,6 +1,7 @@
 """Stops a long-running command cleanly after a signal."""
 
 import signal
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from time import monotonic
@@ -14,10 +15,14 @@ SIGNAL_DEBOUNCE_S: Final = 2.0
 
 @contextmanager
 def stop_on_sigterm() -> Iterator[None]:
-    """Make SIGTERM stop the relay cleanly, like Ctrl-C. Work in progress is rolled back and redelivered later.
+    """Make SIGTERM stop a command cleanly, like Ctrl-C. Work in progress is rolled back and redelivered later.
 
-    A signal that is repeated immediately, as `timeout` does, is ignored because it would interrupt the cleanup.
+    A signal that is repeated immediately, as `timeout` does, is ignored because it would interrupt the cleanup. Outside
+    the main thread, which alone receives signals, this function has no effect.
     """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
     first_signal_s: float | None = None
 
     def stop(number: int, _frame: object) -> None:

@@ -1,6 +1,8 @@
 """Tests the output and options of `posting-engine events` against a running cluster."""
 
 import json
+import math
+import signal
 
 import pytest
 from click.testing import CliRunner, Result
@@ -8,8 +10,9 @@ from click.testing import CliRunner, Result
 from cli.ledger.events import _format_event
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped
+from operations.common import signals
 from operations.common.connection import Server
-from postingengine import Account, AccountUpdate, EventKind, Kind, Transfer, id_of_name, new_id
+from postingengine import Account, AccountUpdate, Client, EventKind, Kind, Transfer, id_of_name, new_id
 from postingengine.accounts import CODES_AGE_S_MAX
 from postingengine.testing import Engine
 
@@ -96,6 +99,27 @@ def test_named_subscription_does_not_repeat_events_across_runs(posting_engine: E
     asked = ["--account", names[0], "--from", "2020-01-01", "--follow", "--limit", "1", "--json"]
     shown = [events(posting_engine, *asked, "--subscription", names[0]).output for _ in range(3)]
     assert [json.loads(one)["kind"] for one in shown] == ["CREATE_ACCOUNT", "POST", "UPDATE_ACCOUNT"]
+
+
+def test_second_interrupt_does_not_cut_short_the_cleanup_of_a_subscription(
+    posting_engine: Engine, names: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    close, closed_clients = Client.close, list[Client]()
+
+    def interrupt_and_close(client: Client) -> None:
+        signal.raise_signal(signal.SIGINT)
+        close(client)
+        closed_clients.append(client)
+
+    monkeypatch.setattr(signals, "SIGNAL_DEBOUNCE_S", math.inf)
+    monkeypatch.setattr("cli.ledger.events.print_line", lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(Client, "close", interrupt_and_close)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        result = events(posting_engine, "--follow", "--from", "2020-01-01", "--subscription", new_id().hex)
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
+    assert (result.exit_code, len(closed_clients)) == (1, 1)
 
 
 @pytest.mark.parametrize("how", [[], ["--follow", "--limit", "1"]])
