@@ -60,7 +60,8 @@ class Visitor(NamedTuple):
             raise EngineStopped(
                 ExitCode.REFUSED,
                 f"{self.name} has no role in this cluster: an administrator can grant one with `posting-engine "
-                "roles grant NAME read`",
+                "roles grant NAME read`. That grant covers the accounts of every owner, so limit it with --owner OWNER "
+                "for a tenant",
             )
 
     def ledgers(self, *roles: Role) -> Collection[int] | None:

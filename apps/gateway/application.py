@@ -167,7 +167,8 @@ class Gateway:
             message = (
                 f"the caller has no role, and this request needs the role {operation.role}: an administrator can grant "
                 f"it to the token's `sub` with `posting-engine roles grant NAME {operation.role}`; a NAME that starts "
-                "with client/ means a certificate, so a token needs another `sub`"
+                "with client/ means a certificate, so a token needs another `sub`. "
+                "That grant covers the accounts of every owner, so never give it to a tenant"
             )
             raise request_error(403, "ROLE_MISSING", message) from None
 

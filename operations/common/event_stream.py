@@ -9,7 +9,7 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import Server, underlying_fault
-from postingengine import Client, Event, EventBatch, EventKind, Fault, IdBytes
+from postingengine import Client, Event, EventBatch, EventKind, Fault, IdBytes, NotAllowed
 from postingengine.events import Place, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import new_id
@@ -193,9 +193,8 @@ def translate_stream_faults(server: Server) -> Iterator[None]:
         yield
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
-        raise EngineStopped(
-            code, f"cannot read events from {server.address}: {fault}; check the cluster with `posting-engine describe`"
-        ) from fault
+        advice = "" if isinstance(fault, NotAllowed) else "; check the cluster with `posting-engine describe`"
+        raise EngineStopped(code, f"cannot read events from {server.address}: {fault}{advice}") from fault
 
 
 def select_scope(filters: Wanted) -> Wanted:

@@ -238,6 +238,11 @@ def test_a_denied_payment_advises_only_a_grant_to_credit_the_payee(cluster: Tena
     assert "post --owner OWNER" in cluster.run("post key:bolt~bob key:acme~shop 1 --ledger EUR", "ACME")[1]
 
 
+def test_a_denied_forced_transfer_advises_no_grant(cluster: TenantCluster) -> None:
+    code, output = cluster.run("post key:acme~shop key:acme~ann 1 --force", "ACME")
+    assert code and "Do not grant force to a tenant" in output and "roles grant" not in output
+
+
 def test_a_denied_release_of_the_banks_reservation_advises_no_grant(cluster: TenantCluster) -> None:
     cluster.require("post key:acme~shop name:bank 1 --reserve --id name:lien")
     code, output = cluster.run("release name:lien", "ACME")

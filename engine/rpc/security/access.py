@@ -10,7 +10,6 @@ These checks ignore grants for owners, which only an `OwnerScope` honors (`engin
 
 import logging
 import re
-import shlex
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
@@ -35,6 +34,7 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.security import ledger_filters
+from engine.rpc.security.grant_advice import advise_ledger_grant, advise_owner_grant
 from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys, OwnerNumbers
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
@@ -243,10 +243,8 @@ class AccessControl:
     def build_owner_denial(
         self, name: str, role: Role, subject: str, remedy: str = "", *, credit_only: bool = False
     ) -> Fault:
-        """Return the fault for a role that does not cover `subject`. The default remedy is a further grant."""
-        options = "--credit-only --owner OWNER" if credit_only else "--owner OWNER"
-        command = f"posting-engine roles grant {shlex.quote(self.shorten_name(name))} {role} {options}"
-        remedy = remedy or f"an administrator can grant it with `{command}`"
+        """Return the fault for a role that does not cover `subject`. `remedy` replaces the advice on grants."""
+        remedy = remedy or advise_owner_grant(self.shorten_name(name), role, credit_only=credit_only)
         problem = self._describe_owner_problem(name, role, subject)
         return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}; {remedy}")
 
@@ -361,13 +359,14 @@ class AccessControl:
         elif ledger != ALL_LEDGERS:
             scope, ledger_option = f" in ledger {ledger}", f" --ledger {ledger}"
         problem = f"{short_name} lacks the role {role}{scope}"
-        grant_command = f"posting-engine roles grant {shlex.quote(short_name)} {role}{ledger_option}"
         self._count_denial(name, role, problem)
         if policy is not Policy.ENFORCED:
             return None
-        return Fault(
-            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: an administrator can grant it with `{grant_command}`"
-        )
+        if self.has_owner_grants(name):
+            advice = advise_owner_grant(short_name, role)
+        else:
+            advice = advise_ledger_grant(short_name, role, ledger_option, may_be_tenant=not self._get_grants(name))
+        return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: {advice}")
 
     def _count_denial(self, name: str, role: Role, problem: str) -> None:
         policy = self.policy

@@ -280,10 +280,11 @@ async def test_commands_need_minimal_roles_and_denials_suggest_the_narrowest_gra
     told = await asked(config, reads, "events", "--ledger", "EUR", "--json")
     assert (told.exit_code, '"kind": "POST"' in told.output) == (0, True), told.output + str(told.exception)
     denied = await asked(config, reads, "events")
-    assert denied.exception.code is ExitCode.REFUSED
+    assert denied.exception.code is ExitCode.REFUSED and "check the cluster" not in str(denied.exception)
     posted = await asked(config, posts, "post", *names, "0.01", "--ledger", "EUR")
     assert "POSTED" in posted.output, str(posted.exception)
     denied = await asked(config, posts, "post", *names, "0.01")
+    assert f"you may not read the account {names[0]}" in str(denied.exception)
     assert "name their ledger, such as --ledger EUR" in str(denied.exception)
     denied = await asked(config, posts, "accounts", "show", names[0])
     assert f"`posting-engine roles grant client/{posts} read --ledger LEDGER`" in str(denied.exception)

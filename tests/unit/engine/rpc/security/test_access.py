@@ -8,7 +8,7 @@ import pytest
 
 from engine.config import LimitsConfig
 from engine.core.formats.records import RECORD_DTYPE, Flag, Kind, Words
-from engine.core.roles import GRANTS_MAX, Grant, Policy, Role, Roles, check_roles
+from engine.core.roles import GRANTS_MAX, Grant, OwnerGrant, Policy, Role, Roles, check_roles
 from engine.core.settings import Settings, decode_settings, encode_settings
 from engine.core.settings_change import SetRoles, apply_settings_change, decode_change, describe_settings, encode_change
 from engine.rpc.faults import CallFailed, Reason
@@ -122,12 +122,32 @@ def test_role_changes_take_effect_immediately() -> None:
     holds = [with_roles(1)]
     checked = AccessControl(CLUSTER, lambda: holds[-1])
     name = f"spiffe://{CLUSTER}/client/shop"
-    with pytest.raises(CallFailed, match=r"^client/shop lacks the role read in ledger 1: .* --ledger 1`$"):
+    with pytest.raises(CallFailed, match=r"^client/shop lacks the role read in ledger 1: .* --ledger 1`\. That "):
         checked.require(name, (Role.READ,), [1])
     holds.append(with_roles(2, Grant(name, Role.READ, 1)))
     assert checked.require(name, (Role.READ,), [1])
     with pytest.raises(CallFailed, match="lacks the role read for all ledgers"):
         checked.require(name, (Role.READ,), [0])
+
+
+def describe_denial(checked: AccessControl, name: str, role: Role) -> str:
+    with pytest.raises(CallFailed) as denied:
+        checked.require(name, (role,), [1])
+    return denied.value.fault.message
+
+
+@pytest.mark.parametrize("role", Role)
+def test_denial_never_advises_a_grant_to_a_possible_tenant_without_its_risk(role: Role) -> None:
+    tenant_grant = OwnerGrant("acme", Role.READ, 0, "acme")
+    roles = msgspec.structs.replace(with_roles(1, Grant("bob", Role.READ, 2)), for_owners=(tenant_grant,))
+    checked = AccessControl(CLUSTER, lambda: roles)
+    is_for_tenants = role in (Role.READ, Role.POST, Role.ANNOTATE, Role.MANAGE)
+    warning = f"Do not grant {role} to a tenant, because"
+    for message in (describe_denial(checked, "acme", role), checked.build_owner_denial("acme", role, "").message):
+        assert ("only for the tenant's own accounts" if is_for_tenants else warning) in message
+        assert ("roles grant" in message) == is_for_tenants and "--ledger" not in message
+    assert ("covers the accounts of every owner" if is_for_tenants else warning) in describe_denial(checked, "cy", role)
+    assert describe_denial(checked, "bob", role).endswith(f"roles grant bob {role} --ledger 1`")
 
 
 def test_metrics_count_denials_by_role_and_policy() -> None:
