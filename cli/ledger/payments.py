@@ -9,13 +9,16 @@ from typing import Any, Final, NamedTuple
 import click
 import grpc
 
-from cli.ledger.conditions import conditions_option
+from cli.ledger.conditions import conditions_option, require_conditions_met
 from cli.ledger.new_ids import BuildLegs, generate_chain_id
 from cli.ledger.submit import (
     accounts_ledger_option,
     balances_option,
     code_option,
+    effective_option,
+    force_option,
     id_option,
+    late_option,
     parse_amount_argument,
     post_legs,
     print_chain_results,
@@ -36,6 +39,7 @@ from postingengine import (
     AMOUNT_ALL,
     Condition,
     Destination,
+    Flag,
     Id,
     InvalidItem,
     Kind,
@@ -123,19 +127,22 @@ class _Submission(NamedTuple):
 
         return run_without_loop(read_hold(read_chain, hold, self.given_id))
 
-    def post(self, payer: Id, build_legs: BuildLegs) -> None:
+    def post(self, payer: Id, build_legs: BuildLegs, *, flags: int = 0, effective_at_ns: int = 0) -> None:
         """Post the legs as one chain and print their results. Raises `EngineStopped` unless it took effect.
 
-        A generated id belongs to the group of `payer`.
+        A generated id belongs to the group of `payer`. Every leg gets `flags` in addition to its own, and the value
+        date `effective_at_ns` unless that is 0.
         """
         chain_id = self.given_id or self._generate_id(as_id(payer), build_legs)
-        legs = [replace(transfer, **self.fields) for transfer in build_legs(chain_id)]
+        fields = self.fields | ({"effective_at": effective_at_ns} if effective_at_ns else {})
+        legs = [replace(leg, flags=Flag(leg.flags | flags), **fields) for leg in build_legs(chain_id)]
         legs = key_legs(legs) if self.has_keyed_legs else legs
         if self.given_id is None and not (self.as_json and as_id(legs[0].id) == chain_id):
             click.echo(f"id {id_text(chain_id)}", err=True)
         legs = with_conditions(self.conditions, legs)
         results = post_legs(self.server, legs, chain_id, with_balances=self.with_balances)
         print_chain_results(self.server, legs, results, as_json=self.as_json)
+        require_conditions_met(self.conditions, results, chain_id)
         require_posted(self.server, legs, results)
 
     def _generate_id(self, payer: bytes, build_legs: BuildLegs) -> bytes:
@@ -231,6 +238,8 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
 @click.option("--via", type=ID, help="Account that the money passes through. Needed for several --from and --to.")
 @reserve_option
 @timeout_option
+@effective_option
+@late_option
 @accounts_ledger_option
 @_with_submission
 def pay(
@@ -242,6 +251,8 @@ def pay(
     via: bytes | None,
     reserve: bool,
     timeout: int,
+    effective_at_ns: int,
+    late: bool,
     code_or_number: str | None,
 ) -> None:
     """Pay from several accounts, or split among several.
@@ -288,7 +299,7 @@ def pay(
             legs.append(Transfer(via or sources[0], recipients[index].account, part, ledger.number, id=own_id))
         return legs
 
-    submission.post(sources[0], build_legs)
+    submission.post(sources[0], build_legs, flags=Flag.LATE if late else 0, effective_at_ns=effective_at_ns)
 
 
 def _split(total: int, recipients: Sequence[_Recipient]) -> dict[int, int]:
@@ -346,9 +357,15 @@ def release(submission: _Submission, hold: bytes) -> None:
     is_flag=True,
     help="Reverse the last part first, such as the last instalment, and not all parts in proportion.",
 )
+@force_option
 @_with_submission
 def refund(
-    submission: _Submission, amount: str, originals: tuple[bytes, ...], refunded_before: str | None, backwards: bool
+    submission: _Submission,
+    amount: str,
+    originals: tuple[bytes, ...],
+    refunded_before: str | None,
+    backwards: bool,
+    force: bool,
 ) -> None:
     """Refund part of a chain, in proportion or backwards.
 
@@ -373,7 +390,11 @@ def refund(
         reversals = build_refund([leg._replace(reversed=0) for leg in legs], id=submission.given_id)
         if _exceeds_remaining(reversals, legs):
             earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
-    submission.post(legs[0].transfer.debit, lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt))
+    submission.post(
+        legs[0].transfer.debit,
+        lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt),
+        flags=Flag.FORCE if force else 0,
+    )
 
 
 def _exceeds_remaining(reversals: Sequence[Transfer], legs: Sequence[StoredTransfer]) -> bool:

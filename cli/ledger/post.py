@@ -5,15 +5,18 @@ from typing import Final
 
 import click
 
-from cli.ledger.conditions import conditions_option
+from cli.ledger.conditions import conditions_option, require_conditions_met
 from cli.ledger.new_ids import generate_transfer_id
 from cli.ledger.submit import (
     accounts_ledger_option,
     balances_option,
     code_option,
+    effective_option,
+    force_option,
     format_details,
     format_outcome,
     id_option,
+    late_option,
     parse_amount_argument,
     post_legs,
     print_chain_results,
@@ -27,7 +30,7 @@ from operations.common.connection import LedgerInfo, Server
 from operations.common.output import json_option, print_json
 from operations.common.references import Reference
 from operations.common.values import id_text
-from operations.options.common import ID, TIME, with_server
+from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import AMOUNT_ALL, Condition, Flag, Kind, Transfer, with_conditions
 from postingengine.ids import NO_ID
@@ -75,26 +78,15 @@ class _AmountCommand(click.Command):
 @click.option(
     "--up-to", is_flag=True, help="Move only what DEBIT has available, up to AMOUNT, and show the amount that moved."
 )
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Skip blocks, balance limits, maximum balances and the payment, day and month limits. The transfer can "
-    "overdraw an account without bound or break a court order, so use it only for a seizure, a mandatory refund or a "
-    "payment that has already happened elsewhere.",
-)
+@force_option
 @click.option(
     "--limit-exempt",
     is_flag=True,
     help="Skip the payment, day and month limits, and do not count this transfer toward them. The customer "
     "can then exceed them, so use it only for the bank's own postings, such as fees.",
 )
-@click.option("--effective", "effective_at_ns", type=TIME, default=0, help="Effective (value) date or time, in UTC.")
-@click.option(
-    "--late",
-    is_flag=True,
-    help="Allow --effective to lie in a closed business day. This changes that day's value-dated balances and "
-    "interest, but not its report.",
-)
+@effective_option
+@late_option
 @conditions_option
 @code_option
 @accounts_ledger_option
@@ -162,6 +154,7 @@ def post(
     result = results[-1]
     if conditions and result.refused:  # The reason may be in the result of a condition.
         print_chain_results(server, legs, results, as_json=as_json)
+        require_conditions_met(conditions, results, id)
         require_posted(server, legs, results)
     if as_json:
         print_json(result_to_json(result))

@@ -10,11 +10,12 @@ from cli.ledger.accounts import describe_remaining_limit
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED
+from operations.common.account_names import format_typed_id
 from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server, format_status, is_permission_denied
 from operations.common.output import print_json, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import CODE_MAX, ID, build_transfer_refusal
+from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal
 from postingengine import Fault, Id, Kind, Outcome, Result, Transfer, as_id
 from postingengine.faults import PERMANENT_CODES
 
@@ -35,6 +36,22 @@ timeout_option = click.option(
 code_option = click.option(
     "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Transfer code, with a meaning that you define."
 )
+force_option = click.option(
+    "--force",
+    is_flag=True,
+    help="Skip blocks, balance limits, maximum balances and the payment, day and month limits. The transfer can "
+    "overdraw an account without bound or break a court order, so use it only for a seizure, a mandatory refund or a "
+    "payment that has already happened elsewhere.",
+)
+effective_option = click.option(
+    "--effective", "effective_at_ns", type=TIME, default=0, help="Effective (value) date or time, in UTC."
+)
+late_option = click.option(
+    "--late",
+    is_flag=True,
+    help="Allow --effective to lie in a closed business day. This changes that day's value-dated balances and "
+    "interest, but not its report.",
+)
 accounts_ledger_option = click.option(
     "--ledger", "code_or_number", help="Ledger of the accounts. Needed only if you may post but not read."
 )
@@ -54,7 +71,7 @@ def resolve_ledger(server: Server, account: bytes, code_or_number: str | None) -
 def _read_ledger(server: Server, account: bytes) -> LedgerInfo:
     """Return an account's ledger.
 
-    If the caller may not read accounts, return the cluster's only ledger, or raise `EngineStopped` if there are
+    If the caller may not read the account, return the cluster's only ledger, or raise `EngineStopped` if there are
     several.
     """
     try:
@@ -65,8 +82,9 @@ def _read_ledger(server: Server, account: bytes) -> LedgerInfo:
         first_ledger, *other_ledgers = server.ledgers.values()
         if other_ledgers:
             message = (
-                "the accounts' ledger cannot be looked up, because you may not read accounts: name their ledger, "
-                f"such as --ledger {first_ledger.code}"
+                "the accounts' ledger cannot be looked up, because you may not read the account "
+                f"{format_typed_id(account)}, or it does not exist: name their ledger, such as "
+                f"--ledger {first_ledger.code}"
             )
             raise EngineStopped(ExitCode.REFUSED, message) from error
         return first_ledger
@@ -128,8 +146,6 @@ def require_posted(server: Server, legs: Sequence[Transfer], results: Sequence[R
     if refusals:
         leg, result = min(refusals, key=lambda pair: pair[1].outcome == Outcome.CHAIN_FAILED)
         detail = describe_remaining_limit(server, result.outcome, as_id(leg.debit), as_id(leg.credit))
-        if result.outcome == Outcome.CONDITION_FAILED:
-            detail = f"condition {legs.index(leg) + 1}, on the account {id_text(as_id(leg.debit))}, is not met"
         raise build_transfer_refusal(as_id(leg.id), result.outcome, detail)
 
 

@@ -348,7 +348,8 @@ def build_transfer_refusal(transfer_id: bytes, outcome: int, detail: str = "") -
     message = f"{_format_refusal(transfer_id, outcome)}{f' ({detail})' if detail else ''}"
     if is_conflict(outcome):
         return EngineStopped(ExitCode.REFUSED, f"{message}; {format_conflict_warning(id_text(transfer_id))}")
-    return EngineStopped(ExitCode.REFUSED, f"{message}; this id stays refused: use a new id to try again")
+    change = "a new id and a value date after the locked period" if outcome == Outcome.PERIOD_LOCKED else "a new id"
+    return EngineStopped(ExitCode.REFUSED, f"{message}; this id stays refused: use {change} to try again")
 
 
 def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:

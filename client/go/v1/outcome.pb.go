@@ -65,7 +65,7 @@ const (
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_REFERENCE Outcome = 19
 	// The id was already used for a transfer with a different effective_at.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT Outcome = 20
-	// The id was already used for the same transfer, but outside a chain or in a different chain.
+	// The id was already used for a different request: outside a chain, or in a chain with other legs or amounts.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN Outcome = 21
 	// The id was already used for an update with a different expected version.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION Outcome = 22

@@ -44,7 +44,7 @@ class Outcome(IntEnum):
     ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT = 20
     """The id was already used for a transfer with a different effective_at."""
     ID_REUSED_WITH_DIFFERENT_CHAIN = 21
-    """The id was already used for the same transfer, but outside a chain or in a different chain."""
+    """The id was already used for a different request: outside a chain, or in a chain with other legs or amounts."""
     ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION = 22
     """The id was already used for an update with a different expected version."""
     LEDGER_UNKNOWN = 40

@@ -30,6 +30,10 @@ def test_refusal_message_gives_the_reason_and_advises_a_new_id() -> None:
     )
 
 
+def test_refusal_in_a_locked_period_advises_a_later_value_date() -> None:
+    assert "a new id and a value date after the locked period" in str(build_transfer_refusal(ID, Outcome.PERIOD_LOCKED))
+
+
 @pytest.mark.parametrize("outcome", [outcome for outcome in Outcome if is_conflict(outcome)])
 def test_id_conflict_message_warns_that_money_may_have_moved_and_does_not_suggest_a_new_id(outcome: Outcome) -> None:
     message = str(build_transfer_refusal(ID, outcome))

@@ -14,6 +14,7 @@ from postingengine import (
     Account,
     AccountFlag,
     Client,
+    Flag,
     InvalidItem,
     Kind,
     Transfer,
@@ -233,6 +234,31 @@ def test_pay_fills_debts_and_caps_in_order_and_refund_runs_backwards(shell: Shel
     assert shell.client.balance(shell.id("loan")).posted == -50
     assert isinstance(shell.run("refund 11.01 @order --backwards").exception, EngineStopped)
     assert shell.run("pay 1 --from @cash --fill @loan --to @ben --reserve").exit_code == ExitCode.USAGE
+
+
+def test_pay_gives_every_leg_the_value_date(shell: Shell) -> None:
+    payment = (
+        "pay 12 --from @promo --from @cash --to @ann --if @ann:balance<=0 --effective 2020-03-04 --late --id @order"
+    )
+    assert shell.moved(payment)[1:] == [1000, 200]
+    legs = [leg.transfer for leg in shell.client.chain(shell.id("order"))[1:]]
+    assert [(leg.effective_at, Flag.LATE in leg.flags) for leg in legs] == [(1583280000 * 10**9, True)] * 2
+
+
+def test_forced_refund_takes_back_money_that_was_spent(shell: Shell) -> None:
+    shell.json("pay 10 --from @bank --fill @ann=4 --to @ben --id @repayment")
+    shell.json("post @ben @cash 6")
+    assert "INSUFFICIENT_FUNDS" in str(shell.run("refund 10 @repayment").exception)
+    for _ in range(2):
+        assert shell.moved("refund 10 @repayment --force --id @bounce") == [600, 400]
+    assert shell.client.balance(shell.id("ben")).posted == -600
+
+
+def test_failed_condition_names_the_given_id_the_account_and_the_bound(shell: Shell) -> None:
+    for id, line in enumerate(("post @cash @ann 1", "pay 1 --from @cash --to @ann")):
+        message = str(shell.run(f"{line} --if @bank:balance<=-60.01 --id @fee-{id}").exception)
+        assert message.startswith(f"name:{shell.prefix}:fee-{id} (")
+        assert f"the balance of name:{shell.prefix}:bank ({shell.id('bank')}) is at most -60.01" in message
 
 
 def test_commands_post_only_if_their_conditions_are_met(shell: Shell) -> None:
