@@ -194,6 +194,7 @@ async def test_concurrent_local_posts_use_the_router_only_while_many_other_posts
         assert await count_direct_posts([other]) == 1
         await count_direct_posts([other] * 900)
         assert await count_direct_posts([other] * 20) == 20
+        assert await count_direct_posts([other, other, other, abroad] * 60) == 180
 
 
 @pytest.mark.long
