@@ -91,11 +91,13 @@ nav:
       - reference/python.md
       - reference/http.md
       - reference/clients.md
+      - reference/relays.md
       - reference/roles.md
       - reference/ids.md
       - reference/import.md
       - reference/csv-files.md
       - reference/limits.md
+      - reference/scope.md
       - reference/books.md
       - reference/edge-cases.md
       - reference/cross-group-differences.md
