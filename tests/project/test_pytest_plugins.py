@@ -108,6 +108,15 @@ def test_pytest_plugin_records_all_durations_and_flags_slow_tests_only_in_the_qu
     assert output.count("EXPENSIVE") == 2
 
 
+def test_pytest_plugin_writes_each_failure_to_a_file_before_the_next_test_runs(run_pytest, tmp_path):
+    failures = tmp_path / "durations.failures"
+    failures.write_text("FAILED in an earlier run")
+    reader = f"def test_reads(): assert open({str(failures)!r}).read().startswith('FAILED test_sample.py::test_quick')"
+    write_tests(tmp_path, FAILING_TESTS + reader, "test_sample.py")
+    run_pytest(f"--record-durations={tmp_path / 'durations.tsv'}", summary="2 failed, 1 passed", exit_code=1)
+    assert failures.read_text().count("FAILED ") == 2
+
+
 def write_tests(root, source, *paths):
     for path in paths:
         (root / path).parent.mkdir(parents=True, exist_ok=True)

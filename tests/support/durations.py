@@ -3,6 +3,8 @@
 CPU time counts the test process and its descendants. Outside Linux, a descendant counts only after its parent has
 waited for it. A shared fixture counts toward the first test that uses it. No duration fails a run, because machines
 differ in speed.
+
+Each failure is also written at once to a file with the suffix `.failures`, because pytest names it only after the run.
 """
 
 import io
@@ -27,6 +29,8 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if path := config.getoption("record_durations"):
         config.pluginmanager.register(DurationRecorder(path))
+        if not hasattr(config, "workerinput"):
+            config.pluginmanager.register(FailureRecorder(path.with_suffix(".failures")))
 
 
 def read_cpu_s():
@@ -93,6 +97,19 @@ class DurationRecorder:
         for module, cpu_s in cpu_s_by_module.most_common(COSTLY_MODULES_SHOWN):
             terminalreporter.write_line(f"{cpu_s:6.0f} s of CPU in {wall_s_by_module[module]:4.0f} s: {module}")
         terminalreporter.write_line(f"The tests used {self._cpu_s.total():.0f} s of CPU. {self._path} lists each test.")
+
+
+class FailureRecorder:
+    """Appends the report of each failure to a file, so that a long run's failures can be read before it ends."""
+
+    def __init__(self, path):
+        self._path = path
+        path.write_text("")
+
+    def pytest_runtest_logreport(self, report):
+        if report.failed:
+            with self._path.open("a", errors="backslashreplace") as file:
+                file.write(f"FAILED {report.nodeid}\n{report.longreprtext}\n")
 
 
 def _sum_by_module(seconds_by_test):
