@@ -6,8 +6,8 @@ import numpy as np
 
 CURVE: Final[dict[int, tuple[tuple[float, float], ...]]] = {
     # groups: (crossing share, throughput ratio) of the partitioned, the tuned and the untuned layout
-    2: ((0.0, 1.64), (0.06, 0.50), (0.65, 0.39)),
-    4: ((0.0, 2.71), (0.10, 0.46), (0.85, 0.42)),
+    2: ((0.0, 1.51), (0.06, 0.77), (0.63, 0.40)),
+    4: ((0.0, 2.37), (0.10, 0.70), (0.84, 0.42)),
 }
 """The wallet mix's throughput relative to one group of the same build, by the share of transfers that cross groups.
 
