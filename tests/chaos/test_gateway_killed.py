@@ -18,8 +18,12 @@ from typing import Any, Final
 import httpx
 import pytest
 
+from engine.config import initial_settings, load_config
+from engine.core.placement import compute_account_slot
+from engine.core.settings import list_slot_owners
 from engine.rpc.grpc.server import LEADS
 from operations.common.connection import check_health
+from operations.common.values import id_of_name
 from postingengine.testing import executable
 from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
 from tests.support.ports import free_address
@@ -155,18 +159,34 @@ def suspended_nodes(cluster: GatewayCluster) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.parametrize("unique_ids", [False, True], ids=["transfer sent", "claim sent"])
-def test_gateway_advises_a_same_id_retry_while_nodes_hang_and_the_retry_posts_once(tmp_path, unique_ids: bool) -> None:
-    """With unique ids, the router sends a named transfer only after its claim, so it knows that nothing was posted."""
-    option = "--unique-ids" if unique_ids else "--no-unique-ids"
+def find_transfer_id(cluster: GatewayCluster, is_in_payers_group: bool) -> str:
+    """Return a named id with the requested placement, which depends on the cluster's random hash seed."""
+    settings = initial_settings(load_config(cluster.folder / "cluster.yml"))
+    owners, hashing = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
+
+    def locate(name: str) -> int:
+        return owners[compute_account_slot(id_of_name(name), *hashing)]
+
+    names = (f"order-{number}" for number in itertools.count())
+    return next(f"name:{name}" for name in names if (locate(name) == locate("payer")) == is_in_payers_group)
+
+
+@pytest.mark.parametrize(
+    ("option", "needs_claim"),
+    [("--no-unique-ids", False), ("--unique-ids", False), ("--unique-ids", True)],
+    ids=["transfer sent", "transfer sent as its own claim", "claim sent"],
+)
+def test_gateway_advises_a_same_id_retry_while_nodes_hang_and_the_retry_posts_once(tmp_path, option, needs_claim):
+    """A transfer whose id belongs to another group is sent after its claim, so the router knows that nothing posted."""
     with gateway_cluster(tmp_path, "--groups", "2", "--replicas", "1", option) as cluster:
         with cluster.connect() as http:
             for id in ("name:payer", "name:payee"):
                 resend_until_final(http, "/v1/accounts", {"id": id, "ledger": "EUR"})
-        retry_after_hang(cluster, is_outcome_unknown=not unique_ids)
+        transfer_id = find_transfer_id(cluster, is_in_payers_group=not needs_claim)
+        retry_after_hang(cluster, transfer_id, is_outcome_unknown=not needs_claim)
 
 
-def retry_after_hang(cluster: GatewayCluster, is_outcome_unknown: bool) -> None:
+def retry_after_hang(cluster: GatewayCluster, transfer_id: str, is_outcome_unknown: bool) -> None:
     payment, address = {"debit": "name:payer", "credit": "name:payee", "amount": "1", "ledger": "EUR"}, free_address()
     command = [executable(), "gateway", "--folder", str(cluster.folder), "--listen", address, "--deadline", "1"]
     with (
@@ -176,15 +196,15 @@ def retry_after_hang(cluster: GatewayCluster, is_outcome_unknown: bool) -> None:
         try:
             resend_until_final(http, "/v1/transfers", {"id": "name:before", **payment})
             with suspended_nodes(cluster):
-                single = http.post("/v1/transfers", json={"id": "name:unknown", **payment})
-                batch = http.post("/v1/batches", json={"transfers": [{"id": "name:unknown", **payment}]})
+                single = http.post("/v1/transfers", json={"id": transfer_id, **payment})
+                batch = http.post("/v1/batches", json={"transfers": [{"id": transfer_id, **payment}]})
             for response in (single, batch):
                 assert response.status_code in (503, 504)
                 assert response.json()["retryable"]
                 assert "same id" in response.json()["detail"]
                 assert response.headers["retry-after"]
             assert single.json()["outcome_unknown"] == is_outcome_unknown
-            receipt, _ = resend_until_final(http, "/v1/transfers", {"id": "name:unknown", **payment})
+            receipt, _ = resend_until_final(http, "/v1/transfers", {"id": transfer_id, **payment})
             assert receipt["id"] == single.json()["id"] if is_outcome_unknown else not receipt["replayed"]
         finally:
             gateway.terminate()
