@@ -128,6 +128,7 @@ def list_rpc_reads() -> Iterator[Read]:
         yield Read("ListAccounts", search, is_search=True)
     yield Read("GetTotals", {"with_accounts": True})
     yield Read("GetTotals", {"by_level": True})
+    yield Read("GetTotals", {"metadata_key": "tag"})
     yield Read("GetTotals", {"name": f"{MARKER}*", "with_accounts": True}, is_search=True)
     yield Read("MakeIds", {"near": CUSTOMERS[0], "count": 1})
     yield Read("ReportDay", {"date": CLOSED_DAY})
@@ -159,6 +160,7 @@ def list_http_reads() -> Iterator[Read]:
         yield Read("/v1/holds/{hold}", {"hold": f"name:{name}"})
     for path in ("accounts", "ledgers", "totals", "days", "books"):
         yield Read(f"/v1/{path}", {})
+    yield Read("/v1/totals", {"metadata_key": "tag"})
     yield Read("/v1/days/{day}/report", {"day": CLOSED_DAY})
     for path, search in (
         ("accounts", {"name": f"{MARKER}*"}),
@@ -172,8 +174,9 @@ def list_http_reads() -> Iterator[Read]:
 def list_console_reads() -> Iterator[Read]:
     for path in ("", "now", "load", "open", "subscriptions", "books", "account-list"):
         yield Read(f"/{path}", {})
-    for path in ("/trial-balance", "/trial-balance.csv", "/accounts", "/accounts.csv"):
-        yield Read(path, {"by": "account"} if "trial" in path else {})
+    for page in ("/trial-balance", "/financial-statements", "/accounts"):
+        for path in (page, f"{page}.csv"):
+            yield Read(path, {"by": "account"} if "trial" in path else {})
     for account in ACCOUNTS[:4]:
         for path in ("", "/history", "/statement.csv"):
             yield Read(f"/account/{{id}}{path}", {"id": UUID(bytes=account)})
@@ -353,6 +356,7 @@ def test_no_read_shows_a_redacted_text_after_a_restart_a_new_group_or_a_restore(
         results = read_everything(cluster, targets)
         assert [read for read, has_marker in results if read.is_search and not has_marker] == []
         expected = {*RPCS_WITH_TEXTS, *RELAYS, "events", "statement", "/v1/events", "/v1/holds", "/transfer/{id}"}
+        expected.add("/v1/totals")
         assert expected - {read.name for read, has_marker in results if has_marker} == set()
 
         redact_accounts(client)
