@@ -19,8 +19,8 @@ from tests.support.chaos.plain_ledger import Lie, PlainLedger
 from tests.support.seeds import seeds
 
 SECONDS = 20.0
-LENGTHS_S = (4.0, 8.0, SECONDS, SECONDS, SECONDS)
-"""Most planted faults show at once."""
+LENGTHS_S = (4.0, 8.0, *[SECONDS] * 12)
+"""Most planted faults show at once. Some need a rare order, such as a read between a hold and its commit."""
 BROKEN = {
     Lie.NO_SYNC: Promise.KEPT,
     Lie.NO_IDS: Promise.ONCE,
