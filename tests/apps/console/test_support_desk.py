@@ -164,7 +164,7 @@ async def test_visitor_limited_to_an_owner_gets_clear_pages_and_no_data_of_other
             assert set(await list_transfer_ids(operator, caller=f"client/{OPERATOR}")) >= {own.id, foreign.id}
             for path, status, expected in (
                 ("/find?q=2378", 200, "owner cards"),
-                ("/find?q=dispute%3Dopen", 200, "Nothing that you may read"),
+                ("/find?q=dispute%3Dopen", 200, "Transfers with this annotation 1, newest first"),
                 (f"/find?q={id_text(foreign.id)}", 200, "Nothing that you may read"),
                 (f"/account/{id_text(WALLET)}?start=2020-01-01", 200, "dispute=open"),
                 (f"/transfer/{id_text(own.id)}", 200, f"Set dispute=open spiffe://{CLUSTER_ID}/client/{OPERATOR}"),
@@ -174,7 +174,7 @@ async def test_visitor_limited_to_an_owner_gets_clear_pages_and_no_data_of_other
                 ("/accounts", 200, "Wallet 2378"),
                 ("/account-list?status=any", 200, "Wallet 2378"),
                 *((path, 200, "") for path in ("/", "/load", "/open", "/books", "/subscriptions", "/transfers")),
-                ("/transfers?flag=force", 403, "name an account"),
+                ("/transfers?flag=force", 200, "No transfer matches"),
                 (f"/transfers?account={id_text(SHOP)}", 403, "role"),
                 (f"/transfer/{id_text(foreign.id)}", 403, "Not allowed"),
                 *(
@@ -184,4 +184,5 @@ async def test_visitor_limited_to_an_owner_gets_clear_pages_and_no_data_of_other
             ):
                 page = await read_text(cards, path, status)
                 assert expected in page and not re.search(r"secret|77\.77|reconcile", page, re.IGNORECASE), (path, page)
+                assert id_text(foreign.id) in path or id_text(foreign.id) not in page, path
             assert "Secret" not in await read_text(cards, "/account-list?status=any&owner=secret", 403)
