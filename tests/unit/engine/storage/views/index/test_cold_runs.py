@@ -157,7 +157,7 @@ def test_cross_group_statement_entries_are_unchanged_after_the_index_moves_to_co
     monkeypatch.setattr(cold_runs, "SLICE_ENTRIES", 5)
     monkeypatch.setattr("engine.storage.views.index.booking_ranges.TRANSFERS_PER_RANGE_MIN", 1 if sends_runs else 1000)
     with (
-        world(tmp_path, 1, 150, sends_runs=sends_runs) as history,
+        world(tmp_path, 1, 190, sends_runs=sends_runs) as history,
         opened_group(tmp_path / "cold", 0, TINY._replace(cold_storage=objects.connect())) as machine,
     ):
         for transaction in history.machines[0].open_queries.list_open_transactions(-1, 1000):
