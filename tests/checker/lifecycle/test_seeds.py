@@ -29,7 +29,7 @@ FINDING_SEEDS = {
     "long-chain-is-rejected-across-groups": ("CHAIN_TOO_LONG", (2477,)),
     "indebted-account-pays-in-batch": ("wrong result", (370, 747)),
     "adjustment-event-lacks-change": ("wrong ADJUST event", (3,)),
-    "search-ignores-moved-accounts": ("wrong search", (611,)),
+    "search-ignores-moved-accounts": ("PLACED_ELSEWHERE", (611,)),
     "new-group-overtakes-its-source": ("mirror", (93, 44)),
     "lock-stays-in-first-group": ("wrong result", (80_005, 80_006)),
     "promotion-ignores-cold-history": ("promote fails", (5,)),
