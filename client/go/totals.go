@@ -26,10 +26,6 @@ type TotalsQuery struct {
 	Owners []string
 	// Period is a month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of From and At.
 	Period string
-	// WithStatements also returns each ledger's balance sheet and income statement, and implies ByCode.
-	WithStatements bool
-	// MetadataKey also returns a total per current value of this key in the accounts' metadata.
-	MetadataKey string
 }
 
 // Totals holds the posted amounts of the selected accounts at one point in time.
@@ -40,10 +36,13 @@ type Totals struct {
 	Ledgers map[string]Total
 	// Codes has one total per ledger and account code, in ascending order of both, if ByCode was set.
 	Codes []CodeTotal
-	// Statements has the statements of each ledger, if WithStatements was set.
+}
+
+// FinancialReport holds a trial balance and the statements that follow from it.
+type FinancialReport struct {
+	TrialBalance Totals
+	// Statements has the balance sheet and the income statement of each ledger.
 	Statements []FinancialStatements
-	// MetadataValues has one total per value, ledger and account code, if MetadataKey was set.
-	MetadataValues []MetadataTotal
 }
 
 // MetadataTotal is the part of a CodeTotal with one metadata value. Value is empty for the accounts without the key.
@@ -72,6 +71,32 @@ type Total struct {
 // Totals adds up the balances of many accounts. Each transfer counts on both sides or on neither, even while payments
 // run. A past time takes longer the more transfers were booked after it, so it may need a long deadline.
 func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error) {
+	return readTotals(ctx, c, query, totalsExtras{}, decodeTotals)
+}
+
+// FinancialReport returns the totals per account code, and each ledger's statements by the cluster's chart of accounts.
+func (c *Client) FinancialReport(ctx context.Context, query TotalsQuery) (*FinancialReport, error) {
+	return readTotals(ctx, c, query, totalsExtras{withStatements: true}, decodeFinancialReport)
+}
+
+// TotalsByMetadata returns one total per ledger, account code and current value of a key in the accounts' metadata.
+func (c *Client) TotalsByMetadata(ctx context.Context, key string, query TotalsQuery) ([]MetadataTotal, error) {
+	if key == "" {
+		return nil, invalid("metadata_key", "metadata_key must not be empty: name a key of the accounts' metadata")
+	}
+	return readTotals(ctx, c, query, totalsExtras{metadataKey: key}, decodeMetadataTotals)
+}
+
+// totalsExtras selects the parts of a response for which Totals has no field. A new field there would break the
+// programs that write Totals as a literal without field names.
+type totalsExtras struct {
+	withStatements bool
+	metadataKey    string
+}
+
+func readTotals[T any](
+	ctx context.Context, c *Client, query TotalsQuery, extras totalsExtras, decode func(*pb.GetTotalsResponse) (T, error),
+) (result T, err error) {
 	ledger, err := c.ledgerFilter(ctx, query.Ledger)
 	e := encoder{err}
 	request := &pb.GetTotalsRequest{
@@ -84,8 +109,8 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		Owners:   e.owners(query.Owners),
 
 		Period:         e.text("period", query.Period),
-		WithStatements: query.WithStatements,
-		MetadataKey:    e.text("metadata_key", query.MetadataKey),
+		WithStatements: extras.withStatements,
+		MetadataKey:    e.text("metadata_key", extras.metadataKey),
 	}
 	if request.Time == 0 && !query.At.IsZero() {
 		e.fail(invalid("time", "time must be after the start of 1970, because the engine reads 0 as now"))
@@ -94,9 +119,8 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		request.Basis = pb.Basis_BASIS_VALUE
 	}
 	if e.err != nil {
-		return nil, e.err
+		return result, e.err
 	}
-	var totals *Totals
 	f := c.retryWithTimeout(ctx, reportAttemptTimeout, func(ctx context.Context, service services) error {
 		response, err := service.GetTotals(ctx, request)
 		if err == nil && query.ByCode && !response.KnowsLines {
@@ -105,19 +129,19 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		if err == nil && len(query.Owners) > 0 && !response.KnowsOwners {
 			return optionIgnored("Owners")
 		}
-		if err == nil && (query.Period != "" || query.WithStatements || query.MetadataKey != "") && !response.KnowsBooks {
-			return optionIgnored("Period, WithStatements or MetadataKey")
+		if err == nil && (query.Period != "" || extras != totalsExtras{}) && !response.KnowsBooks {
+			return optionIgnored("Period, FinancialReport or TotalsByMetadata")
 		}
 		if err == nil {
 			reportUnordered(ctx, response)
-			totals, err = decodeTotals(response)
+			result, err = decode(response)
 		}
 		return err
 	})
 	if f != nil {
-		return nil, f.toError()
+		return result, f.toError()
 	}
-	return totals, nil
+	return result, nil
 }
 
 func decodeTotals(response *pb.GetTotalsResponse) (totals *Totals, err error) {
@@ -134,22 +158,35 @@ func decodeTotals(response *pb.GetTotalsResponse) (totals *Totals, err error) {
 		}
 		totals.Codes = append(totals.Codes, CodeTotal{line.Total.GetLedger().GetCode(), uint16(line.Code), total})
 	}
+	return totals, nil
+}
+
+func decodeMetadataTotals(response *pb.GetTotalsResponse) (totals []MetadataTotal, err error) {
 	for _, line := range response.MetadataValues {
 		total, err := decodeTotal(line.Total)
 		if err != nil {
 			return nil, err
 		}
 		part := CodeTotal{line.Total.GetLedger().GetCode(), uint16(line.Code), total}
-		totals.MetadataValues = append(totals.MetadataValues, MetadataTotal{line.Name, part})
+		totals = append(totals, MetadataTotal{line.Name, part})
 	}
+	return totals, nil
+}
+
+func decodeFinancialReport(response *pb.GetTotalsResponse) (*FinancialReport, error) {
+	totals, err := decodeTotals(response)
+	if err != nil {
+		return nil, err
+	}
+	report := &FinancialReport{TrialBalance: *totals}
 	for _, message := range response.Statements {
 		statements, err := decodeFinancialStatements(message)
 		if err != nil {
 			return nil, err
 		}
-		totals.Statements = append(totals.Statements, statements)
+		report.Statements = append(report.Statements, statements)
 	}
-	return totals, nil
+	return report, nil
 }
 
 func decodeTotal(total *pb.LedgerTotal) (decoded Total, err error) {

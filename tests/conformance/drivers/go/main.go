@@ -538,17 +538,21 @@ func formatBookSettings(settings pe.BookSettings, err error) (object, error) {
 }
 
 func (c command) statements(ctx context.Context) (object, error) {
-	totals, err := client.Totals(ctx, pe.TotalsQuery{Period: c.Period, WithStatements: true, MetadataKey: c.Key})
+	report, err := client.FinancialReport(ctx, pe.TotalsQuery{Period: c.Period})
 	if err != nil {
 		return nil, err
 	}
-	statements := totals.Statements[0]
+	values, err := client.TotalsByMetadata(ctx, c.Key, pe.TotalsQuery{Period: c.Period})
+	if err != nil {
+		return nil, err
+	}
+	statements := report.Statements[0]
 	return object{
 		"assets": statements.Assets, "earlier_result": statements.EarlierResult, "result": statements.Result,
 		"lines": convert(append(statements.BalanceSheet, statements.IncomeStatement...), func(line pe.FinancialLine) object {
 			return object{"code": line.Code, "name": line.Name, "depth": line.Depth, "amount": line.Amount, "subtotal": line.Subtotal}
 		}),
-		"values": convert(totals.MetadataValues, func(line pe.MetadataTotal) object {
+		"values": convert(values, func(line pe.MetadataTotal) object {
 			return object{"value": line.Value, "code": line.Code, "balance": line.Balance}
 		}),
 	}, nil

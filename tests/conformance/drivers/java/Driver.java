@@ -491,12 +491,12 @@ public class Driver {
     }
 
     Map<String, Object> statements() {
-      Totals totals = client.totals(new TotalsQuery().period(period).withStatements().metadataKey(key));
-      FinancialStatements statements = totals.statements().get(0);
+      TotalsQuery query = new TotalsQuery().period(period);
+      FinancialStatements statements = client.financialReport(query).statements().get(0);
       return object("assets", statements.assets(), "earlier_result", statements.earlierResult(), "result", statements.result(),
           "lines", Stream.concat(statements.balanceSheet().stream(), statements.incomeStatement().stream()).map(line -> object(
               "code", line.code(), "name", line.name(), "depth", line.depth(), "amount", line.amount(), "subtotal", line.subtotal())).toList(),
-          "values", totals.metadataValues().stream()
+          "values", client.totalsByMetadata(key, query).stream()
               .map(line -> object("value", line.value(), "code", line.code(), "balance", line.total().balance())).toList());
     }
 

@@ -410,6 +410,16 @@ public class PostingClient implements AutoCloseable {
     return reads.totals(query, calls.newDeadline());
   }
 
+  /** Returns the totals per account code, and each ledger's statements by the cluster's chart of accounts. */
+  public FinancialReport financialReport(TotalsQuery query) {
+    return reads.financialReport(query, calls.newDeadline());
+  }
+
+  /** Returns one total per ledger, account code and current value of a key in the accounts' metadata. */
+  public List<Totals.MetadataTotal> totalsByMetadata(String key, TotalsQuery query) {
+    return reads.totalsByMetadata(key, query, calls.newDeadline());
+  }
+
   /** Opens a stream of events, which the caller must close. */
   public EventStream events(EventQuery query) {
     return new EventStream(calls, ledgers, query, false);

@@ -134,17 +134,29 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
   }
 
   Totals totals(TotalsQuery query, Deadline deadline) {
-    GetTotalsRequest.Builder request = query.request.clone();
-    if (query.ledger != null) {
-      request.setLedger(ledgers.byCode(query.ledger, deadline).number());
+    return Totals.decode(readTotals(query.request.clone(), query.ledger, deadline));
+  }
+
+  FinancialReport financialReport(TotalsQuery query, Deadline deadline) {
+    return FinancialReport.decode(readTotals(query.request.clone().setWithStatements(true), query.ledger, deadline));
+  }
+
+  List<Totals.MetadataTotal> totalsByMetadata(String key, TotalsQuery query, Deadline deadline) {
+    GetTotalsRequest.Builder request = query.request.clone().setMetadataKey(Fields.name("metadata_key", key));
+    return Totals.decodeMetadataValues(readTotals(request, query.ledger, deadline));
+  }
+
+  private GetTotalsResponse readTotals(GetTotalsRequest.Builder request, String ledger, Deadline deadline) {
+    if (ledger != null) {
+      request.setLedger(ledgers.byCode(ledger, deadline).number());
     }
     GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
     Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
     Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getKnowsOwners());
     boolean usesBooks = request.getWithStatements() || !request.getPeriod().isEmpty() || !request.getMetadataKey().isEmpty();
-    Fault.requireApplied("period, withStatements or metadataKey", usesBooks, response.getKnowsBooks());
+    Fault.requireApplied("period, financialReport or totalsByMetadata", usesBooks, response.getKnowsBooks());
     reportUnordered(response.getIsUnordered());
-    return Totals.decode(response);
+    return response;
   }
 
   Function<String, ResultPage<AccountRevision>> accountHistory(UUID account, boolean newestFirst, int pageSize) {

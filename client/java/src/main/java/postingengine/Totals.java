@@ -16,20 +16,8 @@ import postingengine.v1.LedgerTotal;
  * @param at the time up to which entries are included
  * @param ledgers the total per ledger code. A ledger is absent if none of its accounts is selected.
  * @param codes one total per ledger and account code, in ascending order of both, if the query had {@code byCode}
- * @param statements the statements of each ledger, if the query had {@code withStatements}
- * @param metadataValues one total per value, ledger and account code, if the query had {@code metadataKey}
  */
-public record Totals(
-    Instant at,
-    Map<String, Total> ledgers,
-    List<CodeTotal> codes,
-    List<FinancialStatements> statements,
-    List<MetadataTotal> metadataValues) {
-  /** Creates totals without statements and metadata values. */
-  public Totals(Instant at, Map<String, Total> ledgers, List<CodeTotal> codes) {
-    this(at, ledgers, codes, List.of(), List.of());
-  }
-
+public record Totals(Instant at, Map<String, Total> ledgers, List<CodeTotal> codes) {
   /** Creates totals without a total per account code. */
   public Totals(Instant at, Map<String, Total> ledgers) {
     this(at, ledgers, List.of());
@@ -63,13 +51,15 @@ public record Totals(
     List<CodeTotal> codes = response.getCodesList().stream()
         .map(line -> new CodeTotal(line.getTotal().getLedger().getCode(), line.getCode(), decodeTotal(line.getTotal())))
         .toList();
-    List<MetadataTotal> values = response.getMetadataValuesList().stream()
+    return new Totals(Fields.decodeTime(response.getTime()), response.getLedgersList().stream()
+        .collect(Collectors.toUnmodifiableMap(total -> total.getLedger().getCode(), Totals::decodeTotal)), codes);
+  }
+
+  static List<MetadataTotal> decodeMetadataValues(GetTotalsResponse response) {
+    return response.getMetadataValuesList().stream()
         .map(line -> new MetadataTotal(
             line.getName(), line.getTotal().getLedger().getCode(), line.getCode(), decodeTotal(line.getTotal())))
         .toList();
-    return new Totals(Fields.decodeTime(response.getTime()), response.getLedgersList().stream()
-        .collect(Collectors.toUnmodifiableMap(total -> total.getLedger().getCode(), Totals::decodeTotal)), codes,
-        response.getStatementsList().stream().map(FinancialStatements::decode).toList(), values);
   }
 
   private static Total decodeTotal(LedgerTotal total) {

@@ -60,18 +60,6 @@ public final class TotalsQuery {
     return this;
   }
 
-  /** Also returns each ledger's balance sheet and income statement, by the cluster's chart of accounts. */
-  public TotalsQuery withStatements() {
-    request.setWithStatements(true);
-    return this;
-  }
-
-  /** Also returns a total per current value of this key in the accounts' metadata. */
-  public TotalsQuery metadataKey(String key) {
-    request.setMetadataKey(Fields.text("metadata_key", key));
-    return this;
-  }
-
   /** Compares the times with value dates instead of booking times. */
   public TotalsQuery byValueDate() {
     request.setBasis(Basis.BASIS_VALUE);
