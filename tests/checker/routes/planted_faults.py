@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 from msgspec.structs import replace
 
+from engine.core.formats.log_record import ISOLATION_RULES
 from engine.service.api.callers import bind_to_placement
 from engine.service.writing.submission import RouteCheck
 
@@ -19,9 +20,12 @@ async def _keep_own_missing_legs(_context, _group, _planner, missing_legs):
 
 
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
-    "node-posts-without-route-check": {"engine.service.api.post_requests.bind_to_placement": _check_only_routers},
+    "node-posts-without-route-check": {
+        "engine.service.api.post_requests.bind_to_placement": _check_only_routers,
+        # The kernel checks the route of every row, unless its record has older rules.
+        "engine.service.writing.request_queue.ROUTE_RULES": ISOLATION_RULES,
+    },
     "node-reads-without-other-groups": {"engine.service.api.callers.needs_other_groups": lambda *_: False},
-    "upgrading-node-posts-without-route-check": {"engine.service.api.post_requests.needs_prediction": lambda *_: False},
     "search-misses-new-group": {"engine.service.api.lookups.require_epoch": lambda *_: None},
     "retried-refund-misses-another-leg": {
         "router.cross_group.original_search._agree_on_missing_legs": _keep_own_missing_legs

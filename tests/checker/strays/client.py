@@ -28,7 +28,7 @@ READS: Final = frozenset(
 STRAY_CHANCE: Final = 0.6
 STRAY_S_MAX: Final = 0.1
 UPGRADE_CHANCE: Final = 0.3
-"""The share of seeds whose groups may not log version 21 for some of their first `UPGRADE_CALLS_MAX` requests."""
+"""The share of seeds whose groups keep the previous format for some of their first `UPGRADE_CALLS_MAX` requests."""
 UPGRADE_CALLS_MAX: Final = 80
 
 Run = Callable[[Scenario, int], Iterable[History]]
@@ -130,7 +130,6 @@ class StrayClient:
         """Return the metadata of a plain caller, of a direct client of an earlier release, or of a wrong router.
 
         A router must follow redirects to keep a batch in order, so only single chains claim to come from a router.
-        During an upgrade, groups take the order of splits from routers.
         """
         rng, legs = self._rng, getattr(request, "transfers", ())
         epoch, is_one_chain = (

@@ -11,7 +11,6 @@ GATE_SEEDS = 2
 FINDINGS = [
     ("node-posts-without-route-check", "stray-retries", 1, "outcome changed"),
     ("node-reads-without-other-groups", "stray-retries", 1, "fits no serial order"),
-    ("upgrading-node-posts-without-route-check", "stray-retries", 6, "outcome changed"),
     ("search-misses-new-group", "retries", 11, "FOLLOWED_MISSING"),
     ("retried-refund-misses-another-leg", "retries", 17, "outcome changed"),
     ("last-leg-counts-as-retry", "retries", 1, "one group responds ['refused']"),
