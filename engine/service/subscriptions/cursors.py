@@ -240,7 +240,7 @@ class SubscriptionCursors:
             self._updates = {
                 subscription: update
                 for subscription, update in self._updates.items()
-                if update.logged_s > oldest_s or update.lock.locked()
+                if update.lock.locked() or (update.logged_s > oldest_s and self._stored_cursor(subscription))
             }
             self._updates[name] = _CursorUpdate()
         return self._updates[name]
