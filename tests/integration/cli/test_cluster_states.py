@@ -116,6 +116,11 @@ class Three:
         limits = msgspec.structs.replace(place.config.limits, disk_free_bytes_min=wanted_bytes)
         self.replicas[name].identity = place._replace(config=msgspec.structs.replace(place.config, limits=limits))
 
+    def is_known_as_full(self, name: str, leader: str) -> bool:
+        """Return whether the leader knows of a full disk. A follower reports it only with its next response."""
+        peers = self.replicas[leader].log.status().peers if leader not in ("", name) else ()
+        return any(peer.replica == name and peer.trouble.is_full for peer in peers)
+
     @contextmanager
     def not_applying(self, name: str) -> Iterator[threading.Event]:
         """Hold up what is logged from now on, until the block ends or the event is set."""
@@ -192,7 +197,7 @@ async def in_state(state: str, folder: Path) -> AsyncIterator[ClusterConfig | No
                 await group.pay()
             elif state == "b is full":
                 group.leave_room("b", 1 << 60)
-                await group.until(lambda told: told.replicas[1].shortage)
+                await group.until(lambda told: told.replicas[1].shortage and group.is_known_as_full("b", told.leader))
             elif state == "b is new":
                 await group.do("replicas", "a", "c")
             else:
