@@ -144,7 +144,8 @@ class Model(RouteRules):
             own_range = next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None)
             self._waiting_events = waiting_by_range.get(own_range, [])
             self._is_tentative = self.rules >= TENTATIVE_RULES and any(len(results) in rows for rows in tentative)
-            unused_ids = (event.id for event in events if self._find_holder(event.id) is None)
+            # The id of a BUCKET record is never looked up, so it always counts as unused.
+            unused_ids = (leg.id for leg in events if leg.kind == Kind.BUCKET or self._find_holder(leg.id) is None)
             if len(results) in ended_range or self.meets_claim(len(results), unused_ids):
                 results += self._build_off_route_results(events)
             else:
