@@ -271,21 +271,21 @@ def test_verify_detects_an_altered_reservation_in_the_checkpoint(copy: Path) -> 
 def test_verify_detects_an_id_index_that_differs_from_the_journal(
     copy: Path, family: int, word: int, ended: int | None
 ) -> None:
-    def change(words: np.ndarray) -> None:
-        first = 0
-        while family == EntryFamily.FOLLOWED and int(words[first + 5] & ENDED_MASK) != ended:
-            first += ENTRY_WORDS[EntryFamily.FOLLOWED]
-        bit = 40 if word == 3 else 0  # of one minor unit less, the last commits alone may be the sum
-        words[first + word] ^= np.uint64(1 << bit)
-
     with Store(copy / "store") as store:
-        run = max(
-            (run for run in store.runs.read_manifest().runs if run.family == family), key=lambda run: run.entry_count
+        runs = [run for run in store.runs.read_manifest().runs if run.family == family]
+        # The index's random hash seed decides which part has a suitable entry.
+        run, part, entries, row = next(
+            (run, part, entries, row)
+            for run in sorted(runs, key=lambda run: -run.entry_count)
+            for part in run.live_parts
+            for entries in [store.runs.read_entries(run, part)]
+            for row in entries.reshape(-1, ENTRY_WORDS[EntryFamily(family)])
+            if ended is None or int(row[5] & ENDED_MASK) == ended
         )
-        entries = store.runs.read_entries(run, run.live_parts[0])
-        change(entries.reshape(-1))
+        bit = 40 if word == 3 else 0  # of one minor unit less, the last commits alone may be the sum
+        row[word] ^= np.uint64(1 << bit)
         with store.runs.write_transaction() as transaction:
-            store.runs.put_part(transaction, run, run.live_parts[0], run.encode(entries, run.live_parts[0]))
+            store.runs.put_part(transaction, run, part, run.encode(entries, part))
     refused(copy, ExitCode.CHECK_FAILED, "does not lead to|do not match its dependent|have no dependent")
 
 
