@@ -197,7 +197,9 @@ async def in_state(state: str, folder: Path) -> AsyncIterator[ClusterConfig | No
                 await group.pay()
             elif state == "b is full":
                 group.leave_room("b", 1 << 60)
-                await group.until(lambda told: told.replicas[1].shortage and group.is_known_as_full("b", told.leader))
+                await group.until(
+                    lambda status: status.replicas[1].shortage and group.is_known_as_full("b", status.leader)
+                )
             elif state == "b is new":
                 await group.do("replicas", "a", "c")
             else:
