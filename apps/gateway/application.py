@@ -164,11 +164,13 @@ class Gateway:
             if fault.reason != ROLE_MISSING:
                 raise
             # A session starts by reading the ledgers, which any role allows. The engine's message suggests `read`.
+            suits_tenants = operation.role in ("read", "post", "annotate")
+            tenant_advice = "limit it with --owner OWNER for a tenant" if suits_tenants else "never give it to a tenant"
             message = (
                 f"the caller has no role, and this request needs the role {operation.role}: an administrator can grant "
                 f"it to the token's `sub` with `posting-engine roles grant NAME {operation.role}`; a NAME that starts "
                 "with client/ means a certificate, so a token needs another `sub`. "
-                "That grant covers the accounts of every owner, so never give it to a tenant"
+                f"That grant covers the accounts of every owner, so {tenant_advice}"
             )
             raise request_error(403, "ROLE_MISSING", message) from None
 

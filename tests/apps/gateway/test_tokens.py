@@ -24,6 +24,7 @@ GRANTS: Final = {
     "onboarding": ("accounts",),
     "till": ("post", "--ledger", "EUR"),
     "webshop": ("post", "read", "--ledger", "EUR"),
+    "tenant": ("post", "read", "--owner", "bakery"),
 }
 PAYMENT: Final = {"debit": "name:alice", "credit": "name:shop", "amount": "1.00", "ledger": "EUR"}
 
@@ -114,6 +115,23 @@ def test_a_caller_without_any_role_is_told_the_role_that_its_request_needs(calle
     }
     for role, response in denied.items():
         assert (response.status_code, f"needs the role {role}:" in response.json()["detail"]) == (403, True)
+        is_safe_for_tenants = role in ("post", "read")
+        advice = "limit it with --owner OWNER" if is_safe_for_tenants else "never give it to a tenant"
+        assert advice in response.json()["detail"]
+
+
+def test_a_tenant_pays_from_and_reads_only_its_own_accounts(callers: Callers) -> None:
+    for name in ("bakery-till", "bakery-safe"):
+        callers.post("backoffice", "/v1/accounts", id=f"name:{name}", ledger="EUR", owner="bakery").raise_for_status()
+    own_payment = PAYMENT | {"debit": "name:bakery-till", "credit": "name:bakery-safe"}
+    responses = (
+        callers.post("tenant", "/v1/transfers", id="name:takings", **own_payment),
+        callers.post("tenant", "/v1/transfers", id="name:theft", **own_payment | {"debit": "name:alice"}),
+        callers.get("tenant", "/v1/accounts/name:alice"),
+    )
+    assert [response.status_code for response in responses] == [201, 403, 403]
+    accounts = callers.get("tenant", "/v1/accounts").json()["data"]
+    assert sorted(account["balance"] for account in accounts) == ["-1.00", "1.00"]
 
 
 def test_history_and_business_days_need_their_own_roles(callers: Callers) -> None:
