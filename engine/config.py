@@ -552,6 +552,8 @@ class ClusterConfig(_Section, frozen=True):
     """A number from 0 to 2^64-1 that seeds account placement and every hash table of ids.
 
     Choose it at random, so that callers cannot craft colliding ids. This is an initial setting, so never change it.
+    Commands that create a cluster choose a random seed. In tests and benchmarks, set the environment variable
+    `POSTING_ENGINE_HASH_SEED` to a number instead, so that every run places the same accounts in the same groups.
     """
     ledgers: tuple[Ledger, ...]
     """The currencies and assets, each with a number (`ledger`), a `code` and its decimal places (`scale`).

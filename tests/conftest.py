@@ -15,6 +15,7 @@ pytest_plugins = [
     "tests.support.collection",
     "tests.support.durations",
     "tests.support.fixtures",
+    "tests.support.hash_seeds",
     "tests.support.money",
     "tests.support.ordering",
     "tests.support.selection",

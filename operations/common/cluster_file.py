@@ -1,5 +1,6 @@
 """Loads a folder's `cluster.yml`, or creates one with free local ports, a new cluster id and the given ledgers."""
 
+import os
 import random
 import re
 import secrets
@@ -19,6 +20,8 @@ from engine.storage.files import sync_descriptor, sync_folder, sync_parent
 FILE_NAME: Final = "cluster.yml"
 PROMOTING_FILE: Final = "promoting"
 """Marker file that exists next to a standby's cluster.yml while a promotion is in progress."""
+HASH_SEED_VARIABLE: Final = "POSTING_ENGINE_HASH_SEED"
+"""Environment variable that fixes the hash seed of new clusters, so that a test's accounts are always placed alike."""
 LOOPBACK: Final = "127.0.0.1"
 PORT_FIRST: Final = 20_000
 PORT_LAST: Final = 30_000
@@ -115,7 +118,7 @@ def new_cluster_text(
     states_unique_ids = existing_cluster is None
     id_prefix = TEST_CLUSTER_PREFIX if shape.has_test_clock else ""
     existing_cluster = existing_cluster or ExistingCluster(
-        id_prefix + secrets.token_hex(16)[len(id_prefix) :], secrets.randbits(64), tuple(range(shape.groups))
+        id_prefix + secrets.token_hex(16)[len(id_prefix) :], _choose_hash_seed(), tuple(range(shape.groups))
     )
     count = len(REPLICA_PORT_KEYS) * shape.groups * shape.replicas + 3 * shape.routers
     taken_ports = [port for port in (shape.port, shape.http_port) if port is not None]
@@ -132,6 +135,19 @@ def new_cluster_text(
         ),
     )
     return append_unique_ids(text, is_on=shape.unique_ids) if states_unique_ids else text
+
+
+def _choose_hash_seed() -> int:
+    """Return the seed in `HASH_SEED_VARIABLE`, or a random seed if it is empty. Raises `EngineStopped`."""
+    text = os.environ.get(HASH_SEED_VARIABLE, "")
+    if not text:
+        return secrets.randbits(64)
+    if re.fullmatch(r"[0-9]{1,20}", text) and int(text) < 1 << 64:
+        return int(text)
+    raise EngineStopped(
+        ExitCode.CONFIG_INVALID,
+        f"{HASH_SEED_VARIABLE} must be a number from 0 to 2^64-1; got {text!r}. Unset it to get a random seed",
+    )
 
 
 def append_unique_ids(text: str, *, is_on: bool) -> str:

@@ -39,12 +39,13 @@ from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
 from tests.release import seventh
+from tests.support.hash_seeds import CLUSTER_HASH_SEED
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes import forked_servers
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
 from tests.support.processes.calls import CALL_S, HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
-from tests.support.processes.cluster import HASH_SEED, VERIFY_S_MAX, run
+from tests.support.processes.cluster import VERIFY_S_MAX, run
 from tests.support.processes.mixed_caller import Ask
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
@@ -112,7 +113,7 @@ def init_old(folder: Path, replicas: int, routers: int, groups: int = GROUPS) ->
     """Write a cluster.yml with the previous release, and return its folder."""
     run_old("init", "--folder", folder, "--groups", groups, "--replicas", replicas, "--routers", routers)
     path = folder / "cluster.yml"
-    path.write_text(re.sub(r"^hash_seed: .*$", f"hash_seed: {HASH_SEED}", path.read_text(), flags=re.MULTILINE))
+    path.write_text(re.sub(r"^hash_seed: .*$", f"hash_seed: {CLUSTER_HASH_SEED}", path.read_text(), flags=re.MULTILINE))
     return folder
 
 

@@ -14,7 +14,7 @@ from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.core.settings import Ledger
 from engine.storage.store import Store
-from operations.common.cluster_file import ClusterShape
+from operations.common.cluster_file import HASH_SEED_VARIABLE, ClusterShape
 from operations.history_import.check import BatchSummary
 from operations.history_import.importer import open_import
 from operations.history_import.mapping import FileKind, read_layouts
@@ -90,7 +90,8 @@ def import_books(
     )
     shape = ClusterShape(groups, replicas, unique_ids=unique_ids)
     with (
-        mock.patch("operations.common.cluster_file.secrets", randbits=lambda _: 7, token_hex=lambda _: "ab" * 16),
+        mock.patch("operations.common.cluster_file.secrets", token_hex=lambda _: "ab" * 16),
+        mock.patch.dict("os.environ", {HASH_SEED_VARIABLE: "7"}),
         mock.patch("operations.history_import.replicas.gc"),  # Collecting the objects of all tests would take seconds.
         open_import(folder, ledgers, shape, notes.append) as importer,
     ):

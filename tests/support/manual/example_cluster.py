@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import time
@@ -18,8 +17,6 @@ from tests.support.ports import free_port
 from tests.support.processes.cluster import Cluster, run
 
 COMMAND_S_MAX: Final = 300.0
-HASH_SEED: Final = 20261130
-"""Fixed, so that every run places the same accounts in the same groups."""
 
 
 class ExampleCluster:
@@ -39,10 +36,6 @@ class ExampleCluster:
         self._forked_cluster: Cluster | None = None
         shape = ("--groups", str(groups), "--replicas", "1", "--port", str(free_port()))
         run("init", "--folder", str(working_directory / "data"), *shape).check_returncode()
-        config = working_directory / "data" / "cluster.yml"
-        text, replaced = re.subn(r"(?m)^hash_seed: \d+", f"hash_seed: {HASH_SEED}", config.read_text())
-        assert replaced == 1
-        config.write_text(text)
 
     def start(self) -> None:
         """Start the cluster and wait until it serves."""

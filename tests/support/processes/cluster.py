@@ -27,8 +27,6 @@ ASK_EVERY_S: Final = 0.1
 VERIFY_S_MAX: Final = 300.0
 SERVES: Final = re.compile(r'"message":"(serving|router serves at )')
 """Matches the log message that a node or router writes after it has started."""
-HASH_SEED: Final = 77
-"""Fixed hash seed, so that every run places the same accounts in the same groups."""
 COMMAND: Final = (sys.executable, "-m", "cli")
 
 
@@ -78,8 +76,7 @@ class Cluster:
         self.folder = folder
         self.path = folder / "cluster.yml"
         address = re.compile(re.escape(LOOPBACK) + r":\d+")
-        text = address.sub(lambda _: free_address(), self.path.read_text())
-        self.path.write_text(re.sub(r"^hash_seed: .*$", f"hash_seed: {HASH_SEED}", text, flags=re.MULTILINE))
+        self.path.write_text(address.sub(lambda _: free_address(), self.path.read_text()))
         self._begin()
         if limits:
             self.config["limits"] = {**self.config.get("limits", {}), **limits}

@@ -13,6 +13,7 @@ from operations.common import cluster_file
 from operations.common.cluster_file import (
     DEFAULT_LEDGERS,
     FILE_NAME,
+    HASH_SEED_VARIABLE,
     PORT_FIRST,
     PORT_LAST,
     ClusterShape,
@@ -35,10 +36,28 @@ def test_generated_cluster_file_loads_back_unchanged(tmp_path: Path) -> None:
     assert written.ledgers[0].code == 'A"\\é'
 
 
-def test_each_new_cluster_gets_a_distinct_id_and_hash_seed(tmp_path: Path) -> None:
+def test_each_new_cluster_gets_a_distinct_id_and_hash_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(HASH_SEED_VARIABLE)
     one, two = (write_new_cluster(tmp_path / name, DEFAULT_LEDGERS, ClusterShape(1, 1)) for name in "xy")
     assert one.cluster_id != two.cluster_id
     assert one.hash_seed != two.hash_seed
+
+
+@pytest.mark.parametrize("seed", [0, 2**64 - 1])
+def test_environment_fixes_the_hash_seed_but_not_the_id_of_new_clusters(tmp_path, monkeypatch, seed):
+    monkeypatch.setenv(HASH_SEED_VARIABLE, str(seed))
+    first, second = (write_new_cluster(tmp_path / name, DEFAULT_LEDGERS, ClusterShape(1, 1)) for name in "xy")
+    assert (first.hash_seed, second.hash_seed) == (seed, seed)
+    assert first.cluster_id != second.cluster_id
+
+
+@pytest.mark.parametrize("text", ["-1", str(2**64), "0x7", "7\n", "\N{ARABIC-INDIC DIGIT SEVEN}"])
+def test_invalid_hash_seed_in_the_environment_is_refused_before_a_file_is_written(tmp_path, monkeypatch, text):
+    monkeypatch.setenv(HASH_SEED_VARIABLE, text)
+    with pytest.raises(EngineStopped, match=f"{HASH_SEED_VARIABLE} must be a number") as refused:
+        write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    assert refused.value.code == ExitCode.CONFIG_INVALID
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_existing_cluster_config_file_is_loaded_and_never_overwritten(tmp_path: Path) -> None:

@@ -273,7 +273,7 @@ def test_verify_detects_an_id_index_that_differs_from_the_journal(
 ) -> None:
     with Store(copy / "store") as store:
         runs = [run for run in store.runs.read_manifest().runs if run.family == family]
-        # The index's random hash seed decides which part has a suitable entry.
+        # The index's hash seed decides which part has a suitable entry.
         run, part, entries, row = next(
             (run, part, entries, row)
             for run in sorted(runs, key=lambda run: -run.entry_count)
