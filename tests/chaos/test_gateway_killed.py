@@ -18,14 +18,13 @@ from typing import Any, Final
 import httpx
 import pytest
 
-from engine.config import initial_settings, load_config
-from engine.core.placement import compute_account_slot
-from engine.core.settings import list_slot_owners
+from engine.config import load_config
 from engine.rpc.grpc.server import LEADS
 from operations.common.connection import check_health
 from operations.common.values import id_of_name
 from postingengine.testing import executable
 from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
+from tests.support.clusters.placement import build_locator
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.long
@@ -160,15 +159,10 @@ def suspended_nodes(cluster: GatewayCluster) -> Iterator[None]:
 
 
 def find_transfer_id(cluster: GatewayCluster, is_in_payers_group: bool) -> str:
-    """Return a named id with the requested placement, which depends on the cluster's random hash seed."""
-    settings = initial_settings(load_config(cluster.folder / "cluster.yml"))
-    owners, hashing = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
-
-    def locate(name: str) -> int:
-        return owners[compute_account_slot(id_of_name(name), *hashing)]
-
-    names = (f"order-{number}" for number in itertools.count())
-    return next(f"name:{name}" for name in names if (locate(name) == locate("payer")) == is_in_payers_group)
+    """Return a named id whose home is, or is not, the payer's group."""
+    locate = build_locator(load_config(cluster.folder / "cluster.yml"))
+    payers_group, names = locate(id_of_name("payer")), (f"order-{number}" for number in itertools.count())
+    return next(f"name:{name}" for name in names if (locate(id_of_name(name)) == payers_group) == is_in_payers_group)
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,14 @@ import msgspec
 from click.testing import CliRunner
 
 from cli.main import posting_engine
-from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, initial_settings
-from engine.core.placement import compute_account_slot
-from engine.core.settings import list_slot_owners
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig
 from engine.core.split.buckets import BucketReport
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer
 from router.server import Router
-from tests.support.clusters.running_node import Node, channel_to, cluster, identity, running_node, transfer
+from tests.support.clusters.placement import accounts_of
+from tests.support.clusters.running_node import Node, channel_to, cluster, running_node, transfer
 from tests.support.ports import free_address
 
 GROUPS = 2
@@ -38,10 +37,7 @@ class Running:
 
     def accounts(self, group: int, count: int = 1) -> list[bytes]:
         """Return account ids whose home is the given group."""
-        settings = initial_settings(self.config)
-        owners, hashed = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
-        here = (one for one in map(identity, range(1, 10_000)) if owners[compute_account_slot(one, *hashed)] == group)
-        return [next(here) for _ in range(count)]
+        return accounts_of(self.config, group, count)
 
     def pay(self, debit: bytes, credit: bytes, amount: int = 1, **fields: Any) -> Transfer:
         """Build a transfer with a new id."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, initial_settings
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.runs.request import RunRequest, encode_runs
 from engine.core.cross_group.runs.results import RunResults, decode_results
@@ -18,8 +18,6 @@ from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_replies import read_states
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import Kind
-from engine.core.placement import compute_account_slot
-from engine.core.settings import list_slot_owners
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.cross_group.steps import StepRequestOptions, send_steps
 from engine.rpc.groups.group_client import GroupClient
@@ -27,7 +25,8 @@ from engine.rpc.tcp_transport.frames import STEP
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.types_pb2 import Consistency
-from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, identity, running_node
+from tests.support.clusters.placement import accounts_of
+from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, running_node
 from tests.support.ports import free_address
 
 GROUPS = 2
@@ -40,15 +39,6 @@ def two_groups(folder: Path, **limits: int) -> ClusterConfig:
     one = cluster(folder, **limits)
     other = ReplicaConfig(id="a", peer=free_address(), grpc=free_address(), folder=str(folder / "other"))
     return msgspec.structs.replace(one, groups=(one.groups[0], GroupConfig(group=1, replicas=(other,))))
-
-
-def accounts_of(config: ClusterConfig, group: int, count: int) -> list[bytes]:
-    """Return account ids whose home is the given group."""
-    settings = initial_settings(config)
-    owners, hashed = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
-    found = (identity(number) for number in range(1, 10_000))
-    here = (one for one in found if owners[compute_account_slot(one, *hashed)] == group)
-    return [next(here) for _ in range(count)]
 
 
 async def send_runs(client: GroupClient, cluster_id: str, runs: RunRequest, epoch: int) -> RunResults:

@@ -22,8 +22,9 @@ from engine.service.reading.audit import legs_in_group, sum_legs
 from engine.service.replica import Replica
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.types_pb2 import Consistency
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import WAIT_S_MAX, running_node, transfer
-from tests.support.service.peer_groups import GROUPS, NEVER_MS, Groups, accounts_of, log_index, running, two_groups
+from tests.support.service.peer_groups import GROUPS, NEVER_MS, Groups, log_index, running, two_groups
 
 
 async def failed(sending: Any) -> Fault:

@@ -7,8 +7,9 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import UNAVAILABLE, Logged, Reason, fault_from_rpc_error, fault_from_status
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetTransfersRequest, PostTransfersRequest
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import transfer
-from tests.support.service.peer_groups import NEVER_MS, accounts_of, running
+from tests.support.service.peer_groups import NEVER_MS, running
 
 
 async def read_fault(call):

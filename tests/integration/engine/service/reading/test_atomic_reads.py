@@ -21,9 +21,10 @@ from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEven
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Basis, Consistency
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import identity, running_node, transfer
 from tests.support.service.atomic_reads import decide, told
-from tests.support.service.peer_groups import NEVER_MS, Groups, accounts_of, running, signed, two_groups
+from tests.support.service.peer_groups import NEVER_MS, Groups, running, signed, two_groups
 
 STALE = Consistency(stale=Consistency.Stale())
 S = 1_000_000_000

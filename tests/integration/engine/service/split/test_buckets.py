@@ -24,8 +24,9 @@ from engine.rpc.groups.group_client import SEARCHES_ORIGINALS, epoch_metadata
 from engine.service.split import buckets
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import transfer
-from tests.support.service.peer_groups import NEVER_MS, Groups, accounts_of, log_index, running
+from tests.support.service.peer_groups import NEVER_MS, Groups, log_index, running
 
 HOME, AWAY = 0, 1
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS

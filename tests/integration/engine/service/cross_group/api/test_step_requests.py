@@ -31,10 +31,11 @@ from engine.service.replica import Replica
 from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
 from postingengine.texts import reference_of
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from tests.support.clusters.placement import accounts_of
 from tests.support.core.protocol_rows import linked
 from tests.support.core.run_requests import Run, build_request, encode_payload
 from tests.support.reference_cycles import record_cyclic_garbage
-from tests.support.service.peer_groups import EPOCH, NEVER_MS, accounts_of, running
+from tests.support.service.peer_groups import EPOCH, NEVER_MS, running
 
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 

@@ -21,9 +21,10 @@ from engine.storage.cross_group import unreported_refusals
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.simulation.virtual_loop import virtually
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import WAIT_S_MAX, running_node, transfer
 from tests.support.core.protocol_rows import linked
-from tests.support.service.peer_groups import Groups, accounts_of, running, two_groups
+from tests.support.service.peer_groups import Groups, running, two_groups
 
 
 @pytest.fixture(autouse=True)

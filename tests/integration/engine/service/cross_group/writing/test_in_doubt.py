@@ -17,10 +17,11 @@ from engine.service.writing.batcher import Batcher
 from engine.service.writing.submission import Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import transfer
 from tests.support.core.in_doubt import Doubts
 from tests.support.core.steps import OURS
-from tests.support.service.peer_groups import NEVER_MS, accounts_of, running
+from tests.support.service.peer_groups import NEVER_MS, running
 
 LONG_S = 3600
 SOON_S = 60

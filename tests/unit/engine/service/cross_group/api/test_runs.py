@@ -19,9 +19,10 @@ from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions, send
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.service.cross_group.api.runs import read_valid_runs
 from engine.service.replica import Replica
+from tests.support.clusters.placement import accounts_of
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload
-from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running, send_runs
+from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, running, send_runs
 
 RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2")])
 SETTLEMENT = Settlement(5, 50, 60, 4)
