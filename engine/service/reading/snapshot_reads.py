@@ -271,9 +271,10 @@ async def find_changes_after(
     deadline_s: float,
     limited_accounts: Collection[bytes] = (),
 ) -> dict[bytes, list[AccountChange]]:
-    """Return the changes booked on each account after `moment_ns`.
+    """Return the changes booked on each account after `moment_ns`, the last stored first.
 
-    `limited_accounts` lists the accounts that have velocity limits. Raises `CallFailed`.
+    Undo them in that order, because a velocity limit's total stops at zero. Undoing a reservation before its release
+    would lose the subtraction. `limited_accounts` lists the accounts that have velocity limits. Raises `CallFailed`.
     """
     changes_by_account, account_ids = defaultdict[bytes, list[AccountChange]](list), frozenset(accounts)
     end, count = replica.machine.ledger_state.next_position, FIRST_JOB_ROWS
@@ -282,7 +283,7 @@ async def find_changes_after(
             _scan_changes, replica.machine, account_ids, limited_accounts, moment_ns, max(0, end - count), end
         )
         changes, end = await replica.read(CURRENT_STATE, deadline_s, job, is_short=count == FIRST_JOB_ROWS)
-        for account, change in changes:
+        for account, change in reversed(changes):
             changes_by_account[account].append(change)
         count = min(4 * count, JOB_ROWS_MAX)
     return changes_by_account
