@@ -37,6 +37,8 @@ class KnownDifference(NamedTuple):
     condition: Callable[[Mismatch], bool]
     needs_race: bool = False
     """Whether one request must overtake another. A script with one caller then shows no difference."""
+    moves_less: bool = False
+    """Whether the transfer posts with the amount in its response. Otherwise the model records it as refused."""
 
 
 def list_astray_ids(commands: Iterable[Command]) -> set[str]:
@@ -50,9 +52,24 @@ def _is_astray(mismatch: Mismatch) -> bool:
     return not list_astray_ids(mismatch.commands).isdisjoint(leg.id for leg in legs_of(mismatch.command))
 
 
+def _list_split_accounts(mismatch: Mismatch) -> set[str]:
+    return {other.name if isinstance(other, Split) else getattr(other, "then", "") for other in mismatch.commands}
+
+
 def _uses_split_account(mismatch: Mismatch) -> bool:
-    split = {other.name if isinstance(other, Split) else getattr(other, "then", "") for other in mismatch.commands}
-    return any(split & {leg.debit, leg.credit} for leg in legs_of(mismatch.command))
+    return any(_list_split_accounts(mismatch) & {leg.debit, leg.credit} for leg in legs_of(mismatch.command))
+
+
+def _sweep_races_with_sweep(mismatch: Mismatch) -> bool:
+    """Return whether a single sweep of a split account has moved less, while another sweep paid into it."""
+    sweep, *other_legs = legs_of(mismatch.command)
+    if other_legs or not sweep.flags & Flag.BALANCING_DEBIT or sweep.debit not in _list_split_accounts(mismatch):
+        return False
+    concurrent_legs = (leg for own, other in mismatch.races if own == mismatch.command for leg in legs_of(other))
+    expected_amount = int(mismatch.expected.partition(" ")[2] or sweep.amount)
+    return int(mismatch.response.split()[1]) < expected_amount and any(
+        leg.credit == sweep.debit and leg.flags & Flag.BALANCING_DEBIT for leg in concurrent_legs
+    )
 
 
 def _balances_inside_chain(mismatch: Mismatch) -> bool:
@@ -107,6 +124,14 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("a-refusal-is-listed-where-it-follows", "", "", lambda _: False),
     KnownDifference("each-bucket-overflows-by-itself", "POSTED", f"{_ACCOUNT}_OVERFLOW", _uses_split_account),
     KnownDifference("two-groups-need-a-balanced-amount", ".*BALANCING_IN_CHAIN", ".*", _balances_inside_chain),
+    KnownDifference(
+        "sweep-omits-money-in-another-bucket",
+        r"POSTED \d+",
+        r"POSTED( \d+)?",
+        _sweep_races_with_sweep,
+        needs_race=True,
+        moves_less=True,
+    ),
     KnownDifference("totals-show-current-names", ".*", ".*", _totals_race_with_renaming),
     KnownDifference(
         "one-call-at-a-time-starves-split-accounts",

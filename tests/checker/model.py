@@ -1,6 +1,7 @@
 """Applies generated operations to the reference model of one group, and keeps the fields that this model omits."""
 
 from collections.abc import Hashable, Sequence
+from dataclasses import replace
 from datetime import date
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -166,6 +167,12 @@ class LedgerModel:
         self.set_lock(1)
         self.apply(chain)
         self.ledger.settings = settings
+
+    def apply_capped(self, leg: Leg, amount: int) -> None:
+        """Apply a balancing leg so that it moves at most `amount`, and store the request as it was sent."""
+        self.apply((replace(leg, amount=amount),))
+        (self.transfers[leg.id].record.event,) = events_of((leg,))
+        self.transfers[leg.id] = self.transfers[leg.id]._replace(leg=leg, chain=(leg,))
 
     def apply(self, item: Item, booked_ns: Sequence[int] = (), *, is_refused: bool = False) -> Result:
         """Apply an item, or with `is_refused` only record its ids as refused."""

@@ -99,7 +99,10 @@ class _Rules:
             if not step.chain or step.response.startswith((INVALID, FAULT)):
                 return state
             self._model.restore(state.snapshot)
-            self._model.apply(step.chain, is_refused=True)
+            if known.moves_less:
+                self._model.apply_capped(step.chain[0], int(step.response.split()[1]))
+            else:
+                self._model.apply(step.chain, is_refused=True)
         self._current = self._current or self._model.take_snapshot()
         return state._replace(snapshot=self._current)
 
