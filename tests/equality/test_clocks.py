@@ -169,6 +169,34 @@ def test_new_cluster_ignores_one_wrong_clock(errors_s: tuple[float, ...]) -> Non
     play(errors_s, story)
 
 
+def test_serving_groups_jump_together_after_a_second_clock_has_confirmed_the_time() -> None:
+    """A group that jumped without notice would run ahead of the others until its delayed reading has arrived."""
+
+    async def story(running: SplitCluster) -> None:
+        wire, nodes = running.simulated.wire, running.simulated.nodes
+        deliver = wire.call
+        await asyncio.sleep(15)
+        slow_until_s = running.simulated.loop.time() + 1.5
+
+        async def delay_readings(caller: str, address: str, method: str, *arguments: object) -> bytes:
+            delay_s = 0.05 * (method == EXCHANGE_CLOCKS and running.simulated.loop.time() < slow_until_s)
+            await asyncio.sleep(delay_s)
+            response = await deliver(caller, address, method, *arguments)
+            await asyncio.sleep(delay_s)
+            return response
+
+        wire.call, nodes[2].skew_s = delay_readings, 1
+        assert not any(node.replica.clock.is_confirmed for node in nodes)
+        for _ in range(500):
+            latest_ns = max(node.replica.clock.stamp_ns() for node in nodes)
+            await asyncio.sleep(0.01)
+            assert min(node.replica.clock.stamp_ns() for node in nodes) > latest_ns
+        assert await running.send("post ann bob 1 id=across") == "POSTED"
+        assert [read_lead_s(node) for node in nodes[:2]] == pytest.approx([0, 0], abs=2)
+
+    play((0, -20, -40), story)
+
+
 def test_operator_accepts_a_step_of_all_clocks_only_with_a_clock_that_agrees() -> None:
     async def accept(running: SplitCluster, lead_s: float) -> float:
         node = running.simulated.nodes[1]

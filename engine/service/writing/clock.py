@@ -10,7 +10,8 @@ every reservation, and later records can never have an earlier one.
    Without one, it takes the median of the wall clocks of its *witnesses*: the other replicas or, for a group's only
    replica, the leaders of other groups.
 3. If no witness responds within `WITNESS_WAIT_NS`, the leader continues from its last record. That time is
-   *unconfirmed*, and jumps forward as soon as a witness agrees with the leader's wall clock.
+   *unconfirmed*, and jumps forward after a witness agrees with the leader's wall clock. If other groups already book
+   in that time, the leader announces the jump.
 4. `synchronize` compares group time with the wall clocks. It follows a difference of up to `CLOCK_SKEW_NS_MAX` at once,
    and ignores a wall clock that is further from the others.
 5. If group time is far from clocks that agree, it runs slightly faster or at half speed until it meets them. It jumps
@@ -339,7 +340,11 @@ class GroupClock:
         start_ns = max(median_ns, self._last_record_ns) if is_justified else self._last_record_ns
         lag_ns = start_ns - self.stamp_ns()
         if lag_ns > CLOCK_SKEW_NS_MAX or (self.is_joining and is_justified and abs(lag_ns) > WALL_STEP_NS_MIN):
-            self._jump_to(start_ns)
+            if self.shared is None or not self.shared.is_followed:
+                self._jump_to(start_ns)
+            elif self.shared.announced_ns < start_ns - CLOCK_SKEW_NS_MAX:
+                self.shared.announce_jump(start_ns)
+                self._cache_shared_time(self.shared)
         if self._joining_since_ns is not None and (
             (is_justified and not self._awaits_groups) or now_ns - self._joining_since_ns >= WITNESS_WAIT_NS
         ):

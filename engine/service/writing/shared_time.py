@@ -144,6 +144,17 @@ class SharedTime:
         """Whether a plan is new or should change, so that frequent readings are worth their cost."""
         return self._steady_ns() < self._changing_until_ns
 
+    @property
+    def is_followed(self) -> bool:
+        """Whether another group books in this group's time, and therefore needs notice of a jump."""
+        return bool(self._followed) and not self.is_joining
+
+    @property
+    def announced_ns(self) -> int:
+        """The time that this group's plan would give now, if its announced course had already begun."""
+        now_ns = self._steady_ns()
+        return now_ns + self._plan.announced.read_offset(now_ns)
+
     def set_time(self, time_ns: int) -> None:
         """Replace this group's plan without notice."""
         now_ns = self._steady_ns()
