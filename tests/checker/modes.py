@@ -121,7 +121,7 @@ MODES.update(
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {
-        f"clocks-{name}": Mode(partial(clocks.generate_scenario, MODES[name].generate), runner.sweep)
+        f"clocks-{name}": Mode(partial(clocks.generate_scenario_with_step, MODES[name].generate), runner.sweep)
         for name in ("contention", "direct-contention", "routes", "shared")
     }
 )

@@ -15,6 +15,8 @@ DAY_S: Final = 86_400
 LEADS_S: Final = (-365 * DAY_S, -DAY_S, 0, DAY_S, 365 * DAY_S)
 """How far the time of a group that is apart can be ahead of the routers' clocks."""
 JUMPS_MAX: Final = 4
+STEPS_S: Final = (0.5, 4.0)
+STEP_TURNS: Final = 6
 NOTICE_S: Final = NOTICE_NS / 1e9
 
 
@@ -34,6 +36,26 @@ def generate_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenari
             operations += draw_clock(rng.randrange(scenario.groups)), Operation(Wait(wait_s))
         operations.append(operation)
     return replace(scenario, operations=tuple(operations))
+
+
+def generate_scenario_with_step(generate: Callable[[int], Scenario], seed: int) -> Scenario:
+    """Return a scenario with clocks. In odd seeds, two groups first post in turn while a clock steps ahead and back.
+
+    Only the clock that is furthest ahead changes the shared time, and the other groups learn of a step within
+    milliseconds. Random scenarios rarely post in two groups at that time.
+    """
+    scenario, rng = generate_scenario(generate, seed), random.Random(f"step {seed}")
+    if scenario.groups == 1 or seed % 2 == 0:
+        return scenario
+    clock_count = len(scenario.layout().grows) + scenario.groups
+    clocks, others = scenario.operations[:clock_count], scenario.operations[clock_count:]
+    errors_s, groups = [clock.command.ahead_s for clock in clocks], rng.sample(range(scenario.groups), 2)
+    lines = [f"account {name}{group} home={group}" for group in groups for name in ("tick", "tock")]
+    for step, ahead_s in enumerate((max(errors_s) + rng.choice(STEPS_S), errors_s[groups[0]])):
+        lines.append(f"clock {groups[0]} {ahead_s:.3f}")
+        for turn, group in enumerate(groups * STEP_TURNS):
+            lines.append(f"post tick{group} tock{group} 1 id=step{step}-{turn}")
+    return replace(scenario, operations=(*clocks, *parse_script("\n".join(lines)).operations, *others))
 
 
 def generate_apart_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenario:

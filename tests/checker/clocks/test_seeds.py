@@ -8,7 +8,7 @@ from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
 
-FINDING_SEEDS = {"groups-keep-their-own-time": 1, "wall-clock-steps-come-without-notice": 95}
+FINDING_SEEDS = {"groups-keep-their-own-time": 1, "wall-clock-steps-come-without-notice": 7}
 """For each planted fault, the first seed to try."""
 TRIED_SEEDS_MAX = 40
 
