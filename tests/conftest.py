@@ -6,6 +6,7 @@ or fails for ever. `search` tries many new ones, for as long as it takes: HYPOTH
 
 import gc
 import os
+from pkgutil import resolve_name
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -58,4 +59,17 @@ def keep_stopped_servers_collectable():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gc, "freeze", lambda: None)
         patch.setattr("engine.rpc.process.process.freeze_live_objects", lambda: None)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def separate_connections():
+    """Give each gRPC channel of the servers and commands in the test process its own connections.
+
+    gRPC shares connections within a process. If a node had been dialing a group that was down, a new command would
+    otherwise inherit that node's pause between attempts, and report the group as down after its start.
+    """
+    options = (*resolve_name("engine.rpc.sockets.CHANNEL_OPTIONS"), ("grpc.use_local_subchannel_pool", 1))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("engine.rpc.sockets.CHANNEL_OPTIONS", options)
         yield

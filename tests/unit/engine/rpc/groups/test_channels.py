@@ -10,7 +10,7 @@ import pytest
 
 from engine.rpc.groups import channels
 from engine.rpc.groups.channels import ReplicaChannels
-from engine.rpc.sockets import open_channel
+from engine.rpc.sockets import CHANNEL_OPTIONS, open_channel
 from tests.support.ports import LOOPBACK, free_address
 
 NAME: Final = "replica.test:7100"
@@ -23,6 +23,8 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The address that each name resolves to. A channel keeps the address that it was opened with."""
     addresses = dict[str, str]()
     monkeypatch.setattr(channels, "open_channel", lambda name, _: open_channel(addresses.get(name, name)))
+    # A channel and its spare belong to one process, so they share their connections as they do in production.
+    monkeypatch.setattr("engine.rpc.sockets.CHANNEL_OPTIONS", CHANNEL_OPTIONS)
     monkeypatch.setattr(channels, "SPARE_INTERVAL_S", 0.0)
     return addresses
 
