@@ -14,8 +14,10 @@ import click
 from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.host.files import make_new_files_private
 from engine.host.unix import IS_UNIX, build_unix_error
 from operations.files.errors import list_details
+from operations.options.paths import reject_urls_as_paths
 
 COMMANDS_BY_TASK: Final = {
     "Start a cluster": {
@@ -119,6 +121,8 @@ SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVER_COMMANDS: Final = frozenset({"up", "node", "router", "demo"})
 """Long-running server commands. They convert gRPC's own output into log lines (`engine.rpc.process.logs`)."""
+SETUP_COMMANDS: Final = frozenset({"init", "certs", "targets", "warm-up"})
+"""The commands that write files for other users, and no ledger data. The files of all other commands are private."""
 WINDOWS_COMMANDS: Final = frozenset(
     {
         *COMMANDS_BY_TASK["Accounts and transfers"],
@@ -156,7 +160,7 @@ class LazyGroup(click.Group):
         module, attribute = COMMANDS[name]
         with _exit_on_ctrl_c(), import_without_collections():
             command: click.Command = getattr(importlib.import_module(module), attribute)
-        return command
+        return reject_urls_as_paths(command)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -223,6 +227,8 @@ def posting_engine() -> None:
 def main() -> None:
     """Run the command line. Each expected failure ends with one message and an exit code from `engine.exit_codes`."""
     _exit_on_sigterm_as_first_process()
+    if SETUP_COMMANDS.isdisjoint(sys.argv[1:2]):
+        make_new_files_private()
     if SERVER_COMMANDS.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
         os.environ.setdefault(*GRPC_ERRORS_ONLY)  # gRPC reads this variable at import time.
     sys.exit(_run_command())

@@ -29,19 +29,31 @@ KEEP_DAYS_MAX: Final = 36_500
 @click.option(
     "--complete",
     is_flag=True,
-    help="Also copy the history that is already in cold storage, so that a new archive does not depend on it.",
+    help="Refuse to extend an archive that refers to cold storage.",
+)
+@click.option(
+    "--refer-to-cold",
+    "refers_to_cold",
+    is_flag=True,
+    help="Let a new archive refer to cold history instead of copying it, such as while cold storage is down. The "
+    "archive cannot be restored if those objects are lost.",
 )
 @server_options
 def backup(
-    target: ClusterTarget, archive: Path, follow: bool, check: bool, keep_days: int | None, complete: bool
+    target: ClusterTarget,
+    archive: Path,
+    follow: bool,
+    check: bool,
+    keep_days: int | None,
+    complete: bool,
+    refers_to_cold: bool,
 ) -> None:
     """Back up a running cluster to an archive.
 
     Copies everything that the cluster has logged into the folder ARCHIVE. A later run copies only the new data.
     `restore` can then create a cluster as of any time in the archive at which the groups were consistent.
 
-    If the cluster has cold history, a new archive refers to the objects in cold storage instead of copying them, and
-    `restore` needs those objects.
+    A new archive also gets a copy of the cluster's cold history, so `restore` needs nothing else.
 
     The command reads from followers and checks every byte as it writes. The archive keeps its previous contents until
     the copy completes. With --follow, the command also slowly rechecks the existing files.
@@ -56,11 +68,13 @@ def backup(
         raise click.UsageError(
             "--keep cannot be combined with --follow, which writes to a single archive: leave --keep out"
         )
+    if complete and refers_to_cold:
+        raise click.UsageError("--complete cannot be combined with --refer-to-cold: leave one of them out")
     require_no_other_backup(archive, is_rotated=bool(keep_days))  # This comes first, because the rest can be slow.
     source = BackupSource(target)
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from operations.backups.backup import BackupOptions, run_backup
 
-    options = BackupOptions(follow, check, keep_days, complete)
+    options = BackupOptions(follow, check, keep_days, complete, refers_to_cold)
     run_backup(source, archive, options, print_timestamped if follow else print_line)

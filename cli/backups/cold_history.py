@@ -37,8 +37,8 @@ def repair_cold(archive: Path, config: Path) -> None:
     """Check cold storage, and repair it from a backup.
 
     Reads every object that had been moved when ARCHIVE was last updated, and writes the missing and damaged objects
-    again. The cluster may keep running. Objects that were already cold when ARCHIVE began are included only if it was
-    begun with `backup --complete`.
+    again. The cluster may keep running. Objects that were already cold when ARCHIVE began are left out if ARCHIVE only
+    refers to them.
     """
     cluster = load_config(config)
     compile_with_progress()
@@ -64,6 +64,6 @@ def repair_cold(archive: Path, config: Path) -> None:
         )
         raise EngineStopped(
             ExitCode.INCOMPLETE,
-            f"{message}: use an older archive or one made with `backup --complete`, or check the objects with "
+            f"{message}: use an older archive or one made without `backup --refer-to-cold`, or check the objects with "
             "`verify` on this archive",
         )

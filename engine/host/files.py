@@ -1,9 +1,11 @@
-"""File operations that Linux provides directly, with fallbacks for macOS.
+"""File operations that Linux provides directly, with fallbacks for macOS, and the permissions of ledger data.
 
 Each function looks up the system call when it runs, so that tests can intercept or hide that call.
 """
 
 import os
+import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +13,33 @@ from engine.host.unix import IS_UNIX, fcntl
 
 _PROC_DESCRIPTORS: Final = Path("/proc/self/fd")
 _DEV_DESCRIPTORS: Final = Path("/dev/fd")
+_NOT_OWNER: Final = stat.S_IRWXG | stat.S_IRWXO
+
+
+def make_new_files_private() -> None:
+    """Make all files and folders that this process and its children create accessible only to their owner.
+
+    A umask that already excludes other users stays, because an operator grants a group access with a umask such as 027.
+    """
+    inherited_umask = os.umask(_NOT_OWNER)
+    if inherited_umask & stat.S_IRWXO == stat.S_IRWXO:
+        os.umask(inherited_umask)
+
+
+def make_private(path: Path) -> None:
+    """Restrict a file or folder to its owner if every user has access to it, as earlier releases allowed.
+
+    If a folder belongs to another user, as a mounted volume can, its entries are restricted instead. A missing path and
+    a file system without permissions are ignored.
+    """
+    with suppress(OSError):
+        if (mode := stat.S_IMODE(path.stat().st_mode)) & stat.S_IRWXO:
+            try:
+                path.chmod(mode & ~_NOT_OWNER)
+            except PermissionError:
+                for entry in path.iterdir():
+                    if not entry.is_symlink():
+                        make_private(entry)
 
 
 def sync_file(descriptor: int) -> None:

@@ -14,6 +14,7 @@ from typing import IO, Final
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import make_private
 from engine.host.paths import exists, is_dir
 from engine.host.unix import fcntl
 from engine.storage.environment import check_pages, translate_storage_errors
@@ -84,6 +85,7 @@ def open_folder(path: Path, identity: FolderIdentity) -> DataFolder:
     lock_file = _lock_folder(path)
     try:
         _claim_folder(path, identity)
+        make_private(path)
     except BaseException:
         lock_file.close()
         raise

@@ -45,6 +45,7 @@ class BackupOptions(NamedTuple):
     check: bool
     keep_days: int | None
     complete: bool
+    refers_to_cold: bool
 
 
 def run_backup(source: BackupSource, folder: Path, options: BackupOptions, report: Callable[[str], None]) -> None:
@@ -84,7 +85,7 @@ def _copy_into(
     archive: Path, source: BackupSource, options: BackupOptions, report: Callable[[str], None]
 ) -> BackupResult:
     with open_archive(archive, source.description.cluster_id, secure=source.is_secure) as writer:
-        message = f"{archive} was created without --complete, and refers to cold storage: name a new folder"
+        message = f"{archive} refers to cold storage, so it cannot become complete: name a new folder"
         require(not (options.complete and writer.manifest.refers_to_cold_storage), ExitCode.REFUSED, message)
 
         async def run() -> BackupResult:
@@ -93,7 +94,7 @@ def _copy_into(
                 source.describe,
                 source.timeout_s,
                 source.load_credentials,
-                copies_cold=options.complete,
+                copies_cold=not options.refers_to_cold,
             )
             try:
                 if options.follow:
@@ -187,7 +188,8 @@ def _summarize_backup(archive: Path, result: BackupResult) -> str:
 def _explain_cold_reference(archive: Path, result: BackupResult) -> str:
     if not result.manifest.refers_to_cold_storage:
         return ""
-    return f" A restore also needs the cold storage that {archive / COLD_LOCATION_FILE} names (see --complete)."
+    need = f"A restore also needs the cold storage that {archive / COLD_LOCATION_FILE} names"
+    return f" {need}: back up into a new folder to get an archive that does not."
 
 
 def explain_shortfall(result: BackupResult) -> str:

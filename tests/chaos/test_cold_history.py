@@ -125,7 +125,7 @@ async def test_new_group_and_backup_inherit_cold_storage_history_without_reading
         (cluster.folder / "cold").rename(cluster.folder / "unmounted")
         cluster.start(*cluster.nodes, "router")
         await until(lambda: "has taken over its accounts" in cluster.output("1a"), "the new group serves")
-        backup = run("backup", "--server", cluster.router, str(tmp_path / "hot"))
+        backup = run("backup", "--server", cluster.router, str(tmp_path / "hot"), "--refer-to-cold")
         assert backup.returncode == 0 and "also needs the cold storage" in backup.stdout, backup.stderr
         (cluster.folder / "unmounted").rename(cluster.folder / "cold")
         async with AsyncClient(cluster.router) as client:
@@ -134,7 +134,7 @@ async def test_new_group_and_backup_inherit_cold_storage_history_without_reading
         await post_more(caller, 2000)
         await caller.settle()
         await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", copied_count + 200)
-        for name, *options in (["archive", "--complete"], ["archive"], ["hot"], ["later"]):
+        for name, *options in (["archive"], ["archive", "--complete"], ["hot"], ["later", "--refer-to-cold"]):
             backup = run("backup", "--server", cluster.router, str(tmp_path / name), *options)
             assert backup.returncode == 0, backup.stderr
         refused = run("backup", "--server", cluster.router, str(tmp_path / "hot"), "--complete")

@@ -5,6 +5,8 @@ from typing import Any, Final
 
 import click
 
+from operations.options.paths import reject_urls_as_paths
+
 JOBS: Final = ("capitalise", "fees", "interest", "payroll", "statements")
 """The available jobs. Each is the `command` of the module of that name in `apps/jobs/commands`."""
 
@@ -22,7 +24,7 @@ class _LazyJobGroup(click.Group):
         if cmd_name not in self.commands:
             return None
         command: click.Command = importlib.import_module(f"apps.jobs.commands.{cmd_name}").command
-        return command
+        return reject_urls_as_paths(command)
 
 
 @click.group()

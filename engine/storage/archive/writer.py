@@ -21,7 +21,7 @@ from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, SettingsChange, decode_change
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.host.files import set_direct_io
+from engine.host.files import make_private, set_direct_io
 from engine.host.paths import is_file
 from engine.host.unix import fcntl
 from engine.storage.archive.block_files import pack_small_blocks
@@ -436,6 +436,7 @@ def open_archive(
         lock = _lock_archive(folder)
         try:
             manifest = _load_or_create_manifest(folder, cluster_id)
+            make_private(folder)
             if secure and not is_secure(folder):
                 mark_secure(folder)
             return ArchiveWriter(folder, manifest, lock, part_bytes)

@@ -1,0 +1,35 @@
+"""Keeps commands from taking a URL for a local path, which would read or fill a folder with a name such as `s3:`."""
+
+import re
+from typing import Any, Final
+
+import click
+
+from engine.redaction import redact_address
+
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+
+
+class LocalPath(click.Path):
+    """A click parameter type for the path of a file or folder, which rejects a URL."""
+
+    def __init__(self, original: click.Path) -> None:
+        """Take over all checks of `original`."""
+        vars(self).update(vars(original))
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path, or fail with a usage error."""
+        if isinstance(value, str) and _URL.match(value):
+            advice = "name a local path, and copy from or to remote storage with a tool such as rclone"
+            self.fail(f"{redact_address(value)!r} is a URL: {advice}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+def reject_urls_as_paths(command: click.Command) -> click.Command:
+    """Make every path parameter of a command and of its loaded subcommands reject a URL, and return the command."""
+    for parameter in command.params:
+        if type(parameter.type) is click.Path:
+            parameter.type = LocalPath(parameter.type)
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        reject_urls_as_paths(subcommand)
+    return command
