@@ -91,7 +91,13 @@ class ReplicaCore:
         )
         self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self.started_s = self._loop.time()
-        self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.ledger_state.cursors)
+        self.gate = UpgradeGate(
+            place.group,
+            log,
+            self._loop.time,
+            lambda: machine.ledger_state.cursors,
+            lambda: machine.store.has_newest_version,
+        )
         self.memory_bytes_max = find_memory_bytes_max(
             MAPS_PER_REPLICA * machine.store.map_bytes_max, place.local_replica_count
         )

@@ -26,7 +26,7 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.log_record import RecordKind
+from engine.core.formats.log_record import NEWEST_VERSION, RecordKind
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
@@ -117,6 +117,7 @@ _KIND_BYTE: Final = HEADER_BYTES + 10
 """The byte of a journal block that holds the kind of its log record."""
 _STEPS: Final = int(RecordKind.STEPS)
 USES_PACKS_KEY: Final = b"uses packs"
+NEWEST_VERSION_KEY: Final = b"has log record %d" % NEWEST_VERSION
 
 
 class StoreRole(NamedTuple):
@@ -179,6 +180,8 @@ class Store:
             with self.environment.begin(db=self.state) as transaction:
                 self.uses_packs = transaction.get(USES_PACKS_KEY) is not None
                 """Whether the journal has a block that allows packs (`engine.storage.journal.packs.enables_packs`)."""
+                self.has_newest_version = transaction.get(NEWEST_VERSION_KEY) is not None
+                """Whether the journal has a block whose log record the previous release cannot read."""
 
     def head(self) -> JournalHead:
         """Return the end of the journal on disk: its last log index, next position and last block's hash."""
@@ -212,11 +215,20 @@ class Store:
         """
         return self.texts.restore_references(self.journal.rows_at(positions))
 
+    def _record_formats(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
+        """Store which formats every reader of the journal must support after these blocks."""
+        for span in join_blocks(block.data for block in blocks):
+            if not self.uses_packs and enables_packs(span):
+                transaction.put(USES_PACKS_KEY, b"", db=self.state)
+                self.uses_packs = True
+            if not self.has_newest_version and (span.versions >= NEWEST_VERSION).any():
+                transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
+                self.has_newest_version = True
+
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
-        if not self.uses_packs and any(map(enables_packs, join_blocks(block.data for block in blocks))):
-            transaction.put(USES_PACKS_KEY, b"", db=self.state)
-            self.uses_packs = True
+        if not (self.uses_packs and self.has_newest_version):
+            self._record_formats(transaction, blocks)
         self.journal.append(transaction, blocks, uses_packs=self.uses_packs)
         blocks_with_payload = [
             block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA and block.data[_KIND_BYTE] != _STEPS

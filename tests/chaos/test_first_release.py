@@ -14,11 +14,11 @@ from engine.core.formats.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
-from postingengine import AccountUpdate, Client, Fault, Outcome, new_id
-from tests.release import fifth, fourth, requests, second, seventh, sixth, third
+from postingengine import AccountUpdate, Client, Fault, NotAllowed, Outcome, new_id
+from tests.release import eighth, fifth, fourth, requests, second, seventh, sixth, third
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster, run
 from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 
 pytestmark = pytest.mark.long
@@ -37,6 +37,9 @@ def opened(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opened]:
         path = tmp_path / "folder" / "cluster.yml"
         path.write_text(re.sub(re.escape(LOOPBACK) + r":\d+", lambda _: free_address(), path.read_text()))
         found.append(Cluster.of(path.parent))
+        if "security" in found[0].config:
+            issuing = run("certs", "--folder", str(path.parent), "--client", eighth.TENANT)
+            assert issuing.returncode == 0, issuing.stderr
         if request.param == "cold":
             enable_cold_history(found[0])
         found[0].start(*found[0].nodes, "router")
@@ -210,3 +213,27 @@ def test_seventh_release_data_and_its_restored_backup_return_the_responses_recor
     require_sound(cluster)
     with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         assert seventh.read_all(client) == expected["reads"]
+
+
+def connect_as(cluster: Cluster, caller: str) -> Client:
+    names = {"ca": "ca.pem", "cert": f"client-{caller}.pem", "key": f"client-{caller}.key"}
+    files = {option: next(cluster.folder.rglob(name)).read_bytes() for option, name in names.items()}
+    return Client(cluster.router, timeout_s=WAIT_S_MAX, **files)
+
+
+@pytest.mark.parametrize("opened", ["hot"], indirect=True)
+def test_eighth_release_data_keeps_its_outcomes_roles_lock_and_annotation_sides(opened: Opened) -> None:
+    cluster, expected = opened("eighth.tar.xz"), json.loads((STORED / "eighth.json").read_text())
+    with connect_as(cluster, "operator") as bank, connect_as(cluster, eighth.TENANT) as tenant:
+        assert eighth.read_all(bank) == expected["reads"]
+        results = list(eighth.send_requests(bank, tenant))
+        assert fourth.describe_results(results) == expected["outcomes"]
+        assert all(result.replayed for result in results)
+        assert eighth.read_all(bank) == expected["reads"]
+
+        with pytest.raises(NotAllowed):
+            tenant.annotate(eighth.SALES[0], remove=["fraud"])
+        assert tenant.annotate(eighth.SALES[0], remove=["order"]).applied
+        late = bank.post(eighth.BANK, eighth.WALLETS[0], 1, ledger=1, effective_at=eighth.LOCKED_NS)
+        assert late.outcome is Outcome.PERIOD_LOCKED
+    require_sound(cluster)

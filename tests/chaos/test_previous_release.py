@@ -1,6 +1,6 @@
 """Tests upgrades from the previous release and rollbacks to it, with real processes of both releases under load.
 
-Set PREVIOUS_RELEASE to a folder with the source of release 0.3.0, as `.ci/run` does. That source runs with this
+Set PREVIOUS_RELEASE to a folder with the source of release 0.4.0, as `.ci/run` does. That source runs with this
 checkout's dependencies. The tests are skipped without the variable.
 """
 
@@ -24,9 +24,9 @@ from chaos.judge.verdict import CheckResult, Verdict, judge
 from chaos.workload.callers import FEES, PAYROLL
 from chaos.workload.runner import RunPlan
 from chaos.workload.runner import run as run_workload
-from engine.core.formats.log_record import ID_CHECK_RULES, read_format_version
+from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
 from engine.rpc.process.process import installed_version
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_10
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_11
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
@@ -51,9 +51,9 @@ from tests.support.processes.mixed_caller import Ask
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_RELEASE: Final = Path(CHECKOUT)
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
-PREVIOUS_VERSION: Final = "0.3.0"
-PREVIOUS_LEVEL: Final = LEVEL_10
-PREVIOUS_RECORD_VERSION: Final = 21
+PREVIOUS_VERSION: Final = "0.4.0"
+PREVIOUS_LEVEL: Final = LEVEL_11
+PREVIOUS_RECORD_VERSION: Final = 22
 GROUPS: Final = 2
 STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
@@ -416,7 +416,7 @@ def test_ids_that_either_release_stored_without_claims_stay_taken_through_an_upg
 
     def pay_and_reuse(*routers: str) -> None:
         with Client(cluster.address_of(routers[0]), timeout_s=HEAL_S_MAX) as client:
-            for _ in range(3):  # The previous release needs a first payment before it accepts one without a claim.
+            for _ in range(3):
                 payments.append(Transfer(own[0], own[1], 1, 1, id=client.new_id_for(own[0])))
                 assert client.post_transfer(payments[-1]).posted
             payments.append(Transfer(own[0], other[0], 1, 1, id=next(unused_ids)))
@@ -437,10 +437,10 @@ def test_ids_that_either_release_stored_without_claims_stay_taken_through_an_upg
     asyncio.run(restart(cluster, "1a", "router"))
     assert "The upgrade is final" in asyncio.run(run_new(cluster, "upgrade", "--finalize"))
     pay_and_reuse("router", "router1")
-    assert read_newest_record_version(cluster) == ID_CHECK_RULES
+    assert read_newest_record_version(cluster) == NEWEST_VERSION
 
 
-def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_and_a_final_upgrade(
+def test_stored_folder_survives_an_upgrade_a_rollback_and_a_final_upgrade(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     def switch(*names: str, is_old: bool) -> None:

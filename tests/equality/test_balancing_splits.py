@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.core.formats.log_record import ROUTE_RULES, read_format_version
+from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, SILENT, Player
@@ -139,7 +139,7 @@ def test_concurrent_balancing_credits_count_credits_reserved_in_another_bucket(
 def test_balancing_credit_repays_a_split_account_overdraft_on_the_payers_group() -> None:
     async def story(one: Cluster, player: Player) -> list[str]:
         told = await player.play_on(read_lines(f"{PAID_BACK}\nread c\n{PAID_BACK}\nread b"))
-        assert (versions(one, 0), versions(one, 1)) == ({3, ROUTE_RULES}, {3, ROUTE_RULES})
+        assert (versions(one, 0), versions(one, 1)) == ({3, NEWEST_VERSION}, {3, NEWEST_VERSION})
         return told
 
     assert after_overdraft(story) == ["POSTED", "posted 8/8, available 40", "POSTED replayed", "posted 8/0"]

@@ -59,20 +59,16 @@ def test_condition_on_a_split_account_is_refused() -> None:
 def test_no_group_logs_a_condition_until_all_groups_of_its_chain_are_upgraded(
     pinned_group: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    local_chain = (
-        f"{write_condition('amy', 'ann')} + post amy ann 1 id=v",
-        f"{write_condition('ben', 'bob')} + post ben bob 1 id=v",
-    )
+    """A leader of 0.4.0 reports level 10, and refuses conditions, until all of its peers have started."""
 
     async def scenario(cluster: SplitCluster) -> list[str]:
         gate = cluster.simulated.nodes[pinned_group].replica.gate
-        monkeypatch.setattr(gate, "is_pinned_below", lambda level: level >= LEVEL_11)
+        monkeypatch.setattr(gate, "find_usable_level", lambda: LEVEL_11 - 1)
         for payment in ("post ann bob 1 id=a", "post bob ann 1 id=b"):  # Each response reports its group's level.
             assert await cluster.send(payment) == "POSTED"
-        for chain in (PAY_BOB_IF_ANN_IS_EMPTY, local_chain[pinned_group]):
-            assert "CALL_UNKNOWN" in await cluster.send(chain)
+        assert "CALL_UNKNOWN" in await cluster.send(PAY_BOB_IF_ANN_IS_EMPTY)
         assert not any(node.replica.machine.ledger_state.tables.locks.any() for node in cluster.simulated.nodes)
         monkeypatch.undo()
-        return [await cluster.send(chain) for chain in (PAY_BOB_IF_ANN_IS_EMPTY, local_chain[pinned_group])]
+        return [await cluster.send(PAY_BOB_IF_ANN_IS_EMPTY)]
 
-    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED"] * 2
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED"]

@@ -9,13 +9,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from engine.rpc.upgrade_gate.levels import LEVEL_11
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.cross_group.recovery import deadlines
 from engine.service.cross_group.recovery.step_sender import RecoveryStepSender
 from tests.equality.cluster import Layout, cluster
 from tests.simulation.groups.node import Node
-from tests.support.router.split_cluster import NO_ANSWER, SplitCluster
+from tests.support.router.split_cluster import SplitCluster
 
 YEAR_S = 365 * 86_400
 PARTICIPANT, COORDINATOR = 0, 1
@@ -183,16 +181,4 @@ def test_worker_polls_suspended_reservations_in_turns_and_logs_nothing_more(monk
         assert machine.applied_index == applied_index
 
     monkeypatch.setattr(deadlines, "POLLED_RESERVATIONS_MAX", 2)
-    play(story)
-
-
-def test_deadline_is_suspended_only_after_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(running: SplitCluster) -> None:
-        with monkeypatch.context() as patches:
-            patches.setattr(UpgradeGate, "is_pinned_below", lambda _, level: level >= LEVEL_11)
-            await reserve(running, ["reserve ann bob 60 id=h timeout={}"], 9000)
-            await move_ahead(running, PARTICIPANT)
-            assert NO_ANSWER in await running.send("read ann")
-        await expect_usable_account(running, "upgraded")
-
     play(story)

@@ -12,10 +12,7 @@ import pytest
 
 from cli.day.report import UNORDERED_NOTE, format_summary_lines, report_to_json
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import FAR_TIME_RULES, read_format_version
 from engine.core.ledger_state import LedgerState
-from engine.rpc.upgrade_gate.levels import LEVEL_11
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.writing.clock import GroupClock
 from postingengine.days import build_day_report
 from postingengine.v1 import posting_service_pb2 as api
@@ -64,14 +61,6 @@ async def books_in_own_time(running: SplitCluster, account: str, group: int) -> 
     request = api.ListEntriesRequest(account=id_of(account))
     page = await running.simulated.call("ListEntries", request, api.ListEntriesResponse, 5, OTHER_ROUTER)
     return bool(page.entries) and all(is_own_time(running, group, entry.timestamp) for entry in page.entries)
-
-
-def count_far_time_records(running: SplitCluster) -> int:
-    machines = [node.replica.machine for node in running.simulated.nodes]
-    for machine in machines:
-        machine.save()
-    blocks = (block for machine in machines for block in machine.store.journal.blocks_from(0))
-    return sum(read_format_version(block.preamble) == FAR_TIME_RULES for block in blocks)
 
 
 async def withdraw_chain(running: SplitCluster) -> None:
@@ -137,7 +126,6 @@ def test_withdrawn_chain_posts_on_retry_and_needs_the_new_format_only_below_its_
         assert await running.send_with_retries(CHAIN) == "POSTED, POSTED"
         assert await running.send("read ann") == "posted 30/100, available 70"
         assert await books_in_own_time(running, "bob", 1)
-        assert count_far_time_records(running) == (leads_s[0] > leads_s[1])
 
     play(leads_s, story)
 
@@ -153,23 +141,6 @@ def test_restore_keeps_a_decision_whose_prepare_passed_a_fence_from_ahead(tmp_pa
             assert ends[group] >= max(block.header.log_index for block in machine.store.journal.blocks_from(0))
 
     play((YEAR_S, -YEAR_S, 0), story)
-
-
-def test_chain_below_its_fence_waits_for_the_upgrade_without_keeping_money(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(running: SplitCluster) -> None:
-        with monkeypatch.context() as patches:
-            patches.setattr(UpgradeGate, "is_pinned_below", lambda _, level: level >= LEVEL_11)
-            await withdraw_chain(running)
-            assert await running.send(CHAIN) == "no answer: NOT_READY"
-            assert [get_ledger(running, group).open_transaction_count for group in (0, 1)] == [0, 0]
-            running.crash_router_before(lambda call: call.has_step(Step.DECIDE, "first"))
-            await running.send(CHAIN)
-            await asyncio.sleep(5)
-            assert await running.send("read ann", OTHER_ROUTER) == "posted 0/100, available 100"
-            assert count_far_time_records(running) == 0
-        assert await running.send_with_retries(CHAIN, OTHER_ROUTER) == "POSTED, POSTED"
-
-    play((YEAR_S, 0, 0), story)
 
 
 @in_both_directions

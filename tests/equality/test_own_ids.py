@@ -13,15 +13,12 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import BecomeCluster, encode_change
 from engine.rpc.messages.batch import batch_from_request
-from engine.rpc.upgrade_gate.levels import LEVEL_11
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.writing.batcher import Batcher
 from engine.storage.sums.settings_changes import was_restored
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from tests.checker.generated_ids import ID_BUILDERS, generated_ids
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, config_of
-from tests.equality.names import id_of
 from tests.equality.play import transfers_of
 from tests.simulation.groups.wire import failed
 from tests.support.router.split_cluster import SplitCluster, run_scenario
@@ -146,21 +143,6 @@ def test_shared_batch_claims_only_the_ids_of_other_groups_if_those_are_few(count
         return np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"].tolist()
 
     assert play(scenario) == [Outcome.POSTED, 0 if is_down else Outcome.POSTED, Outcome.POSTED][:count]
-
-
-@pytest.mark.parametrize("line", OWN)
-def test_group_requires_claims_until_its_upgrade_is_final(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: SplitCluster) -> list[set[str]]:
-        ids = cluster.simulated.nodes[0].replica.machine.loader.ids
-        monkeypatch.setattr(UpgradeGate, "is_pinned_below", lambda _, level: level >= LEVEL_11)
-        responses = [await cluster.send(line)]
-        assert len(ids.find_claims(np.frombuffer(bytearray(id_of("t")), np.uint64).reshape(1, 2))[0]) == 1
-        responses.append(await cluster.send("post bob ben 1 id=first", OTHER_ROUTER))
-        monkeypatch.undo()
-        responses += [await cluster.send(request, OTHER_ROUTER) for request in (line, OTHER)]
-        return list(map(list_outcomes, responses))
-
-    assert play(scenario) == [{"POSTED"}, {OTHER_PAYER}, {"POSTED replayed"}, {OTHER_PAYER}]
 
 
 @pytest.mark.parametrize("payee", ["amy", "bob"])

@@ -55,6 +55,11 @@ def seventh(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack("seventh", tmp_path_factory.mktemp("seventh"))
 
 
+@pytest.fixture(scope="module")
+def eighth(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("eighth", tmp_path_factory.mktemp("eighth"))
+
+
 def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(fourth: Path) -> None:
     archive = fourth / "archive"
     manifest = read_manifest(archive)
@@ -127,6 +132,17 @@ def test_seventh_release_fixture_contains_route_rules_ranks_annotations_owners_a
     )
 
 
+def test_eighth_release_fixture_contains_conditions_annotation_sides_and_the_new_changes(eighth: Path) -> None:
+    archive = eighth / "archive"
+    blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
+    new_blocks = [block for block in blocks if read_format_version(block.preamble) == 22]
+    kinds = {read_record_kind(block.preamble) for block in new_blocks}
+    assert kinds >= {RecordKind.STEPS, RecordKind.ANNOTATIONS, RecordKind.CHANGE}
+    changes = b"".join(block.extra for block in new_blocks if read_record_kind(block.preamble) == RecordKind.CHANGE)
+    for text in (b"set chart", b"set period lock", b"add tested codes", b"change grants", b"mirror"):
+        assert text in changes
+
+
 def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
     with (
         lmdb.open(str(folder), max_dbs=1, readonly=True, lock=False) as environment,
@@ -136,7 +152,7 @@ def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("group", [0, 1])
-@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth", "seventh"])
+@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth", "seventh", "eighth"])
 def test_log_of_a_release_replays_to_the_state_hash_that_the_release_stored(
     request: pytest.FixtureRequest, tmp_path: Path, release: str, group: int
 ) -> None:

@@ -1,7 +1,6 @@
 """Describes the public surface of the client, the command line and the HTTP gateway.
 
-The files `first_release.json` to `seventh_release.json` in `golden` hold this description for commits ce02de2,
-6013257c, 351d2de2, 59b1e38d, de45fffd, e1690eda and 66cfdb39. Those files never change.
+`golden/released_api.json` holds this description for release 0.4.0 (commit 221b8354). That file never changes.
 """
 
 import enum

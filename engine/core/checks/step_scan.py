@@ -5,19 +5,17 @@ from typing import NamedTuple
 import numpy as np
 
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry
-from engine.core.cross_group.kernel.open_transactions import STEP_ATTEMPT, TENTATIVE_BIT
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_fields import (
     ROWS_WORD,
     SIDES_TYPE,
     STEP_WORD,
     TIME_WORD,
-    read_kind_and_flags,
     read_row_range,
     read_step,
 )
 from engine.core.cross_group.step_record import Sides, StepRecord, step_words
-from engine.core.formats.records import Kind, Words
+from engine.core.formats.records import Words
 
 
 class StepScan(NamedTuple):
@@ -30,26 +28,17 @@ class StepScan(NamedTuple):
     break_count: int
     """The number of steps whose kind, groups, reason or time does not continue the steps before them."""
     has_chain: bool
-    names_fence: bool
-    """Whether a RESERVE step names a fence, which needs log record version 22."""
-    starts_timeout: bool
-    """Whether a decision opens or adjusts a reservation, whose timeout counts from the time of that decision."""
 
 
 @entry((CONTIGUOUS_REQUEST_ROWS_TYPE, CONTIGUOUS_REQUEST_ROWS_TYPE, SIDES_TYPE))
-def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64, int, bool, bool, bool]:
+def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64, int, bool]:
     kinds = break_count = 0
-    has_chain = names_fence = starts_timeout = False
+    has_chain = False
     remote_ns = increment_ns = np.uint64(0)
     for index in range(len(steps)):
         (step, _, _, leg_count), (first_row, end_row, _) = read_step(steps, index), read_row_range(steps, index)
         kinds |= 1 << (step & 31)
         has_chain |= max(leg_count, end_row - first_row) > 1
-        names_fence |= step == Step.RESERVE and steps[index, STEP_ATTEMPT] > TENTATIVE_BIT
-        starts_timeout |= step == Step.HOLD
-        if step == Step.COMMIT:
-            for row in range(first_row, end_row):
-                starts_timeout |= read_kind_and_flags(rows, row)[0] == Kind.ADJUST
         time_ns = steps[index, TIME_WORD]
         if step == Step.DECIDE:
             remote_ns = max(remote_ns, time_ns)
@@ -65,7 +54,7 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64
                 or sides[first_row, 0] != sides[first_row - 1, 0]
                 or sides[first_row, 1] != sides[first_row - 1, 1]
             )
-    return kinds, remote_ns, break_count, has_chain, names_fence, starts_timeout
+    return kinds, remote_ns, break_count, has_chain
 
 
 def scan_steps(record: StepRecord) -> StepScan:

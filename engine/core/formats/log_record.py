@@ -122,14 +122,17 @@ WITHDRAWAL_RULES: Final = 17
 CONTROL_RULES: Final = 18
 ISOLATION_RULES: Final = 19
 ROUTE_RULES: Final = 21
-ID_CHECK_RULES: Final = 22
 FAR_TIME_RULES: Final = 22
 TENANT_RULES: Final = 22
 BOOKS_RULES: Final = 22
+PAYMENT_RULES: Final = 23
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
 COMBINED_VERSION: Final = 20
-READABLE_VERSIONS: Final = range(1, FAR_TIME_RULES + 1)
+PREVIOUS_VERSION: Final = 22
+"""The newest version that the previous release can read."""
+NEWEST_VERSION: Final = PAYMENT_RULES
+READABLE_VERSIONS: Final = range(1, NEWEST_VERSION + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

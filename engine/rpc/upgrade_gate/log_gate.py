@@ -3,6 +3,13 @@
 The readers are the group's replicas and the backup processes that copy its journal. Each reports the format level of
 its release (`levels`). During a reversible upgrade, the format pin stands for the release to which the group may be
 rolled back.
+
+A new format can carry a protection, so the gate is closed only for a known reader of the previous release:
+
+- A replica that has never connected holds back no format. Otherwise a new or restored cluster would apply the previous
+  release's rules until its last replica has started.
+- After the journal holds a record of the newest format, the gate stays open, because the previous release cannot read
+  that journal anyway.
 """
 
 import logging
@@ -48,10 +55,14 @@ class UpgradeGate:
         log: ReplicaLevels,
         now_s: Callable[[], float],
         read_cursors: Callable[[], tuple[SubscriptionCursor, ...]] = tuple,
+        is_upgrade_final: Callable[[], bool] = bool,
     ) -> None:
-        """Read the replicas' levels from `log` and the pin from `read_cursors`. `now_s` times the backups' reports."""
+        """Read the replicas' levels from `log` and the pin from `read_cursors`. `now_s` times the backups' reports.
+
+        `is_upgrade_final` returns whether the group's journal holds a record that needs `FORMAT_LEVEL`.
+        """
         self._group, self._log, self._now_s = group, log, now_s
-        self._read_cursors = read_cursors
+        self._read_cursors, self._is_upgrade_final = read_cursors, is_upgrade_final
         self._scanned_cursors: tuple[SubscriptionCursor, ...] = ()
         self._pinned_level: int | None = None
         self._backup_reports_s: dict[int, float] = {}
@@ -75,7 +86,7 @@ class UpgradeGate:
 
     def find_fault(self, feature: str, level: int) -> Fault | None:
         """Return the fault that refuses `feature`, which needs the formats of `level`, or None if it may be logged."""
-        if level <= PREVIOUS_LEVEL:
+        if level <= PREVIOUS_LEVEL or self._is_upgrade_final():
             return None
         if self.is_pinned_below(level):
             message = (
@@ -84,10 +95,10 @@ class UpgradeGate:
             )
             return refused(Reason.CALL_UNKNOWN, message)
         for peer, peer_level in self._log.read_peer_levels().items():
-            if peer_level < level:
+            if 0 < peer_level < level:
                 message = (
-                    f"replica {peer} of group {self._group} is not known to support {feature}: "
-                    "start it, or finish `posting-engine upgrade`, and retry"
+                    f"replica {peer} of group {self._group} runs a release that does not support {feature}: "
+                    "finish `posting-engine upgrade`, and retry"
                 )
                 return refused(Reason.CALL_UNKNOWN, message)
         if self._backup_reports_s and self._has_backup_below(level):
@@ -105,14 +116,15 @@ class UpgradeGate:
 
     def note_backup(self, level: int, address: str = "") -> None:
         """Record the format level of the backup process at `address`. Raises `CallFailed` if it is too old."""
-        if is_too_old(level) and address not in self._refused_backups:
+        is_unsupported = level < FORMAT_LEVEL if self._is_upgrade_final() else is_too_old(level)
+        if is_unsupported and address not in self._refused_backups:
             LOG.warning("refused the backup process at %s: %s", address, REFUSED_BACKUP_MESSAGE)
             self._refused_backups.append(address)
         self.require_supported_backup(address)
         if level < FORMAT_LEVEL:
             if not self._has_backup_below(FORMAT_LEVEL):
                 LOG.warning(OUTDATED_BACKUP_MESSAGE)
-            self._backup_reports_s[max(level, PREVIOUS_LEVEL)] = self._now_s()
+            self._backup_reports_s[level] = self._now_s()
 
     def require_supported_backup(self, address: str) -> None:
         """Raise `CallFailed` if the backup process at `address` has reported a level that is too old.

@@ -4,14 +4,15 @@ A group's level is the level that its leader's `log_gate` allows. The leader che
 level here cannot put an unreadable record into the log.
 """
 
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL
-
 
 class PeerGate:
-    """Tracks the level that one group has reported, which is `PREVIOUS_LEVEL` at first."""
+    """Tracks the level that one group has reported.
+
+    That level can be below `PREVIOUS_LEVEL`, because a leader of 0.4.0 reports level 10 until its peers have started.
+    """
 
     def __init__(self) -> None:
-        self._level, self._is_reported = PREVIOUS_LEVEL, False
+        self._level = 0
 
     def allows(self, level: int) -> bool:
         """Return whether the group is known to support `level`."""
@@ -19,8 +20,8 @@ class PeerGate:
 
     def may_allow(self, level: int) -> bool:
         """Return whether the group supports `level`, or has not reported its level yet."""
-        return not self._is_reported or self.allows(level)
+        return not self._level or self.allows(level)
 
     def note_reported(self, level: int) -> None:
         """Record the level in the group's latest response, which is lower after a rollback."""
-        self._level, self._is_reported = level, True
+        self._level = level

@@ -7,17 +7,15 @@ from typing import Final, TypeAlias, cast
 import msgspec
 
 from engine.core.annotations import (
-    BANK,
     AnnotationPayload,
     AnnotationResults,
-    Change,
     ChangeOutcome,
     Entry,
     IdBinding,
     Receipt,
     StateCopy,
 )
-from engine.core.formats.log_record import ROUTE_RULES, TENANT_RULES
+from engine.core.formats.log_record import TENANT_RULES
 from engine.peer.v1.peer_service_pb2 import LogAnnotationsRequest, LogAnnotationsResponse
 from engine.rpc.faults import (
     CallFailed,
@@ -30,7 +28,6 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.groups.group_client import GroupClient
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import Caller
 
@@ -73,10 +70,6 @@ class AnnotationLog:
         log_index, receipts = 0, list[tuple[Receipt, bool]]()
         # A copy is not logged before the time of its change, so that a restore to any time has the change of each copy.
         not_before_ns = max((entry.state.changed_ns for entry in entries if isinstance(entry, StateCopy)), default=0)
-        version = ROUTE_RULES
-        if any(map(_has_sides, entries)):
-            self._replica.gate.require("the annotations of owners", LEVEL_11)
-            version = TENANT_RULES
         try:
             async with asyncio.timeout_at(deadline_s):
                 for start in range(0, len(entries), RECORD_ENTRIES_MAX):
@@ -84,7 +77,7 @@ class AnnotationLog:
                     payload = msgspec.msgpack.encode(AnnotationPayload(caller.identity, part))
                     async with self._window:
                         log_index, results = await self._replica.batcher.log_annotations(
-                            payload, caller, not_before_ns, version
+                            payload, caller, not_before_ns, TENANT_RULES
                         )
                     receipts += cast(AnnotationResults, results).receipts
         except TimeoutError:
@@ -129,13 +122,6 @@ class AnnotationLog:
         except CallFailed as error:
             return _explain_peer_fault(group, error.fault)
         return LogAnnotationsResponse.FromString(data)
-
-
-def _has_sides(entry: Entry) -> bool:
-    """Return whether a replica of format level 10 would apply an entry differently."""
-    if isinstance(entry, StateCopy):
-        return bool(entry.state.pair_sides or entry.state.owner_redaction)
-    return isinstance(entry, Change) and entry.sides != BANK
 
 
 def _explain_peer_fault(group: int, fault: Fault) -> Fault:

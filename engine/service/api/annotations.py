@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from engine.core.annotations import BANK, CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners, owns_all_slots
@@ -19,7 +19,6 @@ from engine.rpc.messages.annotations import build_unknown_transfer_fault, requir
 from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.messages.responses import log_indexes
 from engine.rpc.security.callers import require_annotatable
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.api.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
 from engine.service.reading.accounts import SHORT_IDS_MAX
@@ -66,8 +65,6 @@ async def annotate_transfers(
     require_annotatable(context, (plan.transfer for plan in plans))
     conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
     changes = {item: plan.change for item, plan in enumerate(plans) if item not in conflicts}
-    if not replica.gate.allows(LEVEL_11):  # A replica of 0.3.0 would ignore the sides, and reach another outcome.
-        changes = {item: msgspec.structs.replace(change, sides=BANK) for item, change in changes.items()}
     caller = Caller(caller_identity(context), 1, epoch=epoch)
     log_index, receipts = await replica.annotations.log(list(changes.values()), caller, deadline_s)
     results = dict(zip(changes, receipts, strict=True))

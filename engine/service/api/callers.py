@@ -32,7 +32,6 @@ from engine.rpc.reads.home_records import needs_other_groups
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, RouteCheck
 from postingengine.read_frames import READ_PATHS
@@ -182,7 +181,7 @@ def must_check_ids(sender: RequestMetadata, replica: Replica) -> bool:
         return False
     if owns_all_slots(settings, replica.identity.group):
         return False
-    if not (settings.unique_ids and replica.gate.allows(LEVEL_11)):  # Every replica must apply the check.
+    if not settings.unique_ids:
         raise CallFailed(IDS_NOT_CLAIMED)
     return True
 

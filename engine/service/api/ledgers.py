@@ -29,7 +29,6 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.api.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -74,10 +73,8 @@ async def change_ledgers(
     if change is not None and apply_settings_change(settings, change) is not None:
         version = ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
         if isinstance(change, ChangeGrants):
-            replica.gate.require("the roles manage and unlock, or more than 1000 grants", LEVEL_11)
             version = TENANT_RULES
         elif isinstance(change, SetChart | SetPeriodLock):
-            replica.gate.require("the chart of accounts or the period lock", LEVEL_11)
             version = BOOKS_RULES
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
@@ -109,7 +106,7 @@ async def change_ledgers(
         has_limits=has_limits,
         supports_limit_exempt=True,
         supports_pinned_accounts=True,
-        supports_grant_changes=replica.gate.allows(LEVEL_11),
+        supports_grant_changes=True,
     )
 
 

@@ -83,7 +83,7 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
             timestamp_ns=self._context.clock_ns(),
             callers=table.entries,
             extra=extra,
-            version=self._context.choose_version(has_unclaimed_ids=table.has_unclaimed_ids),
+            version=self._context.choose_version(),
             duplicates=self._context.duplicates.take(),
             marks=parts[0].marks,
         )

@@ -36,7 +36,6 @@ from engine.rpc.faults import (
     overloaded,
 )
 from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica import Replica
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 from postingengine.v1.types_pb2 import Consistency
@@ -133,9 +132,9 @@ class SubscriptionCursors:
     # Internal helpers.
 
     def _name_caller(self, request: KeepPlaceRequest, identity: str) -> str:
-        """Return the caller to store with a cursor, or "" if roles are off or a replica could not read that name."""
+        """Return the caller to store with a cursor, or "" if roles are off or the cursor is a format pin."""
         replica = self._replica
-        if replica.settings().roles.policy is Policy.OFF or is_pin(request) or not replica.gate.allows(LEVEL_11):
+        if replica.settings().roles.policy is Policy.OFF or is_pin(request):
             return ""
         return identity.removeprefix(f"spiffe://{replica.identity.config.cluster_id}/")
 

@@ -129,7 +129,6 @@ class CallerTable:
 
     def __init__(self) -> None:
         self.entries: list[RecordCaller] = []
-        self.has_unclaimed_ids = False
         self._row_count = 0
 
     def add(
@@ -138,7 +137,6 @@ class CallerTable:
         """Attribute the record's next rows to the identities of `ranges`, as returned by `Caller.list_ranges`."""
         options = first_seen_ns, caller.attempt, is_in_order, is_in_order and caller.is_tentative
         is_unrouted = is_in_order and not caller.is_router and caller.route_check is RouteCheck.IN_KERNEL
-        self.has_unclaimed_ids |= caller.has_unclaimed_ids
         for identity, row_count in ranges:
             if row_count:
                 entry = RecordCaller(

@@ -14,7 +14,7 @@ from engine.core.formats.log_record import (
     ADJUSTMENT_RULES,
     CALL_ORDER_RULES,
     FORMAT_VERSION,
-    ROUTE_RULES,
+    NEWEST_VERSION,
     WITHDRAWAL_RULES,
     RecordKind,
     encode_log_record,
@@ -31,7 +31,7 @@ _STEP_QUEUE: Final = "engine.service.cross_group.writing.step_queue"
 
 
 def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-    version = CALL_ORDER_RULES if version == ROUTE_RULES else version
+    version = CALL_ORDER_RULES if version == NEWEST_VERSION else version
     return encode_log_record(kind, rows, version=version, **fields)
 
 

@@ -23,7 +23,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "node-posts-without-route-check": {
         "engine.service.api.post_requests.bind_to_placement": _check_only_routers,
         # The kernel checks the route of every row, unless its record has older rules.
-        "engine.service.writing.request_queue.ROUTE_RULES": ISOLATION_RULES,
+        "engine.service.writing.request_queue.QueueContext.choose_version": lambda _: ISOLATION_RULES,
     },
     "node-reads-without-other-groups": {"engine.service.api.callers.needs_other_groups": lambda *_: False},
     "search-misses-new-group": {"engine.service.api.lookups.require_epoch": lambda *_: None},

@@ -1,4 +1,4 @@
-"""Tests that programs and scripts written for the first release still work with the client and the command line."""
+"""Tests that programs and scripts written for release 0.4.0 still work with the client and the command line."""
 
 import base64
 import copy
@@ -38,17 +38,11 @@ from postingengine.transfers import pack_transfer, time_ns
 from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
-GOLDEN = TESTS / "golden"
-RELEASES = {
-    name: json.loads((GOLDEN / f"{name}_release.json").read_text())
-    for name in ("first", "second", "third", "fourth", "fifth", "sixth", "seventh")
-}
-"""The recorded public API of commits ce02de2, 6013257c, 351d2de2, 59b1e38d, de45fffd, e1690eda and 66cfdb39."""
-KEPT = frozenset({"--money-in"})
-"""Options whose default is what was said before, and at first what it was."""
-NOW_ON_BY_DEFAULT = {"--unique-ids": "--unique-ids --no-unique-ids"}
-"""Flags that still mean the same, but became the default because omitting them let a reused id pay twice."""
-each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)
+RELEASED = json.loads((TESTS / "golden" / "released_api.json").read_text())
+CHANGED_CLIENT_NAMES: set[str] = set()
+"""The names whose signature has changed deliberately. The changelog has an upgrade step for each."""
+CHANGED_OPTIONS: set[tuple[str, str]] = set()
+"""The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
 PICKLED = (
@@ -61,11 +55,11 @@ PICKLED = (
 """A Transfer, an Account and an AccountUpdate, as a queue of the first release has them."""
 
 
-@each_release
-def test_client_api_stays_compatible_with_the_first_release(seen_then: Any) -> None:
+def test_client_api_stays_compatible_with_the_previous_release() -> None:
     today = seen_of_client(postingengine, testing)
     today |= {name: "UnionType" for name, seen in today.items() if seen == "Union"}  # Python 3.14 renamed that type.
-    assert [name for name, seen in seen_then["client"].items() if not serves(seen, today.get(name), name)] == []
+    changed_names = {name for name, seen in RELEASED["client"].items() if not serves(seen, today.get(name), name)}
+    assert changed_names == CHANGED_CLIENT_NAMES
 
 
 def serves(seen: Any, today: Any, name: str) -> bool:
@@ -92,24 +86,22 @@ def name_of(parameter: str) -> str:
     return parameter.lstrip("*").partition("=")[0]
 
 
-@each_release
-def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: Any) -> None:
-    today = seen_of_commands(command)
-    for name, seen in seen_then["commands"].items():
-        for written, (default, *choices) in seen.items():
-            now_default, *now_choices = today[name][NOW_ON_BY_DEFAULT.get(written, written)]
-            assert written in {*KEPT, *NOW_ON_BY_DEFAULT} or (name, written, default) == (name, written, now_default)
-            assert set(choices) <= set(now_choices)
-        assert [one for one, now in today[name].items() if now[0] == "required"] == [
-            one for one, was in seen.items() if was[0] == "required"
-        ]
+def test_cli_commands_options_and_defaults_stay_backward_compatible() -> None:
+    today, changed_options = seen_of_commands(command), set[tuple[str, str]]()
+    for name, released_options in RELEASED["commands"].items():
+        for option, (default, *choices) in released_options.items():
+            new_default, *new_choices = today[name].get(option, [None])
+            if new_default != default or not set(choices) <= set(new_choices):
+                changed_options.add((name, option))
+        required_options = {option for option, (default, *_) in today[name].items() if default == "required"}
+        changed_options |= {(name, option) for option in required_options - released_options.keys()}
+    assert changed_options == CHANGED_OPTIONS
 
 
 def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:
     routes = describe_http_routes(build_document(OPERATIONS, needs_tokens=False))
-    for release in RELEASES.values():
-        for route, parameters in release.get("http", {}).items():
-            assert set(parameters) <= set(routes[route]), route
+    for route, parameters in RELEASED["http"].items():
+        assert set(parameters) <= set(routes[route]), route
 
 
 def test_stored_transfer_still_unpacks_as_a_ten_field_tuple() -> None:

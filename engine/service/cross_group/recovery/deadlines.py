@@ -17,7 +17,6 @@ from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.formats.log_record import FAR_TIME_RULES
 from engine.core.settings_change import encode_change
 from engine.rpc.faults import CallFailed
-from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica import Replica
 from engine.service.writing.clock import NS_PER_S
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_unpredictable
@@ -53,7 +52,7 @@ class DeadlineSuspender:
         """
         is_apart = coordinator in self._replica.clock.apart_groups
         due_ns = queried_ns - (APART_DELAY_NS if is_apart else SHARED_DELAY_NS)
-        if deadline_ns > due_ns or not self._replica.gate.allows(LEVEL_11):
+        if deadline_ns > due_ns:
             return
         self._due_ns = min(self._due_ns, due_ns) if self._ids else due_ns
         self._ids.update(islice(ids, SUSPENDED_IDS_MAX - len(self._ids)))
@@ -64,7 +63,7 @@ class DeadlineSuspender:
         replica = self._replica
         while self._ids:
             change, self._ids = SuspendDeadlines(b"".join(sorted(self._ids)), self._due_ns), set()
-            if not (replica.is_leader and replica.gate.allows(LEVEL_11)):
+            if not replica.is_leader:
                 return
             identity = f"{RECOVERY_CALLER_PREFIX}{replica.identity.group}"
             try:

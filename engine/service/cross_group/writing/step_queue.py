@@ -18,8 +18,7 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.core.bounds import LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
-from engine.core.checks.step_scan import StepScan, scan_steps
-from engine.core.cross_group.kernel.open_transactions import TENTATIVE_BIT
+from engine.core.checks.step_scan import scan_steps
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
@@ -33,7 +32,6 @@ from engine.core.cross_group.step_record import (
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
 from engine.core.formats.log_record import (
     CALLER,
-    FAR_TIME_RULES,
     RecordKind,
     encode_log_record,
 )
@@ -73,8 +71,6 @@ It fits the steps of two large batches.
 BATCHED_BYTES_MAX: Final = (SHARED_RECORD_BYTES_MAX - (96 << 10)) // BATCHED_STEP_BYTES * STEP_BYTES
 STEPS_PER_BREAK_MIN: Final = 128
 """Steps count as batched only if they continue each other for this long on average, so that they make few runs."""
-FENCE_WAIT_NS_MAX: Final = 100_000_000
-"""How far a fence may be ahead without needing a newer format. A driver pauses for longer before its next attempt."""
 _ONLY_RESERVE: Final = 1 << Step.RESERVE
 
 FAILPOINTS_BEFORE_LOGGING: Final = {
@@ -266,18 +262,13 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         scan = first.scan if record is first.record else scan_steps(record)
         if (timestamp_ns := context.clock_ns(scan.remote_ns)) < scan.remote_ns:  # That time is too far ahead.
             timestamp_ns = stamp_after(context.clock_ns, read_remote_times(record))
-        version = context.choose_version(
-            needs_newest=_has_far_time(record, scan, timestamp_ns), has_unclaimed_ids=table.has_unclaimed_ids
-        )
-        if scan.names_fence and version < FAR_TIME_RULES:
-            record = _remove_fences(record)
         return encode_log_record(
             RecordKind.STEPS,
             np.ascontiguousarray(record.rows).data.cast("B"),
             timestamp_ns=timestamp_ns,
             callers=table.entries,
             extra=encode_steps(StepRecord(record.rows, record.steps, record.sides, record.amounts, compact=True)),
-            version=version,
+            version=context.choose_version(),
             duplicates=context.duplicates.take(),
             marks=first.marks,
         )
@@ -292,23 +283,6 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
     def _fail_part(self, part: _StepRun, fault: Fault) -> None:
         part.submission.records -= fault.logged is Logged.NO
         part.submission.fail(fault)
-
-
-def _has_far_time(record: StepRecord, scan: StepScan, timestamp_ns: int) -> bool:
-    """Return whether a record with this timestamp needs the rules for another group's time that is far ahead."""
-    if scan.starts_timeout and scan.remote_ns > timestamp_ns:
-        return True
-    if not scan.names_fence:
-        return False
-    attempts_ns = record.steps["attempt"][record.steps["step"] == Step.RESERVE]
-    return int(attempts_ns.max()) > timestamp_ns + FENCE_WAIT_NS_MAX
-
-
-def _remove_fences(record: StepRecord) -> StepRecord:
-    """Return steps whose RESERVEs name no fence, because earlier versions would take such a step as tentative."""
-    steps = record.steps.copy()
-    steps["attempt"][steps["step"] == Step.RESERVE] &= TENTATIVE_BIT
-    return record._replace(steps=steps)
 
 
 def _list_caller_ranges(submission: StepSubmission, first: int, last: int) -> list[tuple[str, int]]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 import pytest_asyncio
 
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
+from engine.service.api import ledgers
 from engine.storage.sums import account_selection
 from postingengine import Account, AsyncClient, Basis, ChartCode, Fault, Flag, Outcome
 from tests.support.apps.console_server import console
@@ -136,9 +136,13 @@ async def test_invalid_chart_is_rejected(lender: Lender, chart: list[ChartCode],
 
 async def test_changes_wait_for_the_upgrade_of_every_group(lender: Lender, monkeypatch: pytest.MonkeyPatch) -> None:
     before = await lender.client.book_settings()
-    monkeypatch.setattr(UpgradeGate, "is_pinned_below", lambda gate, _: gate._group == 1)
+    # A leader of 0.4.0 responds like this while it does not know the release of a replica.
+    build = ledgers.ChangeLedgersResponse
+    monkeypatch.setattr(
+        ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_grant_changes": False})
+    )
     for change in (lender.client.set_chart([]), lender.client.lock_period("2025-11-30")):
-        with pytest.raises(Fault, match="nothing was changed, because group 1"):
+        with pytest.raises(Fault, match="nothing was changed, because group"):
             await change
     assert await lender.client.book_settings() == before
 

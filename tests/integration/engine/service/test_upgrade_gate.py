@@ -53,6 +53,16 @@ async def test_new_formats_are_disabled_until_a_backup_of_the_previous_release_s
     assert caplog.messages.count(log_gate.OUTDATED_BACKUP_MESSAGE) == 1
 
 
+async def test_backup_of_the_previous_release_cannot_bring_back_the_old_rules_after_a_restart(tmp_path: Path) -> None:
+    config = cluster(tmp_path)
+    async with running_node(config) as node:
+        await node.make_accounts(b"a" * 16)
+    async with running_node(config) as node:
+        with pytest.raises(grpc.aio.AioRpcError, match="this backup process is too old"):
+            await report_backup(node, PREVIOUS_LEVEL)
+        assert await read_usable_level(node) == FORMAT_LEVEL
+
+
 async def test_backup_by_the_current_release_does_not_disable_new_formats(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         arguments = ["backup", str(tmp_path / "archive"), "--server", node.address]

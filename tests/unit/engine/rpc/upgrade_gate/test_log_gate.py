@@ -16,9 +16,9 @@ def test_reversible_upgrade_allows_the_pinned_formats_and_refuses_newer_ones_unt
     assert gate.allows(FORMAT_LEVEL)
 
 
-def test_only_the_newest_formats_wait_until_every_replica_has_reported_them() -> None:
+def test_only_a_replica_that_has_reported_the_previous_release_holds_back_the_newest_formats() -> None:
     levels = {"b": FORMAT_LEVEL}
     gate = UpgradeGate(0, Mock(read_peer_levels=lambda: levels), lambda: 0.0)
-    for level, usable_level in ((0, PREVIOUS_LEVEL), (PREVIOUS_LEVEL, PREVIOUS_LEVEL), (FORMAT_LEVEL, FORMAT_LEVEL)):
+    for level, usable_level in ((0, FORMAT_LEVEL), (PREVIOUS_LEVEL, PREVIOUS_LEVEL), (FORMAT_LEVEL, FORMAT_LEVEL)):
         levels["c"] = level
         assert gate.allows(PREVIOUS_LEVEL) and gate.find_usable_level() == usable_level

@@ -4,9 +4,9 @@ from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from engine.rpc.upgrade_gate.peer_gate import PeerGate
 
 
-def test_group_counts_as_the_previous_release_unless_its_latest_report_is_higher() -> None:
+def test_group_allows_only_the_level_of_its_latest_report() -> None:
     gate = PeerGate()
-    assert (gate.allows(PREVIOUS_LEVEL), gate.allows(FORMAT_LEVEL)) == (True, False)
+    assert (gate.allows(PREVIOUS_LEVEL), gate.may_allow(FORMAT_LEVEL)) == (False, True)
     gate.note_reported(FORMAT_LEVEL)
     assert gate.allows(FORMAT_LEVEL)
     gate.note_reported(PREVIOUS_LEVEL)

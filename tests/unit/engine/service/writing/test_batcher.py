@@ -6,7 +6,7 @@ import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.formats.log_record import IN_ORDER, ROUTE_RULES, TENTATIVE
+from engine.core.formats.log_record import IN_ORDER, PREVIOUS_VERSION, TENTATIVE
 from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
@@ -526,7 +526,7 @@ async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_t
     tasks = [bench.post(rows(2), ME), bench.post(rows(1, first=3), Caller("router", 1, is_tentative=True))]
     await bench.settle()
     record = bench.log.commit_next()[1]
-    assert (record.version, record.ordered_ranges.tolist()) == (ROUTE_RULES, [[2, 1, IN_ORDER | TENTATIVE]])
+    assert (record.version, record.ordered_ranges.tolist()) == (PREVIOUS_VERSION, [[2, 1, IN_ORDER | TENTATIVE]])
     assert [caller.is_tentative for caller in record.callers] == [False, True]
     for task in tasks:
         task.cancel()
@@ -540,7 +540,7 @@ async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its
     await bench.settle()
     records = [bench.log.commit_next()[1] for _ in range(2)]
     logged = [(record.version, len(record.rows), record.ordered_ranges[:, :2].tolist()) for record in records]
-    assert logged == [(ROUTE_RULES, 3, []), (ROUTE_RULES, 8190, [[0, 8190]])]
+    assert logged == [(PREVIOUS_VERSION, 3, []), (PREVIOUS_VERSION, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()
 
