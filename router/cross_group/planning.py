@@ -68,12 +68,17 @@ def plan_from_rows(rows: bytes, sides: tuple[LegGroups, ...]) -> PlannedTransact
     return order_groups(transaction) if is_chain else transaction
 
 
-def may_have_run_on_buckets(context: BatchContext, chain: PlannedTransaction, *, misses_original: bool = False) -> bool:
-    """Return whether a cross-group chain must look for an attempt from before a cutover separated its anchors.
+def may_have_earlier_route(context: BatchContext, chain: PlannedTransaction, *, misses_original: bool = False) -> bool:
+    """Return whether a cross-group chain must look for an attempt from before a cutover.
 
-    Only the anchors' two groups know that attempt. A third group could refuse the retry, and a fourth could log that
-    refusal as its coordinator. A chain with a missing original can be refused by the coordinator alone.
+    A withdrawn attempt can continue only under its own coordinator (`engine.core.cross_group.withdrawal`).
+
+    If the cutover has separated the chain's anchors, only their two groups know an attempt that ran on buckets. A third
+    group could refuse the retry, and a fourth could log that refusal as its coordinator. A chain with a missing
+    original can be refused by the coordinator alone.
     """
+    if len(chain.groups) > context.network.unqueried_groups_max and chain.leg_count > 1:
+        return True
     if len(chain.groups) < _SEPARATED_GROUPS_MIN - misses_original or context.origin.sent_as.placement_epoch <= 1:
         return False
     accounts = [account for summary in LEG_SUMMARY.iter_unpack(chain.rows) for account in summary[:2]]
@@ -81,10 +86,10 @@ def may_have_run_on_buckets(context: BatchContext, chain: PlannedTransaction, *,
 
 
 def limit_unqueried_groups(context: BatchContext) -> int:
-    """Return the most groups for which `may_have_run_on_buckets` is certainly false, whatever a chain's accounts."""
+    """Return the most groups for which `may_have_earlier_route` is certainly false, whatever a chain's accounts."""
     network = context.network
     may_have_moved = context.origin.sent_as.placement_epoch > 1 and network.chain_routing and network.splits.map.splits
-    return _SEPARATED_GROUPS_MIN - 1 if may_have_moved else TRANSACTION_GROUPS_MAX
+    return min(network.unqueried_groups_max, _SEPARATED_GROUPS_MIN - 1 if may_have_moved else TRANSACTION_GROUPS_MAX)
 
 
 def build_driver(context: BatchContext, own: PlannedTransaction) -> TransactionDriver:
@@ -249,7 +254,7 @@ class PlanningSession:
 
         The coordinator of variable legs depends on the accounts' limits, which can change between attempts.
         """
-        if may_have_run_on_buckets(self._context, transaction, misses_original=self._planner.missing_leg is not None):
+        if may_have_earlier_route(self._context, transaction, misses_original=self._planner.missing_leg is not None):
             return True
         return transaction.is_cross_group and self._context.expects_replays and _has_variable_leg(transaction.rows)
 

@@ -42,7 +42,7 @@ from engine.rpc.cross_group.transaction import (
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
 from router.cross_group.claims import name_reused_legs
 from router.cross_group.planner import TransactionPlanner
-from router.cross_group.planning import PlanningSession, build_driver, may_have_run_on_buckets, plan_from_rows
+from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
 from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
@@ -144,7 +144,7 @@ class TransactionPoster:
             own: PlannedTransaction | None = build_transaction(packed, plan, first_group)
         else:
             own = None if self._is_redirected else plan_from_rows(packed, sides)
-        if own is None or may_have_run_on_buckets(self._context, own):
+        if own is None or may_have_earlier_route(self._context, own):
             self._spawn(transaction, self._plan_and_drive(transaction))
             return
         driver = build_driver(self._context, own)

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.config import LimitsConfig
+from engine.core.bounds import TRANSACTION_GROUPS_MAX
 from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.formats.records import Words
 from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts
@@ -122,6 +123,8 @@ class GroupNetwork(NamedTuple):
     """The most local transfers of one call that a group treats as live traffic."""
     chain_routing: ChainRouting = ChainRouting.OFF
     pinned_accounts: PinnedAccounts = NO_PINNED_ACCOUNTS
+    unqueried_groups_max: int = TRANSACTION_GROUPS_MAX
+    """A chain with more groups queries them first, because it may have been withdrawn before a group was added."""
 
     @property
     def groups(self) -> list[int]:

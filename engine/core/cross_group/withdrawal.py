@@ -31,6 +31,10 @@ drivers treat a group's other transaction as permanent. Suppose that group 0 has
 coordinator of a different transfer with the id x. That transfer's driver sees the chain in group 0, and sends RELEASE
 to its own participant. If group 0 could post the transfer after withdrawing the chain, it would create money.
 
+**A retry keeps its first coordinator.** After a group was added, a router may plan the retry with another coordinator.
+Its driver then meets the bound ids, and changes the plan to the first coordinator, which may no longer own any of the
+accounts. That works only while no group has prepared the other plan, so routers query the groups of such a retry first.
+
 **Single transfers** are withdrawn in the same way, but have a fence of their own. Their DECIDE names a prepare only
 after the driver has seen a fence, because the compact formats have no room for that time. Every fence rejects a DECIDE
 that names none, and runs skip an id that is fenced or bound.
@@ -38,10 +42,8 @@ that names none, and runs skip an id that is fenced or bound.
 **After a crash.** A participant's recovery worker learns of the fence from its DECIDE, and withdraws the prepare. A
 chain that is withdrawn everywhere has no outcome until its caller retries.
 
-**Earlier releases.** A group that cannot write log record version 17, or 19 for a single transfer, ignores the time. It
-takes step 1 or step 3 for an ordinary ABORT or RELEASE, and the transaction ends with CHAIN_ABORTED. A group that
-cannot write version 22 ignores the time of step 4. If the fence is far ahead of that group, the drivers withdraw all
-prepares, and the caller gets a retryable fault.
+**Earlier releases.** A leader of 0.4.0 ignores the time of step 4 until all of its peers have started. If the fence is
+far ahead of that group, the drivers withdraw all prepares, and the caller gets a retryable fault.
 
 **Example.** Group 0 prepares a chain at time 100, and a router's DECIDE to group 1 is delayed. A recovery worker has
 group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, so it posts nothing. The router prepares
@@ -51,6 +53,7 @@ again at time 130, and group 1 accepts the DECIDE that names 130.
 from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Final
 
+from engine.core.cross_group.move_legs import has_same_transfers
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_replies import StepReply
@@ -74,6 +77,17 @@ def record_response(states: MutableMapping[int, TransactionState], group: int, l
 def omit_fences(states: Mapping[int, TransactionState]) -> dict[int, TransactionState]:
     """Return the states of those groups that have an attempt on record."""
     return {group: logged for group, logged in states.items() if logged.state is not State.WITHDRAWN}
+
+
+def find_bound_coordinator(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> int | None:
+    """Return another coordinator if all reported states could be withdrawn prepares of `own`'s transfers under it."""
+    coordinators = {logged.transaction.coordinator for logged in states.values()}
+    if len(coordinators) != 1 or own.coordinator in coordinators:
+        return None
+    may_be_withdrawn = all(
+        logged.state is State.RELEASED and has_same_transfers(logged.transaction, own) for logged in states.values()
+    )
+    return coordinators.pop() if may_be_withdrawn else None
 
 
 def find_earliest_prepare(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> int:

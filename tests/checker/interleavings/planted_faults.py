@@ -57,8 +57,8 @@ def _hide_other_buckets(rounds: Rounds, mark: AccountMark, need: Need, reading: 
     return build_mark(mark.account, home.group, [home], [home], is_exclusive=True)
 
 
-async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object) -> tuple[object, BatchResults]:
-    return np.arange(len(transfers)), BatchResults(len(transfers))
+async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object) -> tuple[object, ...]:
+    return np.arange(len(transfers)), BatchResults(len(transfers)), False
 
 
 _NO_WITHDRAWALS: Final = log_steps_with(lambda _: ADJUSTMENT_RULES)
