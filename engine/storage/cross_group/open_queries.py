@@ -3,6 +3,8 @@
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.caller_names import find_original_caller
+from engine.core.cross_group.states import State
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.storage.cross_group.open_transactions import (
@@ -18,6 +20,7 @@ from engine.storage.cross_group.open_transactions import (
 )
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
+from engine.storage.reading.caller_lookup import read_caller_names
 
 
 class OpenTransactionQueries:
@@ -27,7 +30,7 @@ class OpenTransactionQueries:
     """
 
     def __init__(self, ledger_state: LedgerState, state_reader: TransactionStateReader, journal: Journal) -> None:
-        self._ledger_state, self._state_reader = ledger_state, state_reader
+        self._ledger_state, self._state_reader, self._journal = ledger_state, state_reader, journal
         self._lister = OpenTransactionLister(ledger_state, state_reader)
         self._transactions_by_account = AccountTransactionFinder(ledger_state, journal)
 
@@ -58,7 +61,7 @@ class OpenTransactionQueries:
 
     def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
         """Return the details of up to `count` referenced transactions that are still open, oldest first."""
-        return describe_oldest_open(self._ledger_state, self._state_reader, references, count)
+        return self._add_callers(describe_oldest_open(self._ledger_state, self._state_reader, references, count))
 
     def find_overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
         """Return references to the overdue reservations on `accounts` that other groups coordinate.
@@ -97,4 +100,13 @@ class OpenTransactionQueries:
 
     def describe_open(self, references: OpenReferences) -> list[OpenTransaction]:
         """Return the details of the referenced transactions that are still open, in the order given."""
-        return self._lister.describe(references)
+        return self._add_callers(self._lister.describe(references))
+
+    def _add_callers(self, transactions: list[OpenTransaction]) -> list[OpenTransaction]:
+        """Give each prepared transaction in the list the caller of its prepare, and return the list."""
+        indexes = [index for index, stored in enumerate(transactions) if stored.stored_state.state is State.RESERVED]
+        if indexes:
+            positions = np.array([transactions[index].position for index in indexes], np.uint64)
+            for index, name in zip(indexes, read_caller_names(self._journal, positions), strict=True):
+                transactions[index] = transactions[index]._replace(caller=find_original_caller(name))
+        return transactions

@@ -54,6 +54,8 @@ class OpenTransaction(NamedTuple):
     """
     overdue_legs: tuple[int, ...] = ()
     """The legs of a long chain whose reservations are overdue. `stored_state` then has no reservations."""
+    caller: str = ""
+    """The caller that has sent a prepared transaction. It is set only for a recovery worker, if it is known."""
 
 
 def list_open_transaction_ages(ledger_state: LedgerState) -> Words:

@@ -8,10 +8,10 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, TypeAlias
 
-from engine.core.caller_names import RECOVERY_CALLER_PREFIX
+from engine.core.caller_names import name_recovery_worker
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import IN_DOUBT
@@ -37,6 +37,7 @@ PROBE_COMMANDS_MAX: Final = 16
 """The most prepares, and the most other steps, that may be in flight to an unresponsive group."""
 RETRY_ATTEMPT_NUMBER: Final = 2
 """Marks the steps as retries, because a router has usually logged some of them."""
+CACHED_ORIGINS_MAX: Final = 1024
 _FAILPOINTS: Final = StepFailpoints(
     dict.fromkeys(Step, Failpoint.COURIER_BEFORE_SENT), dict.fromkeys(Step, Failpoint.COURIER_AFTER_SENT)
 )
@@ -45,6 +46,13 @@ _MUST_WITHDRAW: Final = StepReply(None, IN_DOUBT, Outcome.CHAIN_ABORTED)
 
 OnReply: TypeAlias = Callable[[StepCommand, StepReply | None], None]
 """Receives a step and its response, or None if the step failed."""
+
+
+@lru_cache(CACHED_ORIGINS_MAX)
+def _build_origin(name: str) -> Origin:
+    origin = Origin(StepRequestOptions(((CALLER_KEY, name),), ANY_PLACEMENT, RETRY_ATTEMPT_NUMBER), 0.0)
+    origin.can_combine = False  # Only a request that waits for a recall learns that a bucket stays short.
+    return origin
 
 
 class RecoveryStepSender:
@@ -59,9 +67,6 @@ class RecoveryStepSender:
     ) -> None:
         """`client_of` must also serve `group` itself. `read_texts` reads that group's stored texts by their keys."""
         self._group, self._read_texts, self._lanes = group, read_texts, Lanes(client_of, cluster_id, _FAILPOINTS)
-        caller = ((CALLER_KEY, f"{RECOVERY_CALLER_PREFIX}{group}"),)
-        self._origin = Origin(StepRequestOptions(caller, ANY_PLACEMENT, RETRY_ATTEMPT_NUMBER), 0.0)
-        self._origin.can_combine = False  # Only a request that waits for a recall learns that a bucket stays short.
         self._timeouts = defaultdict[int, AdaptiveTimeout](AdaptiveTimeout)
         self._in_flight = Counter[tuple[int, bool]]()
         self._awaiting_texts: list[StepItem] = []
@@ -70,8 +75,11 @@ class RecoveryStepSender:
         self.unresponsive_groups = set[int]()
         """The groups that did not respond to their latest step."""
 
-    def send(self, command: StepCommand, time_ns: int, on_reply: OnReply) -> None:
-        """Queue a step. `on_reply` is called once, possibly before returning, unless the sender is closed."""
+    def send(self, command: StepCommand, time_ns: int, on_reply: OnReply, caller: str = "") -> None:
+        """Queue a step. `on_reply` is called once, possibly before returning, unless the sender is closed.
+
+        `caller` has sent the transaction. It is logged with the step, because the transaction's events name it.
+        """
         if self._is_closed:
             return
         group, is_prepare, now_s = command.group, command.step is Step.RESERVE, asyncio.get_running_loop().time()
@@ -79,7 +87,8 @@ class RecoveryStepSender:
             on_reply(command, None)
             return
         self._in_flight[group, is_prepare] += 1
-        item = StepItem(self._origin, command, time_ns, partial(self._end, now_s, on_reply), is_open=True)
+        origin = _build_origin(name_recovery_worker(self._group, caller))
+        item = StepItem(origin, command, time_ns, partial(self._end, now_s, on_reply), is_open=True)
         item.deadline_s, item.is_retried = now_s + self._timeouts[group].timeout_s(STEP_TIMEOUT_S), False
         item.options = is_prepare  # A group may hold or reject prepares, and must still get the steps that free money.
         try:

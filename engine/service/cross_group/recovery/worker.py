@@ -93,6 +93,8 @@ class RecoverableTransaction(NamedTuple):
     """The transaction's state as this group has logged it."""
     overdue_legs: tuple[int, ...] = ()
     """The legs of a long chain whose reservations are overdue (`engine.core.cross_group.chain_expiries`)."""
+    caller: str = ""
+    """The caller that has sent a prepared transaction, or "" if that caller is unknown."""
 
     @property
     def own_deadline_ns(self) -> int:
@@ -105,7 +107,7 @@ class RecoverableTransaction(NamedTuple):
     @classmethod
     def from_stored(cls, stored: OpenTransaction) -> "RecoverableTransaction":
         """Convert the store's description of an open transaction."""
-        return cls(stored.position, stored.deadline_ns, stored.stored_state, stored.overdue_legs)
+        return cls(stored.position, stored.deadline_ns, stored.stored_state, stored.overdue_legs, stored.caller)
 
 
 ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[RecoverableTransaction]]]
@@ -342,7 +344,8 @@ class RecoveryWorker:
         attempt.outstanding += len(commands)
         for command in commands:
             self._contacted_groups.add(command.group)
-            self._sender.send(command, attempt.command_timestamp(command), partial(self._finish_command, attempt))
+            on_reply = partial(self._finish_command, attempt)
+            self._sender.send(command, attempt.command_timestamp(command), on_reply, attempt.opened.caller)
         self._end_if_idle(attempt)
 
     def _record_reply(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply) -> None:
