@@ -13,6 +13,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.groups.group_client import GroupClient
+from engine.rpc.stream_budget import StreamBudget, StreamShare
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from postingengine.v1.event_pb2 import (
@@ -34,6 +35,8 @@ STREAM_TIMEOUT_S_MAX: Final = 12.0
 CLOCK_SKEW_NS: Final = 1_000_000_000
 """The allowance for clock skew when a subscription starts an unavailable group at the current time."""
 CUTOVER_POLL_S: Final = 0.05
+SHARE_TOLERANCE: Final = 2
+"""The factor by which a stream's share of memory may change before the stream requests responses of another size."""
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.5
 PLACEHOLDER_TIME_NS_MAX: Final = 1 << 40
@@ -67,8 +70,11 @@ def compute_placeholder_time(subscription: str) -> int:
 class GroupEventStream:
     """The event stream of one group, which fails over between the group's replicas."""
 
-    def __init__(self, client: GroupClient, request: SubscribeRequest, caller: Metadata) -> None:
-        self.group = client.group
+    def __init__(
+        self, client: GroupClient, request: SubscribeRequest, caller: Metadata, budget: StreamBudget | None = None
+    ) -> None:
+        """Prepare the stream. Its responses fit its share of `budget`, if there is one. Call `end` later."""
+        self.group, self.share = client.group, StreamShare(budget or StreamBudget())
         self._cursor = next((cursor for cursor in request.begin if cursor.group == client.group), None)
         self._last_response: bytes | None = None
         """The newest response, still serialized. It is parsed only if the cursor is needed, which is rare."""
@@ -167,9 +173,15 @@ class GroupEventStream:
     def end(self) -> None:
         """Close the stream permanently."""
         self.close()
+        self.share.close()
 
     async def _read(self) -> bytes | None:
         """Return the current replica's next response, or switch to another replica and return None."""
+        requested_bytes, share_bytes = self._request.response_bytes_max, self.share.bytes_max
+        if not share_bytes <= SHARE_TOLERANCE * requested_bytes <= SHARE_TOLERANCE**2 * share_bytes:
+            self.close()
+        if self._call is None:
+            self._request.response_bytes_max = share_bytes
         fault, started_s, is_first = None, now_s(), self._call is None
         adaptive_timeout = self._timeouts[self._address]
         timeout_s = self._client.probe_timeout_s(

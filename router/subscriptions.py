@@ -1,7 +1,8 @@
 """Serves Subscribe and KeepPlace: streams the events of all or selected groups, and stores subscription cursors.
 
 The router streams each group's events from one replica, preferably a follower. If that replica stops responding, the
-stream continues from the same cursor at another replica. At most one response per group is buffered for a slow caller.
+stream continues from the same cursor at another replica. At most one response per group is buffered for a slow caller,
+and `engine.rpc.stream_budget` limits its size.
 
 `router.owner_filter.events` applies a filter by owner.
 
@@ -22,6 +23,7 @@ from engine.rpc.groups.group_client import LIMITED_CALLER
 from engine.rpc.reads.read_checks import find_owners_fault
 from engine.rpc.security.callers import find_limited_caller
 from engine.rpc.security.owner_directory import OwnerDirectory
+from engine.rpc.stream_budget import StreamBudget
 from postingengine.v1.event_pb2 import (
     GroupPosition,
     KeepPlaceRequest,
@@ -109,7 +111,7 @@ class SubscribeHandler:
 
     def __init__(self, directory: ClusterDirectory, limits: LimitsConfig, owners: OwnerDirectory | None = None) -> None:
         """Create the handler for the groups in `directory`. Filters by owner need `owners`."""
-        self._directory, self._limits = directory, limits
+        self._directory, self._limits, self._budget = directory, limits, StreamBudget()
         self._owner_feeds = None if owners is None else OwnerFeeds(owners)
 
     async def stream_events(self, request: SubscribeRequest, context: ServerContext) -> None:
@@ -122,7 +124,8 @@ class SubscribeHandler:
         feeds = self._owner_feeds if request.owners else None
         open_stream = GroupEventStream if feeds is None else feeds.open_stream
         sources = [
-            open_stream(self._directory.client(group), request, caller) for group in self._select_groups(request)
+            open_stream(self._directory.client(group), request, caller, self._budget)
+            for group in self._select_groups(request)
         ]
         if context.time_remaining() is None:  # The caller set no deadline, because it would end the stream.
             deadline_s += max(source.start_allowance_s for source in sources)
@@ -137,14 +140,15 @@ class SubscribeHandler:
             while True:
                 await source.wait_for_cutovers(sources)
                 response = await source.next()
-                async with write_lock:  # gRPC allows one write at a time. The lock keeps the order of the reads.
-                    await context.write(response)
+                with source.share.hold(len(response)):
+                    async with write_lock:  # gRPC allows one write at a time. The lock keeps the order of the reads.
+                        await context.write(response)
 
         async def follow_new_groups() -> None:
             """Wait until a group that resharding adds has accounts, and then stream all of its events."""
             while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
                 await asyncio.sleep(NEW_GROUP_POLL_S)
-            source = open_stream(self._directory.client(min(new_groups)), request, caller)
+            source = open_stream(self._directory.client(min(new_groups)), request, caller, self._budget)
             source.begin_at_first()
             sources.append(source)
             await gather_or_cancel(forward_events(source), follow_new_groups())

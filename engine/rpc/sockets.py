@@ -167,6 +167,10 @@ CHANNEL_OPTIONS: Final = (
 )
 
 
+STREAM_OPTIONS: Final = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10))
+"""Further options of a channel for event streams. By default, gRPC buffers megabytes per unread stream."""
+
+
 def open_channel(
     address: str,
     credentials: grpc.ChannelCredentials | None = None,
@@ -174,6 +178,17 @@ def open_channel(
 ) -> grpc.aio.Channel:
     """Open an asyncio gRPC channel to host:port. Without credentials the channel uses plain text."""
     options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.max_reconnect_backoff_ms": reconnect_delay_ms_max}).items())
+    return _open_async_channel(address, credentials, options)
+
+
+def open_stream_channel(address: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+    """Open an asyncio gRPC channel that buffers little for a stream that is not being read."""
+    return _open_async_channel(address, credentials, (*CHANNEL_OPTIONS, *STREAM_OPTIONS))
+
+
+def _open_async_channel(
+    address: str, credentials: grpc.ChannelCredentials | None, options: tuple[tuple[str, int], ...]
+) -> grpc.aio.Channel:
     if credentials is None:
         return grpc.aio.insecure_channel(address, options=options)
     return grpc.aio.secure_channel(address, credentials, options=options)

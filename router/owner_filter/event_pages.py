@@ -1,6 +1,7 @@
 """Holds a group's events with the owners of their accounts, and cuts the response for one filter by owner from them."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
@@ -67,6 +68,7 @@ class EventPage:
     def __init__(self, serialized_responses: Sequence[bytes]) -> None:
         """Join the responses. Call `look_up_owners` before `select`."""
         responses, packed = zip(*map(view_answer, serialized_responses), strict=True)
+        self._size_bytes = sum(map(len, serialized_responses))
         self._last: SubscribeResponse = responses[-1]
         self._parts = [as_words(part) for part in packed]
         """The rows of each response, until `look_up_owners` has copied them to `rows`."""
@@ -116,8 +118,8 @@ class EventPage:
         keys[np.concatenate(missing_items)] = await _wait_for_keys(directory, ids, turn or asyncio.Lock())
         self._index = _build_index(keys)
 
-    def select(self, owners: Keys, position: int = 0) -> Selection:
-        """Return the events of some owners from a journal position on, up to one response.
+    def select(self, owners: Keys, position: int = 0, bytes_max: int = sys.maxsize) -> Selection:
+        """Return the events of some owners from a journal position on, up to one response of about `bytes_max`.
 
         `owners` has the distinct numbers of the owners, shifted by `OWNER_SHIFT`.
         """
@@ -135,8 +137,9 @@ class EventPage:
             (wanted,) = (sides & self._entry_sides[events]).nonzero()
             events, sides = events[wanted], sides[wanted]
         cursor, as_of_ns = self.cursor, self._last.as_of
-        if len(events) > RESPONSE_EVENTS_MAX:
-            events, sides = events[:RESPONSE_EVENTS_MAX], sides[:RESPONSE_EVENTS_MAX]
+        events_max = min(RESPONSE_EVENTS_MAX, 1 + bytes_max * len(self.rows) // max(1, self._size_bytes))
+        if len(events) > events_max:
+            events, sides = events[:events_max], sides[:events_max]
             last = events.item(-1)
             as_of_ns = self.rows.item(last, TIMESTAMP)
             cursor = GroupPosition(group=cursor.group, position=self._positions.item(last) + 1, time=as_of_ns)

@@ -36,6 +36,7 @@ import numpy as np
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER, GroupClient
 from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
+from engine.rpc.stream_budget import StreamBudget
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
@@ -193,10 +194,12 @@ class OwnerFeeds:
         self.directory = directory
         self._feeds: dict[tuple[int, bytes], SharedFeed] = {}
 
-    def open_stream(self, client: GroupClient, request: SubscribeRequest, caller: Metadata) -> "OwnerEventStream":
+    def open_stream(
+        self, client: GroupClient, request: SubscribeRequest, caller: Metadata, budget: StreamBudget
+    ) -> "OwnerEventStream":
         """Return the stream of one group for a request with `owners`. Call its `end` afterwards."""
         filters = deepcopy(request)
-        for field in ("owners", "groups", "begin", "from_time"):
+        for field in ("owners", "groups", "begin", "from_time", "response_bytes_max"):
             filters.ClearField(field)
         key = client.group, filters.SerializeToString(deterministic=True)
         if (feed := self._feeds.get(key)) is None:
@@ -212,7 +215,7 @@ class OwnerFeeds:
             if not feed.stream_count and (task := self._feeds.pop(key).task) is not None:
                 task.cancel()
 
-        return OwnerEventStream(client, request, caller, self.directory, feed, leave)
+        return OwnerEventStream(client, request, caller, budget, self.directory, feed, leave)
 
 
 class OwnerEventStream(GroupEventStream):
@@ -223,6 +226,7 @@ class OwnerEventStream(GroupEventStream):
         client: GroupClient,
         request: SubscribeRequest,
         caller: Metadata,
+        budget: StreamBudget,
         directory: OwnerDirectory,
         feed: SharedFeed,
         leave_feed: Callable[[], None],
@@ -236,7 +240,7 @@ class OwnerEventStream(GroupEventStream):
         """The cursor before the response whose owners are being looked up."""
         self._from_ns: int | None = None
         """The time before which the replica skips events, or None until a replica has accepted the cursor."""
-        super().__init__(client, request, caller)
+        super().__init__(client, request, caller, budget)
         del self._request.owners[:]
 
     @property
@@ -280,7 +284,7 @@ class OwnerEventStream(GroupEventStream):
         has_waited, loop = False, asyncio.get_running_loop()
         while feed.covers(cursor.position):
             if (page := feed.find_page(cursor.position)) is not None:
-                selection = page.select(self._owners, cursor.position)
+                selection = page.select(self._owners, cursor.position, self.share.bytes_max)
                 # The feed may have read these texts before a redaction that preceded the start of this stream.
                 if page.has_texts_before(selection, self._started_ns + CLOCK_SKEW_NS):
                     return None

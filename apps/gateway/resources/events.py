@@ -13,7 +13,7 @@ The format allows for libraries that depart from the standard:
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
@@ -65,6 +65,8 @@ CURSOR_CHECK_S_MAX: Final = 1.0
 """How long a stream waits for an unavailable group to accept its cursor before it starts with the other groups."""
 EVENTS_PER_WRITE: Final = 64
 """Most events that are converted before other requests get a turn."""
+STALLED_WRITE_S: Final = 1.0
+"""Time after which a blocked write closes the stream from the cluster, so that a stalled caller holds no backlog."""
 
 _TRANSFER_EVENT_KINDS: Final = frozenset(
     (
@@ -92,11 +94,13 @@ class EventStream:
         session: Session,
         first: EventBatch,
         batches: AsyncGenerator[EventBatch, None],
+        resume: Callable[[str], AsyncGenerator[EventBatch, None]],
         duration_s: float | None,
         *,
         announces_start: bool,
     ) -> None:
-        self._announces_start = announces_start
+        """`batches` follows `first`. `resume` opens the same stream again after a cursor."""
+        self._announces_start, self._resume = announces_start, resume
         self._session, self._first, self._batches, self._duration_s = session, first, batches, duration_s
 
     async def run(
@@ -108,7 +112,8 @@ class EventStream:
             if self._announces_start and not self._first:
                 await _write(send, b"event: cursor\ndata\nid: %s\n\n" % self._first.cursor.encode())
             else:
-                await self._send_batch(self._first, send)
+                async for data, _ in self._encode_batch(self._first):
+                    await _write(send, data)
             forwarding = asyncio.create_task(self._forward(send))
             tasks = {
                 forwarding,
@@ -132,21 +137,42 @@ class EventStream:
         await send({"type": "http.response.body", "body": b""})
 
     async def _forward(self, send: Send) -> None:
+        batches = self._batches
         try:
-            async for batch in self._batches:
-                await self._send_batch(batch, send)
+            while (stalled := await self._forward_until_stalled(batches, send)) is not None:
+                data, cursor = stalled
+                await _write(send, data)
+                batches = self._resume(cursor)
         except Fault as fault:
             await _write(send, format_problem(self._session.describe_fault(fault)))
 
-    async def _send_batch(self, batch: EventBatch, send: Send) -> None:
+    async def _forward_until_stalled(
+        self, batches: AsyncGenerator[EventBatch, None], send: Send
+    ) -> tuple[bytes, str] | None:
+        """Send events, and close `batches`. If a write stalls, return its unsent data and the cursor after that data.
+
+        Cancelling a write sends nothing, because the server waits for room before it takes any of the data.
+        """
+        async with aclosing(batches):
+            async for batch in batches:
+                async for data, cursor in self._encode_batch(batch):
+                    try:
+                        async with asyncio.timeout(STALLED_WRITE_S):
+                            await _write(send, data)
+                    except TimeoutError:
+                        return data, cursor
+        return None
+
+    async def _encode_batch(self, batch: EventBatch) -> AsyncIterator[tuple[bytes, str]]:
+        """Yield the data of each write for a batch, with the cursor after that data."""
         events = iter(batch)
         while rendered := [await _render_event(self._session, event) for event in islice(events, EVENTS_PER_WRITE)]:
             messages = (b"data: %s\nid: %s\n\n" % (_encode_ascii(event), event.cursor.encode()) for event in rendered)
-            await _write(send, b"".join(messages))
+            yield b"".join(messages), rendered[-1].cursor
             await asyncio.sleep(0)
         if not batch:
             # A message without data is not dispatched. It advances the caller's cursor and keeps the connection alive.
-            await _write(send, b"id: %s\n\n" % batch.cursor.encode())
+            yield b"id: %s\n\n" % batch.cursor.encode(), batch.cursor
 
 
 async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
@@ -182,7 +208,9 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
         batches = open_stream(None)
     announces_start = cursor is None and query.from_time is None and is_event_source(call.request)
     # Wait for the engine's first response, so that a missing role gets a proper status.
-    return EventStream(call.session, await anext(batches), batches, query.duration_s, announces_start=announces_start)
+    return EventStream(
+        call.session, await anext(batches), batches, open_stream, query.duration_s, announces_start=announces_start
+    )
 
 
 def is_event_source(request: IncomingRequest) -> bool:

@@ -63,7 +63,7 @@ class GroupPosition(_message.Message):
     def __init__(self, group: _Optional[int] = ..., position: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries", "owners")
+    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries", "owners", "response_bytes_max")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class SubscribeRequest(_message.Message):
     WITH_REFUSALS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     begin: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     from_time: int
@@ -84,23 +85,28 @@ class SubscribeRequest(_message.Message):
     with_refusals: bool
     entries: bool
     owners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
+    response_bytes_max: int
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ..., response_bytes_max: _Optional[int] = ...) -> None: ...
 
 class KeepPlaceRequest(_message.Message):
-    __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name")
+    __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name", "binding", "rebinds")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     PLACES_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     PRIVATE_NAME_FIELD_NUMBER: _ClassVar[int]
+    BINDING_FIELD_NUMBER: _ClassVar[int]
+    REBINDS_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     action: SubscriptionAction
     instance: bytes
     places: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     ledgers: _containers.RepeatedScalarFieldContainer[int]
     private_name: str
-    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ..., private_name: _Optional[str] = ...) -> None: ...
+    binding: str
+    rebinds: bool
+    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ..., private_name: _Optional[str] = ..., binding: _Optional[str] = ..., rebinds: _Optional[bool] = ...) -> None: ...
 
 class KeepPlaceResponse(_message.Message):
     __slots__ = ("places", "stored_name")

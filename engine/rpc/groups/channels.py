@@ -18,7 +18,7 @@ from typing import Final
 
 import grpc
 
-from engine.rpc.sockets import open_channel
+from engine.rpc.sockets import open_channel, open_stream_channel
 
 SPARE_INTERVAL_S: Final = 0.5
 CHANNEL_DRAIN_S_MAX: Final = 30.0
@@ -29,10 +29,12 @@ _READY: Final = grpc.ChannelConnectivity.READY
 class ReplicaChannels:
     """The gRPC channels of one group's client, by host:port. Use it only on the event loop."""
 
-    def __init__(self, addresses: Iterable[str], credentials: grpc.ChannelCredentials | None) -> None:
+    def __init__(
+        self, addresses: Iterable[str], credentials: grpc.ChannelCredentials | None, *, for_streams: bool = False
+    ) -> None:
         """Open one channel per address, without connecting. Without credentials the channels use plain text."""
-        self._credentials = credentials
-        self._channels = {address: open_channel(address, credentials) for address in addresses}
+        self._credentials, self._for_streams = credentials, for_streams
+        self._channels = {address: self._open(address, credentials) for address in addresses}
         self._spares: dict[str, grpc.aio.Channel] = {}
         self._spare_due_s: dict[str, float] = {}
         """The monotonic time from which an address may get a new spare channel."""
@@ -45,7 +47,7 @@ class ReplicaChannels:
         Channels to former addresses stay open, because calls may still be waiting on them.
         """
         if address not in self._channels:
-            self._channels[address] = open_channel(address, self._credentials)
+            self._channels[address] = self._open(address, self._credentials)
         channel, now_s = self._channels[address], time.monotonic()
         if self._is_closed or not _has_host_name(address):
             return channel
@@ -57,7 +59,7 @@ class ReplicaChannels:
             self._retire(self._spares.pop(address, None))
         elif now_s >= due_s:
             self._retire(self._spares.get(address))
-            self._spares[address] = open_channel(address, self._credentials)
+            self._spares[address] = self._open(address, self._credentials)
             self._spare_due_s[address] = now_s + SPARE_INTERVAL_S
         return self._spares.get(address, self._channels[address])
 
@@ -66,7 +68,7 @@ class ReplicaChannels:
         for channel in (*self._channels.values(), *self._spares.values()):
             self._retire(channel)
         self._credentials, self._spares, self._spare_due_s = credentials, {}, {}
-        self._channels = {address: open_channel(address, credentials) for address in addresses}
+        self._channels = {address: self._open(address, credentials) for address in addresses}
 
     async def close(self) -> None:
         """Close every channel, and cancel the calls in flight."""
@@ -75,6 +77,9 @@ class ReplicaChannels:
         for task in self._retiring:
             task.cancel()
         await asyncio.gather(*(channel.close() for channel in channels))
+
+    def _open(self, address: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+        return (open_stream_channel if self._for_streams else open_channel)(address, credentials)
 
     def _retire(self, channel: grpc.aio.Channel | None) -> None:
         if channel is not None:

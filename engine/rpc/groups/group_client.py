@@ -337,6 +337,7 @@ class GroupClient:
         self._links = links
         self.addresses = tuple(addresses)
         self._channels = ReplicaChannels(self.addresses, credentials)
+        self._stream_channels = ReplicaChannels((), credentials, for_streams=True)
         self._leader = self.addresses[0]
         self._watch = LeaderWatch(self._query_leader, self.addresses, self._set_leader)
         self._foreign_addresses: set[str] = set()
@@ -362,6 +363,7 @@ class GroupClient:
     def reconnect(self, credentials: grpc.ChannelCredentials) -> None:
         """Open new channels with new credentials. Calls in flight may finish on the old channels."""
         self._channels.reopen(self.addresses, credentials)
+        self._stream_channels.reopen((), credentials)
 
     async def close(self) -> None:
         """Close every channel."""
@@ -377,7 +379,7 @@ class GroupClient:
             task.cancel()
         if self._links is not None:
             await self._links.close()
-        await self._channels.close()
+        await asyncio.gather(self._channels.close(), self._stream_channels.close())
 
     def set_replica_addresses(self, replica: str, endpoints: ServedAt) -> None:
         """Record the addresses of a replica. They come from cluster.yml at first, and later from the replica itself."""
@@ -639,7 +641,7 @@ class GroupClient:
         self, address: str, method: str, request: bytes, metadata: Metadata = ()
     ) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
         """Start a server-streaming gRPC call to one replica, without a deadline."""
-        channel = self._channels.choose(address)
+        channel = self._stream_channels.choose(address)
         start_call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
         return start_call(request, metadata=tuple(metadata))
 

@@ -1,6 +1,7 @@
 """Reads a replica's journal for subscribers in a small thread pool, and pauses while a snapshot replaces the store."""
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVar
@@ -118,9 +119,11 @@ class JournalFeed:
             self._subscriber_count -= 1
             self._replica.applier.has_subscribers = self._subscriber_count > 0
 
-    async def read(self, reader: EventReader, cursor: JournalEventCursor) -> JournalEvents:
-        """Return the applied events from a cursor onwards. Raises `CallFailed` while the store is being replaced."""
-        events, ending_indexes = await self._on_thread(self._read, reader, cursor)
+    async def read(
+        self, reader: EventReader, cursor: JournalEventCursor, bytes_max: int = sys.maxsize
+    ) -> JournalEvents:
+        """Return about `bytes_max` of applied events from a cursor on. Raises `CallFailed` if the store is closed."""
+        events, ending_indexes = await self._on_thread(self._read, reader, cursor, bytes_max)
         if not len(ending_indexes):
             return events
         replica, deadline_s = self._replica, self._loop.time() + RESERVATION_LOOKUP_TIMEOUT_S
@@ -162,14 +165,16 @@ class JournalFeed:
 
     # These methods run in the thread pool.
 
-    def _read(self, reader: EventReader, cursor: JournalEventCursor) -> tuple[JournalEvents, npt.NDArray[np.int64]]:
+    def _read(
+        self, reader: EventReader, cursor: JournalEventCursor, bytes_max: int
+    ) -> tuple[JournalEvents, npt.NDArray[np.int64]]:
         """Read a page of events from the journal, and return it with the indexes of the events that end a reservation.
 
         Those events still need their reservation's details. If there are any, the page's descriptions and text
         references are added later.
         """
         with self._open_journal() as journal:
-            events = reader.read(journal, cursor)
+            events = reader.read(journal, cursor, bytes_max)
             ending_indexes = find_ending_events(events)
             return (events if len(ending_indexes) else self._add_details(events, journal)), ending_indexes
 

@@ -1,8 +1,8 @@
 """Serves the Subscribe RPC on a node: streams the group's events from the local journal, on a leader or a follower.
 
 The node keeps only a cursor per subscriber. It reads each page after sending the previous one, so a slow subscriber
-uses no extra memory. Every applied record was committed by a majority, whether or not it is saved here, so no later
-leader reports different events.
+holds one page, whose size `engine.rpc.stream_budget` limits. Every applied record was committed by a majority, whether
+or not it is saved here, so no later leader reports different events.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,6 +25,7 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.messages.account_codec import build_control_changes, decode_command_settings, write_settings
 from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.messages.redacted_texts import hide_account_texts
+from engine.rpc.stream_budget import SHARE_BYTES_MAX, StreamBudget, StreamShare
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.wire.journal import encode_events
 from engine.service.api.callers import build_router_fault
@@ -203,7 +205,7 @@ class EventPublisher:
 
     def __init__(self, replica: Replica, feed: JournalFeed, get_client: Callable[[int], GroupClient]) -> None:
         """Publish the events that `feed` reads. `get_client` returns the client for another group."""
-        self._replica, self._feed = replica, feed
+        self._replica, self._feed, self._budget = replica, feed, StreamBudget()
         self._redactions = EventRedactions(replica, feed, get_client)
         self._throttle = CpuThrottle(lambda: replica.machine.ledger_state.next_position)
         replica.applier.on_apply.append(self._throttle.on_record_applied)
@@ -215,7 +217,7 @@ class EventPublisher:
         subscription = self._convert_start_time(request, _parse_request(request, self._replica.identity.group))
         if self._replica.machine.ledger_state.is_source_copy:  # the journal still holds only the source group's events
             self._replica.settings()  # raises
-        with self._feed.track_subscriber():
+        with self._feed.track_subscriber(), closing(StreamShare(self._budget)) as share:
             cursor = await self._skip_copied_events(await self._find_start(subscription))
             # check first, because a subscriber that received anything reconnects immediately
             self._require_fresh()
@@ -228,11 +230,12 @@ class EventPublisher:
                 )
             await context.write(first_response.SerializeToString())
             reader_type = EntryReader if request.entries else EventReader
-            await self._stream_events(
-                reader_type(self._replica.identity.group, subscription.event_filter), cursor, context
-            )
+            reader = reader_type(self._replica.identity.group, subscription.event_filter)
+            await self._stream_events(reader, cursor, context, share, request.response_bytes_max or SHARE_BYTES_MAX)
 
-    async def _stream_events(self, reader: EventReader, cursor: JournalEventCursor, context: Context) -> None:
+    async def _stream_events(
+        self, reader: EventReader, cursor: JournalEventCursor, context: Context, share: StreamShare, bytes_max: int
+    ) -> None:
         loop, as_of_ns = asyncio.get_running_loop(), 0
         sent_s, start_position = loop.time(), cursor.position
         knows_redactions = False
@@ -243,7 +246,7 @@ class EventPublisher:
         """
         while True:
             applied_count, read_s = self._feed.applied.count, loop.time()
-            events = await self._feed.read(reader, cursor)
+            events = await self._feed.read(reader, cursor, min(bytes_max, share.bytes_max))
             if (events.texts or events.annotations) and not knows_redactions:
                 self._require_fresh()
                 await self._catch_up()
@@ -251,21 +254,29 @@ class EventPublisher:
                 continue  # Read the page again, because its texts may predate a redaction that is applied by now.
             cursor, as_of_ns = events.cursor, events.as_of_ns or as_of_ns
             reached_end = events.is_end and not is_at_end and cursor.position > start_position
-            is_at_end |= events.is_end
+            is_end, packed_bytes = events.is_end, len(events.packed)
+            is_at_end |= is_end
             if events.packed or reached_end or loop.time() - sent_s >= PROGRESS_MARK_INTERVAL_S:
                 self._require_fresh()
-                sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
-                origins = await self._feed.read_origins() if events.packed else []
-                response = self._build_response(events, as_of_ns, sides, origins)
-                _hide_account_events(response, events, await self._redactions.find_account_events(events))
-                await context.write(_serialize_response(response, events))
+                response = await self._encode_page(reader, events, as_of_ns)
+                del events  # A stalled subscriber must hold only the bytes that the budget counts.
+                with share.hold(len(response)):
+                    await context.write(response)
+                del response
                 sent_s = loop.time()
-                await asyncio.sleep(self._throttle.pause_s(len(events.packed)))
-            if events.is_end:
+                await asyncio.sleep(self._throttle.pause_s(packed_bytes))
+            if is_end:
                 await self._feed.applied.wait_for_change(
                     applied_count, max(0.0, sent_s + PROGRESS_MARK_INTERVAL_S - loop.time())
                 )
                 await asyncio.sleep(max(0.0, read_s + READ_INTERVAL_S_MIN - loop.time()))
+
+    async def _encode_page(self, reader: EventReader, events: JournalEvents, as_of_ns: int) -> bytes:
+        sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
+        origins = await self._feed.read_origins() if events.packed else []
+        response = self._build_response(events, as_of_ns, sides, origins)
+        _hide_account_events(response, events, await self._redactions.find_account_events(events))
+        return _serialize_response(response, events)
 
     async def _read_sides(self, reader: EntryReader, events: JournalEvents) -> bytes:
         replica, sides = self._replica, reader.select_sides(events)

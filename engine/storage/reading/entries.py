@@ -5,6 +5,7 @@ the change. One journal therefore orders all entries of an account or a bucket. 
 its source group, so the positions of an account's entries also increase across a cutover.
 """
 
+import sys
 from typing import Final
 
 import numpy as np
@@ -42,10 +43,10 @@ class EntryReader(EventReader):
         self._positions: list[npt.NDArray[np.int64]] = []
         self._sides: list[npt.NDArray[np.uint8]] = []
 
-    def read(self, journal: Journal, cursor: JournalEventCursor) -> JournalEvents:
+    def read(self, journal: Journal, cursor: JournalEventCursor, bytes_max: int = sys.maxsize) -> JournalEvents:
         """Return the next events, and remember their sides."""
         self._positions, self._sides = [np.empty(0, np.int64)], [np.empty(0, np.uint8)]
-        return super().read(journal, cursor)
+        return super().read(journal, cursor, bytes_max)
 
     def select_sides(self, events: JournalEvents) -> npt.NDArray[np.uint8]:
         """Return `SubscribeResponse.sides` for some or all events of the latest read.

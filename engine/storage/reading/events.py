@@ -16,6 +16,7 @@ of a redacted account.
 """
 
 import contextlib
+import sys
 from collections.abc import Mapping
 from time import monotonic
 from types import MappingProxyType
@@ -26,6 +27,7 @@ import numpy.typing as npt
 
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.core.annotations import Revision
+from engine.core.caller_names import find_original_caller
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES
@@ -65,6 +67,8 @@ from engine.storage.reading.row_callers import read_span_callers
 
 EVENTS_MAX: Final = 8190
 """Maximum number of events in one response, which is about 1 MiB."""
+TEXTS_BYTES_MAX: Final = 1500
+"""The approximate size of the largest description, reference and metadata of one event together."""
 SCANNED_ROWS_MAX: Final = 1 << 16
 """Approximate limit on the journal rows scanned for one response, however few of them match the filter."""
 SCANNED_BLOCKS_MAX: Final = 1 << 14
@@ -179,9 +183,12 @@ class EventReader:
         self._ledgers = np.array(sorted(event_filter.ledgers), np.uint64)
         self._account_high_words = np.frombuffer(b"".join(sorted(event_filter.accounts)), np.uint64)[1::2]
 
-    def read(self, journal: Journal, cursor: JournalEventCursor) -> JournalEvents:
-        """Return up to `EVENTS_MAX` applied events from `cursor` on. The scan is bounded in rows, blocks and time."""
-        collector, deadline_s = _EventCollector(cursor), monotonic() + SCAN_TIME_S_MAX
+    def read(self, journal: Journal, cursor: JournalEventCursor, bytes_max: int = sys.maxsize) -> JournalEvents:
+        """Return up to `EVENTS_MAX` applied events from `cursor` on. The scan is bounded in rows, blocks and time.
+
+        The events fit in `bytes_max` even with the largest texts, except that one event always fits.
+        """
+        collector, deadline_s = _EventCollector(cursor, bytes_max), monotonic() + SCAN_TIME_S_MAX
         row_count = block_count = 0
         with contextlib.closing(_read_spans_from(journal, cursor)) as spans:
             for span in spans:
@@ -321,8 +328,9 @@ def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
 class _EventCollector:
     """Collects the events for one response. It copies the rows, because a span's memory is valid only briefly."""
 
-    def __init__(self, cursor: JournalEventCursor) -> None:
+    def __init__(self, cursor: JournalEventCursor, bytes_max: int) -> None:
         self._cursor, self._as_of_ns, self._count = cursor, 0, 0
+        self._free_bytes = bytes_max
         self._rows: list[bytes] = []
         self._positions: list[npt.NDArray[np.uint64]] = []
         self._caller_numbers: list[npt.NDArray[np.uint16]] = []
@@ -341,7 +349,7 @@ class _EventCollector:
         Return False if they do not all fit, and leave the cursor where reading stopped. A response ends within a block
         only if that block alone has too many events.
         """
-        free_slots = EVENTS_MAX - self._count
+        free_slots = self._claim_slots(span, row_indexes[: EVENTS_MAX - self._count])
         if len(row_indexes) <= free_slots:
             self._append_rows(span, last_words, row_indexes)
             self._pass_blocks(span, len(span))
@@ -355,6 +363,16 @@ class _EventCollector:
             before_ns = span.rows.item(first_omitted - 1, TIMESTAMP)
             self._cursor = JournalEventCursor(span.first_position + first_omitted, before_ns=before_ns)
         return False
+
+    def _claim_slots(self, span: BlockSpan, row_indexes: npt.NDArray[np.int64]) -> int:
+        """Return how many of a span's selected rows fit in the free bytes, and subtract their size from those."""
+        if self._free_bytes >= EVENTS_MAX * (RECORD_BYTES + TEXTS_BYTES_MAX) or not len(row_indexes):
+            return len(row_indexes)
+        has_texts = may_have_texts(span.rows[row_indexes, REFERENCE : REFERENCE + 2])
+        sizes = (RECORD_BYTES + TEXTS_BYTES_MAX * has_texts).cumsum()
+        slots = max(int(sizes.searchsorted(self._free_bytes, "right")), int(not self._count))
+        self._free_bytes -= sizes.item(slots - 1) if slots else 0
+        return slots
 
     def _pass_blocks(self, span: BlockSpan, block_count: int) -> None:
         """Move the cursor past the first blocks of a span, unless its position is in a later block."""
@@ -465,7 +483,8 @@ class _EventCollector:
         """
         numbers = np.zeros(len(names) + 1, np.uint16)
         for index in np.flatnonzero(np.bincount(span_numbers)[1:]).tolist():
-            numbers[index + 1] = self._callers.setdefault(names[index], len(self._callers) + 1)
+            if name := find_original_caller(names[index]):
+                numbers[index + 1] = self._callers.setdefault(name, len(self._callers) + 1)
         return numbers[span_numbers]
 
 

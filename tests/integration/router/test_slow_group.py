@@ -53,11 +53,12 @@ async def one_late(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     replicas = [one.replicas for one in config.groups] + [(third,)]
     groups = tuple(GroupConfig(group=at, replicas=replicas[at], slots=(slots[at],)) for at in range(GROUPS))
     config = msgspec.structs.replace(config, groups=groups)
-    open_channel = channels.open_channel
+    open_channel, open_stream = channels.open_channel, channels.open_stream_channel
     async with AsyncExitStack() as stack:
         proxy = await stack.enter_async_context(SilentProxy(third.grpc))
         way = {third.grpc: proxy.address}
         monkeypatch.setattr(channels, "open_channel", lambda to, *more: open_channel(way.get(to, to), *more))
+        monkeypatch.setattr(channels, "open_stream_channel", lambda to, *more: open_stream(way.get(to, to), *more))
         for group in range(GROUPS):
             await stack.enter_async_context(running_node(config, group=group))
         yield await stack.enter_async_context(routing(config)), proxy
