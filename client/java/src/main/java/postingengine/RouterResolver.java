@@ -9,12 +9,17 @@ import io.grpc.ManagedChannelBuilder;
 import io.grpc.NameResolver;
 import io.grpc.Status;
 import io.grpc.SynchronizationContext.ScheduledHandle;
+import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.URI;
 import java.net.UnknownHostException;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.security.Security;
 import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
@@ -25,13 +30,18 @@ import java.util.function.Supplier;
  *
  * <p>gRPC's own resolver and the JVM each cache an address for 30 seconds, and both caches have only settings for the
  * whole JVM. This class replaces the first cache. The JVM's cache distinguishes upper and lower case, but DNS does not
- * (RFC 4343), so each interval uses another spelling of the name. The system's resolver still does the lookup, with its
- * hosts file and search domains. If a JVM ignored case, it would only find the new address later.
+ * (RFC 4343), so each interval uses another spelling of the name. If a JVM ignored case, it would only find the new
+ * address later.
+ *
+ * <p>musl's hosts file distinguishes case, and sends another spelling to DNS, which may name another cluster. A spelling
+ * therefore counts only after one has had an address of the exact name, and only if the hosts file does not give the
+ * exact name its address.
  */
 final class RouterResolver extends NameResolver {
   private static final long INTERVAL_MS = 500;
-  /** Limits a name to 256 entries in the JVM's cache. A spelling then returns after 128 seconds. */
+  /** Limits a name to 256 entries in the JVM's cache. A spelling then returns after two minutes. */
   private static final int VARIED_LETTERS_MAX = 8;
+  private static final Path HOSTS_FILE = Path.of("/etc/hosts");
 
   private final String address;
   private final Args args;
@@ -39,7 +49,7 @@ final class RouterResolver extends NameResolver {
   private Listener2 listener;
   private ScheduledHandle nextPoll;
   private boolean isLookupDue = true;
-  /** Whether another spelling has been resolved. Some resolvers, such as that of jdk.net.hosts.file, refuse them. */
+  /** Whether another spelling has had an address of the exact name. */
   private volatile boolean ignoresCase;
   private boolean isShutDown;
 
@@ -141,16 +151,41 @@ final class RouterResolver extends NameResolver {
     if (pinsAddresses || host.startsWith("[")) {
       return InetAddress.getAllByName(host);
     }
-    String spelling = spell(host, System.nanoTime() / MILLISECONDS.toNanos(INTERVAL_MS));
+    long interval = System.nanoTime() / MILLISECONDS.toNanos(INTERVAL_MS);
+    String spelling = spell(host, 1 + Math.floorMod(interval, (1 << VARIED_LETTERS_MAX) - 1));
+    InetAddress[] exact;
     try {
-      InetAddress[] addresses = InetAddress.getAllByName(spelling);
-      ignoresCase |= !spelling.equals(host);
-      return addresses;
+      exact = InetAddress.getAllByName(host);
+    } catch (UnknownHostException error) {
+      return InetAddress.getAllByName(spelling); // The JVM also caches that a name is unknown.
+    }
+    if (isInHostsFile(host, exact)) {
+      return exact;
+    }
+    try {
+      InetAddress[] varied = InetAddress.getAllByName(spelling);
+      ignoresCase |= !spelling.equals(host) && !Collections.disjoint(List.of(exact), List.of(varied));
+      return ignoresCase ? varied : exact;
     } catch (UnknownHostException error) {
       if (ignoresCase) {
-        throw error; // The JVM may still have the old address under the original spelling.
+        throw error; // The JVM still has the old address under the exact name.
       }
-      return InetAddress.getAllByName(host);
+      return exact;
+    }
+  }
+
+  /** Returns whether a line of the hosts file gives the name one of these addresses. */
+  private static boolean isInHostsFile(String host, InetAddress[] addresses) {
+    try {
+      for (String line : Files.readAllLines(HOSTS_FILE, StandardCharsets.ISO_8859_1)) {
+        List<String> words = List.of(line.replaceFirst("#.*", "").strip().split("\\s+"));
+        if (words.lastIndexOf(host) > 0 && List.of(addresses).contains(InetAddress.getByName(words.get(0)))) {
+          return true;
+        }
+      }
+      return false;
+    } catch (IOException error) {
+      return false; // Windows keeps the file elsewhere, and ignores case in it.
     }
   }
 
