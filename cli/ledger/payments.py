@@ -350,7 +350,7 @@ def release(submission: _Submission, hold: bytes) -> None:
 @click.option(
     "--refunded-before",
     metavar="AMOUNT",
-    help="Sum of the earlier refunds of the same transfers, so that rounding differences do not add up.",
+    help="Sum of the earlier refunds of the same transfers. By default, it is read from the ledger.",
 )
 @click.option(
     "--backwards",
@@ -386,24 +386,13 @@ def refund(
     )
     earlier_attempt = list[StoredTransfer]()
     # The lookup of an unused id needs every group, so it runs only if an earlier attempt could have other legs.
-    if submission.given_id is not None:
-        reversals = build_refund([leg._replace(reversed=0) for leg in legs], id=submission.given_id)
-        if _exceeds_remaining(reversals, legs):
-            earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
+    if submission.given_id is not None and any(leg.reversed for leg in legs):
+        earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
     submission.post(
         legs[0].transfer.debit,
         lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt),
         flags=Flag.FORCE if force else 0,
     )
-
-
-def _exceeds_remaining(reversals: Sequence[Transfer], legs: Sequence[StoredTransfer]) -> bool:
-    """Return whether earlier reversals have left any leg too little for its new reversal.
-
-    Remaining amounts only shrink. If the original proportions fit now, every earlier attempt has therefore used them.
-    """
-    remaining = {as_id(leg.transfer.id): leg.moved - (leg.reversed or 0) for leg in legs}
-    return any(reversal.amount > remaining[as_id(reversal.followed)] for reversal in reversals)
 
 
 def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:

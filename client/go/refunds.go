@@ -18,7 +18,7 @@ func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore A
 	return buildRefund(id, chain, amount, refundedBefore, nil, false)
 }
 
-// RefundAfterReversals is RefundInProportion for a chain whose legs may have been reversed one by one.
+// RefundAfterReversals is RefundInProportion for a chain with earlier refunds or reversals. refundedBefore may be nil.
 //
 // earlierAttempt is the result of GetChain for id, read after chain, or nil if that call returns ErrNotFound.
 func RefundAfterReversals(
@@ -31,7 +31,8 @@ func RefundAfterReversals(
 //
 // Use it for a payment from PostTo, or for a purchase with one leg per instalment. An account returns the money that it
 // kept before the money that it passed on, so a merchant's fee is reversed last. The engine refuses a refund that
-// exceeds what is left of the payment. The arguments are those of RefundAfterReversals.
+// exceeds what is left of the payment. The arguments are those of RefundAfterReversals. If refundedBefore is nil or
+// zero, the refund continues after the earlier refunds that chain shows, so read the chain for each refund.
 func RefundBackwards(
 	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, earlierAttempt []*StoredTransfer,
 ) ([]Transfer, error) {
@@ -92,6 +93,8 @@ func buildRefund(
 		moved[index], remaining[index] = leg.Moved.units(), leg.Moved.units()
 		if leg.Reversed != nil {
 			remaining[index] = new(big.Int).Sub(moved[index], leg.Reversed.units())
+		} else if isBackward && before.Sign() == 0 {
+			return nil, invalid("legs", "the legs do not show their earlier refunds, which a backward refund depends on: read the chain again")
 		}
 	}
 	original := traceFlow(legs, moved, moved)
@@ -99,15 +102,9 @@ func buildRefund(
 	if refund.Sign() == 0 || refund.Cmp(rest) > 0 {
 		return nil, invalid("amount", "amount must be above zero and at most %v; got %v", Money{rest, scale}, Money{refund, scale})
 	}
-	parts, fits := original.distribute(new(big.Int).Add(before, refund), isBackward), true
-	for index, earlierTotal := range original.distribute(before, isBackward) {
-		parts[index].Sub(parts[index], earlierTotal)
-		fits = fits && parts[index].Cmp(remaining[index]) <= 0
-	}
-	if !fits {
-		if remainingParts := original.divideRemaining(remaining, refund, rest, sent, isBackward); remainingParts != nil {
-			parts = remainingParts
-		}
+	parts := original.repeatAttempt(refund, sent)
+	if parts == nil {
+		parts = original.divideRefund(remaining, refund, before, sent != nil, isBackward)
 	}
 	for index := len(legs) - 1; index >= 0; index-- { // An account gets its fee back before it returns the sale.
 		leg, part := legs[index], parts[index]
@@ -247,25 +244,52 @@ func (f flow) distribute(refund *big.Int, isBackward bool) (shares []*big.Int) {
 	return shares
 }
 
-// divideRemaining returns each leg's part of a refund that follows the remaining amounts, or nil if the engine must
-// reject the refund.
-func (f flow) divideRemaining(remaining []*big.Int, refund, refundable *big.Int, sent map[ID]*big.Int, isBackward bool) []*big.Int {
-	if len(sent) > 0 {
-		parts := make([]*big.Int, len(f.legs))
-		for index, leg := range f.legs {
-			if parts[index] = sent[leg.ID]; parts[index] == nil {
-				parts[index] = new(big.Int)
-			}
+// repeatAttempt returns each leg's part in an earlier attempt, or nil if no attempt was for this amount.
+func (f flow) repeatAttempt(refund *big.Int, sent map[ID]*big.Int) []*big.Int {
+	parts := make([]*big.Int, len(f.legs))
+	for index, leg := range f.legs {
+		if parts[index] = sent[leg.ID]; parts[index] == nil {
+			parts[index] = new(big.Int)
 		}
-		if sum(traceFlow(f.legs, parts, parts).fromOutside).Cmp(refund) != 0 {
-			return nil
-		}
-		return parts
 	}
-	remainingFlow := traceFlow(f.legs, remaining, f.fromOutside)
-	total := sum(remainingFlow.fromOutside)
-	if isFirstAttempt := sent != nil || total.Cmp(refundable) == 0; !isFirstAttempt || refund.Cmp(total) > 0 {
+	if sum(traceFlow(f.legs, parts, parts).fromOutside).Cmp(refund) != 0 {
 		return nil
 	}
-	return remainingFlow.distribute(refund, isBackward)
+	return parts
+}
+
+// divideRefund returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them.
+func (f flow) divideRefund(remaining []*big.Int, refund, before *big.Int, isFirstAttempt, isBackward bool) []*big.Int {
+	remainingFlow := traceFlow(f.legs, remaining, f.fromOutside)
+	refundable := sum(remainingFlow.fromOutside)
+	refunded := new(big.Int).Sub(sum(f.fromOutside), refundable)
+	mayFollowRemaining := (isFirstAttempt || refunded.Cmp(before) == 0) && refund.Cmp(refundable) <= 0
+	if mayFollowRemaining && (before.Sign() == 0 || before.Cmp(refunded) == 0) {
+		if isBackward {
+			return remainingFlow.distribute(refund, isBackward)
+		}
+		wereInProportion := true
+		for index, part := range f.distributeFurther(refunded, refundable, isBackward) {
+			wereInProportion = wereInProportion && part.Cmp(remaining[index]) == 0
+		}
+		if wereInProportion {
+			before = refunded
+		}
+	}
+	parts := f.distributeFurther(before, refund, isBackward)
+	for index, part := range parts {
+		if mayFollowRemaining && part.Cmp(remaining[index]) > 0 {
+			return remainingFlow.distribute(refund, isBackward)
+		}
+	}
+	return parts
+}
+
+// distributeFurther returns how much of each leg a refund reverses after earlier refunds with the sum before.
+func (f flow) distributeFurther(before, refund *big.Int, isBackward bool) []*big.Int {
+	parts := f.distribute(new(big.Int).Add(before, refund), isBackward)
+	for index, earlierTotal := range f.distribute(before, isBackward) {
+		parts[index].Sub(parts[index], earlierTotal)
+	}
+	return parts
 }

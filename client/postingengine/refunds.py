@@ -17,12 +17,15 @@ count as money from outside.
 No leg's refund shrinks as the total refund grows. The legs of a later refund are therefore the differences between two
 totals, and partial refunds that add up to the whole order reverse every leg exactly.
 
-A leg that was also reversed on its own may have too little left for its share. The refund then follows the legs'
-remaining amounts instead. The refund itself changes those amounts, so a retry must not compute its legs from them:
+If the caller does not state the earlier total, it is read from the legs' reversed amounts. A leg that was also reversed
+on its own may have too little left for its share, and the refund then follows the legs' remaining amounts. The refund
+itself changes those amounts, so a retry must not compute its legs from them:
 
 1. If the caller passes the stored legs of an earlier attempt, they are repeated.
 2. If the caller has not looked the attempt up, the remaining amounts count only while they match `refunded_before`.
-   After the refund they no longer match, so the retry has the original proportions, which the engine cannot post.
+   After the refund they no longer match, so the retry has the legs that `refunded_before` gives.
+3. A backward refund with neither argument follows the remaining amounts, because the legs of a first refund would
+   charge the wrong account. Its retry may then have other legs, which the engine reports as a conflict.
 """
 
 import uuid
@@ -60,8 +63,8 @@ def refund_in_proportion(
     once, another refund under this id is a conflict if both share a group or `unique_ids` is set, and `chain(id)` finds
     the refund.
 
-    Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
-    `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
+    Pass `earlier_attempt`, or the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences
+    do not add up. `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
 
     If earlier reversals have left a stored leg too little for its share, the refund is in proportion to the remaining
     amounts. For this case, call `chain(id)` after you read `legs`, and pass its result as `earlier_attempt`, or an
@@ -78,7 +81,7 @@ def refund_backwards(
     amount: Amount,
     *,
     id: Id,
-    refunded_before: Amount = 0,
+    refunded_before: Amount | None = None,
     scale: int | None = None,
     earlier_attempt: Sequence[StoredTransfer] | None = None,
 ) -> list[Transfer]:
@@ -88,8 +91,9 @@ def refund_backwards(
     full before the part that precedes it. An account returns the money that it kept before the money that it passed on,
     so a merchant's fee is reversed last. The engine refuses a refund that exceeds what is left of the payment.
 
-    The arguments and the errors are those of `refund_in_proportion`. For a further refund of the same chain, pass
-    `refunded_before` or `earlier_attempt`.
+    The arguments and the errors are those of `refund_in_proportion`. The refund continues after the earlier refunds
+    that `legs` show, so read them with `chain` for each refund, or pass `refunded_before`. A retry that reads the legs
+    again is replayed if you pass `earlier_attempt` or `refunded_before`. Otherwise it may get a conflict.
     """
     return _build_refund(legs, amount, id, refunded_before, scale, earlier_attempt, is_backward=True)
 
@@ -98,7 +102,7 @@ def _build_refund(
     legs: Sequence[Transfer | StoredTransfer],
     amount: Amount,
     id: Id,
-    refunded_before: Amount,
+    refunded_before: Amount | None,
     scale: int | None,
     earlier_attempt: Sequence[StoredTransfer] | None,
     *,
@@ -112,7 +116,10 @@ def _build_refund(
     if len({as_id(original.id) for original, _ in originals}) < len(originals):
         raise invalid("legs must not contain a transfer twice", "legs")
     originals = _sort_by_money_flow(originals)
-    before, refund = to_minor_units(refunded_before, scale), to_minor_units(amount, scale)
+    before, refund = (
+        to_minor_units(0 if refunded_before is None else refunded_before, scale),
+        to_minor_units(amount, scale),
+    )
     transfers, moved = [original for original, _ in originals], [units for _, units in originals]
     flow = _Flow(transfers, moved, moved)
     refundable = max(flow.total - before, 0)
@@ -120,16 +127,17 @@ def _build_refund(
         limit = f"{refundable} minor units" if scale is None else whole_units(refundable, scale)
         value = refund if scale is None else whole_units(refund, scale)
         raise invalid(f"amount must be above zero and at most {limit}; got {value}", "amount")
-    parts = [
-        new - old
-        for new, old in zip(
-            flow.distribute(before + refund, is_backward), flow.distribute(before, is_backward), strict=True
-        )
-    ]
-    reversed_by_id = {as_id(leg.transfer.id): leg.reversed or 0 for leg in legs if isinstance(leg, StoredTransfer)}
-    remaining = [units - reversed_by_id.get(as_id(original.id), 0) for original, units in originals]
-    if any(part > units for part, units in zip(parts, remaining, strict=True)):
-        parts = _divide_remaining(flow, remaining, refund, before, earlier_attempt, is_backward) or parts
+    reversed_by_id = {as_id(leg.transfer.id): leg.reversed for leg in legs if isinstance(leg, StoredTransfer)}
+    if is_backward and not before:
+        default = None if refunded_before is None else 0
+        if any(reversed_by_id.get(as_id(leg.id), default) is None for leg in transfers):
+            problem = "the legs do not show their earlier refunds, which a backward refund depends on"
+            raise invalid(f"{problem}: read them with `chain`, or pass refunded_before", "legs")
+    remaining = [units - (reversed_by_id.get(as_id(original.id)) or 0) for original, units in originals]
+    is_first_attempt = earlier_attempt is not None or (is_backward and refunded_before is None)
+    parts = _repeat_attempt(flow, refund, earlier_attempt or ()) or _divide_refund(
+        flow, remaining, refund, before, is_first_attempt=is_first_attempt, is_backward=is_backward
+    )
     reversals = [
         replace(
             original.reverse(part, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
@@ -256,20 +264,30 @@ class _Flow:
         return shares
 
 
-def _divide_remaining(
-    flow: _Flow,
-    remaining: Sequence[int],
-    refund: int,
-    before: int,
-    earlier_attempt: Sequence[StoredTransfer] | None,
-    is_backward: bool,
-) -> list[int] | None:
-    """Return each leg's part of a refund that follows the remaining amounts, or None if the engine must reject it."""
-    if earlier_attempt:
-        sent = {as_id(leg.transfer.followed): int(leg.transfer.amount) for leg in earlier_attempt}
-        parts = [sent.get(as_id(leg.id), 0) for leg in flow.legs]
-        return parts if _Flow(flow.legs, parts, parts).total == refund else None
+def _repeat_attempt(flow: _Flow, refund: int, earlier_attempt: Sequence[StoredTransfer]) -> list[int] | None:
+    """Return each leg's part in an earlier attempt, or None if no attempt was for this amount."""
+    sent = {as_id(leg.transfer.followed): int(leg.transfer.amount) for leg in earlier_attempt}
+    parts = [sent.get(as_id(leg.id), 0) for leg in flow.legs]
+    return parts if _Flow(flow.legs, parts, parts).total == refund else None
+
+
+def _divide_refund(
+    flow: _Flow, remaining: Sequence[int], refund: int, before: int, *, is_first_attempt: bool, is_backward: bool
+) -> list[int]:
+    """Return each leg's part of a refund. If too little remains, the parts are such that the engine refuses them."""
     remaining_flow = _Flow(flow.legs, remaining, flow.from_outside)
-    is_first_attempt = earlier_attempt is not None or remaining_flow.total == flow.total - before
-    fits = refund <= remaining_flow.total
-    return remaining_flow.distribute(refund, is_backward) if is_first_attempt and fits else None
+    refunded = flow.total - remaining_flow.total
+    may_follow_remaining = (is_first_attempt or refunded == before) and refund <= remaining_flow.total
+    if may_follow_remaining and before in (0, refunded):
+        if is_backward:
+            return remaining_flow.distribute(refund, is_backward)
+        if _subtract(flow.distribute(flow.total, is_backward), flow.distribute(refunded, is_backward)) == remaining:
+            before = refunded  # All earlier reversals were in proportion.
+    parts = _subtract(flow.distribute(before + refund, is_backward), flow.distribute(before, is_backward))
+    if may_follow_remaining and min(_subtract(remaining, parts)) < 0:
+        return remaining_flow.distribute(refund, is_backward)
+    return parts
+
+
+def _subtract(amounts: Sequence[int], parts: Sequence[int]) -> list[int]:
+    return [amount - part for amount, part in zip(amounts, parts, strict=True)]

@@ -11,7 +11,7 @@ import { following, type Transfer } from "./transfers.js";
 export interface Refund {
   /** The id of this refund, which its first reversal gets. The other ids derive from it. Reuse it for every retry. */
   id: string;
-  /** The sum of the chain's earlier refunds. Pass it so that rounding differences do not add up. */
+  /** The sum of the chain's earlier refunds. Pass it or `earlierAttempt`, so that rounding differences do not add up. */
   refundedBefore?: bigint;
   /**
    * The result of `client.chain(id)`, read after the refunded chain, or an empty array if the id is unused. Pass it if a
@@ -63,7 +63,10 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
  *
  * Use it for a payment from `postTo`, or for a purchase with one leg per instalment. An account returns the money that it
  * kept before the money that it passed on, so a merchant's fee is reversed last. The engine refuses a refund that exceeds
- * what is left of the payment. For a further refund of the same chain, pass `refundedBefore` or `earlierAttempt`.
+ * what is left of the payment.
+ *
+ * The refund continues after the earlier refunds that `chain` shows, so read it for each refund, or pass `refundedBefore`.
+ * A retry that reads it again is replayed if you pass `earlierAttempt` or `refundedBefore`. Otherwise it may get a conflict.
  */
 export function refundBackwards(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
   return buildRefund(sortByDestination(chain), amount, options, true);
@@ -86,12 +89,12 @@ function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, i
   if (amount === 0n || amount > refundable) {
     throw new RangeError(`amount must be above zero and at most ${refundable} minor units; got ${amount}`);
   }
-  const earlierTotals = distribute(flow, refundedBefore, isBackward);
-  let parts = distribute(flow, refundedBefore + amount, isBackward).map((total, index) => total - earlierTotals[index]!);
-  const remaining = legs.map(({ moved, reversed = 0n }) => moved - reversed);
-  if (parts.some((part, index) => part > remaining[index]!)) {
-    parts = divideRemaining(flow, remaining, amount, refundable, earlierAttempt, isBackward) ?? parts;
+  if (isBackward && refundedBefore === 0n && legs.some(({ reversed }) => reversed === undefined)) {
+    throw new TypeError("the legs do not show their earlier refunds, which a backward refund depends on: read the chain again");
   }
+  const remaining = legs.map(({ moved, reversed = 0n }) => moved - reversed);
+  const isFirstAttempt = earlierAttempt !== undefined || (isBackward && options.refundedBefore === undefined);
+  const parts = repeatAttempt(flow, amount, earlierAttempt ?? []) ?? divideRefund(flow, remaining, amount, refundedBefore, isFirstAttempt, isBackward);
   const reversals = legs.map((leg, index) => {
     // If there is a reference text, the stored `reference` is only its digest.
     const reference = leg.referenceText ? { referenceText: leg.referenceText } : leg.reference ? { reference: leg.reference } : {};
@@ -142,23 +145,37 @@ function sortByMoneyFlow(legs: readonly Found[]): Found[] {
   return [...order].map((index) => legs[index]!);
 }
 
-/** Returns each leg's part of a refund that follows the remaining amounts, or undefined if the engine must reject it. */
-function divideRemaining(
+/** Returns each leg's part in an earlier attempt, or undefined if no attempt was for this amount. */
+function repeatAttempt(flow: Flow, refund: bigint, earlierAttempt: readonly Found[]): bigint[] | undefined {
+  const sent = new Map(earlierAttempt.map(({ followed, requestedAmount }) => [followed, requestedAmount]));
+  const parts = flow.legs.map(({ id }) => sent.get(id) ?? 0n);
+  return traceFlow(flow.legs, parts).total === refund ? parts : undefined;
+}
+
+/** Returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them. */
+function divideRefund(
   flow: Flow,
   remaining: readonly bigint[],
   refund: bigint,
-  refundable: bigint,
-  earlierAttempt: readonly Found[] | undefined,
+  before: bigint,
+  isFirstAttempt: boolean,
   isBackward: boolean,
-): bigint[] | undefined {
-  if (earlierAttempt?.length) {
-    const sent = new Map(earlierAttempt.map(({ followed, requestedAmount }) => [followed, requestedAmount]));
-    const parts = flow.legs.map(({ id }) => sent.get(id) ?? 0n);
-    return traceFlow(flow.legs, parts).total === refund ? parts : undefined;
-  }
+): bigint[] {
+  const partsBetween = (from: bigint, to: bigint): bigint[] => {
+    const earlierTotals = distribute(flow, from, isBackward);
+    return distribute(flow, to, isBackward).map((total, index) => total - earlierTotals[index]!);
+  };
   const remainingFlow = traceFlow(flow.legs, remaining, flow.fromOutside);
-  const isFirstAttempt = earlierAttempt !== undefined || remainingFlow.total === refundable;
-  return isFirstAttempt && refund <= remainingFlow.total ? distribute(remainingFlow, refund, isBackward) : undefined;
+  const refunded = flow.total - remainingFlow.total;
+  const mayFollowRemaining = (isFirstAttempt || refunded === before) && refund <= remainingFlow.total;
+  if (mayFollowRemaining && (before === 0n || before === refunded)) {
+    if (isBackward) return distribute(remainingFlow, refund, isBackward);
+    const wereInProportion = partsBetween(refunded, flow.total).every((part, index) => part === remaining[index]);
+    if (wereInProportion) return partsBetween(refunded, refunded + refund);
+  }
+  const parts = partsBetween(before, before + refund);
+  const exceedsRemaining = parts.some((part, index) => part > remaining[index]!);
+  return mayFollowRemaining && exceedsRemaining ? distribute(remainingFlow, refund, isBackward) : parts;
 }
 
 /** Traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside. */

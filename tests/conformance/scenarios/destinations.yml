@@ -60,6 +60,21 @@
     - {refund: {<<: *refund, amount: 4.00}, expect: {results: [{moved: 0.60}, {moved: 4.00}]}, retry: true}
     - balances: {$promo: -3.00, $empty: -4.00, $shop: 0.00, $fees: 0.00}
 
+- name: partial refunds end like one refund of their sum
+  cases:
+    - {backwards: true, amount: 1.00, left: 0.00, passed: 7.00, buyer: 13.00}
+    - {backwards: true, amount: 0.40, left: 0.00, passed: 8.80, buyer: 11.20}
+    - {backwards: false, amount: 0.04, left: 0.99, passed: 8.89, buyer: 10.12}
+  steps:
+    - *debts
+    - chain: {transfers: [[$sale, $alice, $shop, 10.00], [$new, $shop, $fees, 9.00]]}
+    - refund: &part {id: $first, leg: $sale, amount: $amount, refunded_before: "0", backwards: $backwards, finds_attempt: true}
+      cause: POSTED
+    - {refund: {<<: *part, id: $second}, cause: POSTED, retry: true}
+    - {refund: {<<: *part, id: $third}, cause: POSTED}
+    - {refund: *part, cause: POSTED, replayed: true}
+    - balances: {$shop: $left, $fees: $passed, $alice: $buyer}
+
 - name: a payment to several destinations can have keyed legs
   with_key: [pay]
   steps:

@@ -1,13 +1,25 @@
-"""Tests that proportional refunds follow the money of a chain, and never reverse more than a leg moved."""
+"""Tests that refunds follow the money of a chain, and never reverse more than a leg moved."""
 
 import itertools
 import random
 from collections import Counter
+from collections.abc import Callable
 from decimal import Decimal
 
 import pytest
 
-from postingengine import Flag, InvalidItem, Kind, Transfer, refund_in_proportion
+from postingengine import (
+    ChainState,
+    Flag,
+    InvalidItem,
+    Kind,
+    Outcome,
+    ReservationState,
+    StoredTransfer,
+    Transfer,
+    refund_backwards,
+    refund_in_proportion,
+)
 
 BUYER, ESCROW, ANN, BEN, FEES = range(1, 6)
 ORDER = [
@@ -89,6 +101,55 @@ def test_partial_refunds_keep_escrow_at_zero_and_together_reverse_every_leg_exac
             assert (balances[BUYER] + balances[9], balances[ESCROW]) == (amount, 0)
             refunded += amount
         assert reversed_amounts == {leg.id: leg.amount for leg in legs}
+
+
+def store(leg: Transfer, reversed_amount: int | None = 0) -> StoredTransfer:
+    state = (ChainState.POSTED, ReservationState.NONE)
+    return StoredTransfer(leg, int(leg.amount), Outcome.POSTED, 1, 0, 0, 0, *state, reversed_amount)
+
+
+def sum_reversals(reversals: list[Transfer]) -> Counter[object]:
+    return Counter({reversal.followed: int(reversal.amount) for reversal in reversals})
+
+
+@pytest.mark.parametrize(
+    ("build", "options"),
+    [
+        (refund_backwards, {}),
+        (refund_backwards, {"earlier_attempt": []}),
+        (refund_in_proportion, {"earlier_attempt": []}),
+    ],
+)
+def test_any_sequence_of_partial_refunds_ends_like_one_refund_of_their_sum(
+    build: Callable[..., list[Transfer]], options: dict[str, object]
+) -> None:
+    rng = random.Random(7)
+    for _ in range(150):
+        # A random graph has accounts that keep a part, that add money of their own, and that form cycles.
+        legs = [
+            Transfer(*rng.sample(range(1, 6), 2), rng.randint(1, 30), 1, id=id) for id in range(11, rng.randint(12, 17))
+        ]
+        reversed_amounts, refunded = Counter[object](), 0
+        while unrefunded := sum(int(leg.amount) - reversed_amounts[leg.id] for leg in legs):
+            amount = rng.randint(1, min(9, unrefunded))
+            try:
+                expected = sum_reversals(build(legs, refunded + amount, id=99, refunded_before=0))
+            except InvalidItem:  # The amount exceeds the money that entered the chain.
+                amount = 1
+                expected = sum_reversals(build(legs, refunded + amount, id=99, refunded_before=0))
+            reversals = build([store(leg, reversed_amounts[leg.id]) for leg in legs], amount, id=99, **options)
+            reversed_amounts += sum_reversals(reversals)
+            refunded += amount
+            assert reversed_amounts == expected
+            stored = [store(leg, reversed_amounts[leg.id]) for leg in legs]
+            assert build(stored, amount, id=99, earlier_attempt=list(map(store, reversals))) == reversals
+
+
+@pytest.mark.parametrize("legs", [ORDER, [store(leg, None) for leg in ORDER]])
+def test_a_backward_refund_must_know_the_earlier_refunds(legs: list[Transfer]) -> None:
+    with pytest.raises(InvalidItem, match="earlier refunds"):
+        refund_backwards(legs, 10, id=99, earlier_attempt=[])
+    assert sum_reversals(refund_backwards(legs, 10, id=99, refunded_before=40)) == {11: 10, 12: 10}
 
 
 @pytest.mark.parametrize(("amount", "refunded_before"), [(0, 0), (101, 0), (41, 60)])

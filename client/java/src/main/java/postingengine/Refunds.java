@@ -48,7 +48,7 @@ public final class Refunds {
   }
 
   /**
-   * Returns the reversals that refund an amount of a chain whose legs may have been reversed one by one.
+   * Returns the reversals that refund an amount of a chain with earlier refunds or reversals. {@code refundedBefore} may be zero.
    *
    * @param earlierAttempt the result of {@link PostingClient#getChain} for {@code id}, read after {@code chain}. It is
    *     empty if the id is unused, and null if the id was not looked up.
@@ -64,6 +64,9 @@ public final class Refunds {
    * <p>Use it for a payment from {@link PostingClient#postTo}, or for a purchase with one leg per instalment. An account
    * returns the money that it kept before the money that it passed on, so a merchant's fee is reversed last. The engine
    * refuses a refund that exceeds what is left of the payment. The arguments are those of {@code inProportion}.
+   *
+   * <p>If {@code refundedBefore} is zero, the refund continues after the earlier refunds that {@code chain} shows, so read
+   * the chain for each refund. A retry that reads it again may get a conflict if {@code earlierAttempt} is null.
    */
   public static List<Transfer> backwards(UUID id, List<StoredTransfer> chain, BigDecimal amount,
       BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt) {
@@ -92,13 +95,14 @@ public final class Refunds {
     if (refund.signum() == 0 || refund.compareTo(rest) > 0) {
       throw Fields.invalid("amount", "must be above zero and at most " + new BigDecimal(rest, scale), amount);
     }
-    List<BigInteger> parts =
-        subtract(flow.distribute(before.add(refund), isBackward), flow.distribute(before, isBackward));
+    if (isBackward && before.signum() == 0 && legs.stream().anyMatch(leg -> leg.reversed() == null)) {
+      throw Fields.invalid("legs", "must show their earlier refunds for a backward refund: read the chain again", originals);
+    }
     List<BigInteger> remaining = subtract(moved,
         legs.stream().map(leg -> leg.reversed() == null ? BigInteger.ZERO : leg.reversed().unscaledValue()).toList());
-    if (subtract(remaining, parts).stream().anyMatch(left -> left.signum() < 0)) {
-      parts = divideRemaining(flow, remaining, refund, rest, earlierAttempt, isBackward).orElse(parts);
-    }
+    boolean isFirstAttempt = earlierAttempt != null || isBackward && before.signum() == 0;
+    List<BigInteger> parts = repeatAttempt(flow, refund, earlierAttempt == null ? List.of() : earlierAttempt)
+        .orElseGet(() -> divideRefund(flow, remaining, refund, before, isFirstAttempt, isBackward));
     List<Transfer> reversals = new ArrayList<>();
     for (int index = legs.size() - 1; index >= 0; index--) { // An account gets its fee back before it returns the sale.
       Transfer original = originals.get(index);
@@ -179,20 +183,33 @@ public final class Refunds {
     return order.stream().map(legs::get).toList();
   }
 
-  /** Returns each leg's part of a refund that follows the remaining amounts, or none if the engine must reject it. */
-  private static Optional<List<BigInteger>> divideRemaining(Flow flow, List<BigInteger> remaining, BigInteger refund,
-      BigInteger refundable, List<StoredTransfer> earlierAttempt, boolean isBackward) {
-    if (earlierAttempt != null && !earlierAttempt.isEmpty()) {
-      Map<UUID, BigInteger> sent = new HashMap<>();
-      earlierAttempt.stream().map(StoredTransfer::transfer).forEach(leg -> leg.original()
-          .ifPresent(original -> sent.put(original, leg.amount().orElse(BigDecimal.ZERO).unscaledValue())));
-      List<BigInteger> parts = flow.legs().stream().map(leg -> sent.getOrDefault(leg.id(), BigInteger.ZERO)).toList();
-      return Flow.trace(flow.legs(), parts, parts).total().equals(refund) ? Optional.of(parts) : Optional.empty();
-    }
+  /** Returns each leg's part in an earlier attempt, or none if no attempt was for this amount. */
+  private static Optional<List<BigInteger>> repeatAttempt(Flow flow, BigInteger refund, List<StoredTransfer> earlierAttempt) {
+    Map<UUID, BigInteger> sent = new HashMap<>();
+    earlierAttempt.stream().map(StoredTransfer::transfer).forEach(leg -> leg.original()
+        .ifPresent(original -> sent.put(original, leg.amount().orElse(BigDecimal.ZERO).unscaledValue())));
+    List<BigInteger> parts = flow.legs().stream().map(leg -> sent.getOrDefault(leg.id(), BigInteger.ZERO)).toList();
+    return Flow.trace(flow.legs(), parts, parts).total().equals(refund) ? Optional.of(parts) : Optional.empty();
+  }
+
+  /** Returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them. */
+  private static List<BigInteger> divideRefund(Flow flow, List<BigInteger> remaining, BigInteger refund,
+      BigInteger before, boolean isFirstAttempt, boolean isBackward) {
     Flow remainingFlow = Flow.trace(flow.legs(), remaining, flow.fromOutside());
-    boolean isFirstAttempt = earlierAttempt != null || remainingFlow.total().equals(refundable);
-    boolean fits = refund.compareTo(remainingFlow.total()) <= 0;
-    return isFirstAttempt && fits ? Optional.of(remainingFlow.distribute(refund, isBackward)) : Optional.empty();
+    BigInteger refunded = flow.total().subtract(remainingFlow.total());
+    boolean mayFollowRemaining = (isFirstAttempt || refunded.equals(before)) && refund.compareTo(remainingFlow.total()) <= 0;
+    if (mayFollowRemaining && (before.signum() == 0 || before.equals(refunded))) {
+      if (isBackward) {
+        return remainingFlow.distribute(refund, isBackward);
+      }
+      boolean wereInProportion = flow.distributeFurther(refunded, remainingFlow.total(), isBackward).equals(remaining);
+      if (wereInProportion) {
+        return flow.distributeFurther(refunded, refund, isBackward);
+      }
+    }
+    List<BigInteger> parts = flow.distributeFurther(before, refund, isBackward);
+    boolean exceedsRemaining = subtract(remaining, parts).stream().anyMatch(left -> left.signum() < 0);
+    return mayFollowRemaining && exceedsRemaining ? remainingFlow.distribute(refund, isBackward) : parts;
   }
 
   private static List<BigInteger> subtract(List<BigInteger> amounts, List<BigInteger> parts) {
@@ -236,6 +253,11 @@ public final class Refunds {
         shares.add(share);
       }
       return shares;
+    }
+
+    /** Returns how much of each leg a refund reverses after earlier refunds with the sum {@code before}. */
+    List<BigInteger> distributeFurther(BigInteger before, BigInteger refund, boolean isBackward) {
+      return subtract(distribute(before.add(refund), isBackward), distribute(before, isBackward));
     }
   }
 
