@@ -19,7 +19,6 @@ from apps.gateway.decoding import JSON_MEDIA_TYPE, decode_query, read_body
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import DependentTransfer, Input
 from apps.gateway.monitoring import OTHER_OPERATION, GatewayMetrics, Readiness
-from apps.gateway.null_fields import reject_nulls
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
@@ -92,7 +91,7 @@ class Gateway:
         """Build the routes. `host_names` are accepted in the Host header of a gateway that requires no tokens."""
         self.stopping = asyncio.Event()
         """Set this event to end all event streams before a shutdown."""
-        self._sessions, self._readiness, self._rejects_nulls = sessions, readiness, rejects_nulls
+        self._sessions, self._readiness = sessions, readiness
         self._guard = None if sessions.needs_tokens else BrowserGuard(host_names)
         self._metrics = GatewayMetrics(sessions.__len__)
         document = build_document(OPERATIONS, needs_tokens=sessions.needs_tokens)
@@ -133,7 +132,7 @@ class Gateway:
                 raise _no_such_operation(request, methods)
             if isinstance(target, Operation):
                 session = await self._acquire_session(request, target)
-                output = await _run_handler(target, session, request, self._rejects_nulls)
+                output = await _run_handler(target, session, request)
                 reply = output if target.is_stream else _json_reply(target.status, JSON_MEDIA_TYPE, output)
             else:
                 reply = await target(request)
@@ -230,11 +229,9 @@ def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> Pr
     return ProblemError(problem, {"Allow": allowed})
 
 
-async def _run_handler(operation: Operation, session: Session, request: IncomingRequest, rejects_nulls: bool) -> Any:
+async def _run_handler(operation: Operation, session: Session, request: IncomingRequest) -> Any:
     """Return the output of an operation. Raises `ProblemError`, which describes a failure in the request's terms."""
     call, fields = Call(session, request, _path_id(request)), await _input(request, operation)
-    if rejects_nulls:
-        reject_nulls(fields)
     try:
         return await operation.handler(call, fields)
     except Fault as fault:

@@ -32,6 +32,11 @@ _RAW_MEMBERS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _RAW_ITEMS: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _CHOICE_ERROR: Final = "Invalid enum value "
 _AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max", "share", "refunded_before")
+_NULL_ADVICE: Final = {
+    ("amount",): 'send an amount, or "all" for the whole remaining amount of a commit or reversal',
+    ("_block", "_max"): "send a value or leave the field out. To remove the setting, name it in an update's `remove`",
+}
+"""What to send in place of null, by the ending of the field's name."""
 
 
 async def read_body(request: IncomingRequest, body_type: type[InputType]) -> InputType:
@@ -149,6 +154,13 @@ def _explain(error: msgspec.ValidationError, input_type: type[msgspec.Struct]) -
         return invalid_field(field, "is not a field of this request: see /docs", "FIELD_UNKNOWN")
     if not path:
         return request_error(400, "JSON_INVALID", f"the body must be a JSON object: {message}")
+    return _explain_value(path, message, input_type)
+
+
+def _explain_value(path: str, message: str, input_type: type[msgspec.Struct]) -> ProblemError:
+    if message.endswith("got `null`"):
+        advice = next((text for endings, text in _NULL_ADVICE.items() if path.endswith(endings)), None)
+        return invalid_field(path, f"must not be null: {advice or 'send a value, or leave an optional field out'}")
     if path.endswith(_AMOUNT_FIELD_ENDINGS) and message.endswith(("got `int`", "got `float`")):
         return invalid_field(path, 'must be a string such as "12.50", because JSON parsers round numbers')
     if path.endswith("_block") and message.endswith("length >= 1"):

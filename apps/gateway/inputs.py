@@ -60,13 +60,13 @@ class Input(Struct, forbid_unknown_fields=True):
 
 
 class LimitsInput(Input):
-    """Velocity limits for one side of an account. An omitted limit stays as it is, and null removes the limit."""
+    """Velocity limits for one side of an account. An omitted limit stays as it is."""
 
-    payment_max: Amount | UnsetType | None = UNSET
-    """Largest amount of one transfer or one leg of a chain."""
-    day_max: Amount | UnsetType | None = UNSET
+    payment_max: Amount | UnsetType = UNSET
+    """Largest amount of one transfer, or of all legs of one chain together."""
+    day_max: Amount | UnsetType = UNSET
     """Largest total per day."""
-    month_max: Amount | UnsetType | None = UNSET
+    month_max: Amount | UnsetType = UNSET
     """Largest total per month."""
 
 
@@ -101,7 +101,7 @@ class NewAccount(Input, kw_only=True):
     """The reason to block debits. Commits of earlier holds and transfers with `force` pass a block."""
     credit_block: BlockReason | None = None
     """The reason to block credits."""
-    balance_max: Amount | None = None
+    balance_max: Amount | UnsetType = UNSET
     """The maximum balance, including incoming holds. Only a transfer with `force` can exceed it."""
     owner: Owner | None = None
     """The permanent owner, to which roles can be limited: ASCII letters, digits and the signs `._:/@-`."""
@@ -141,14 +141,14 @@ class NewAccountUpdate(Input, kw_only=True):
     """New velocity limits on money entering the account."""
     limits_time_zone: Text | None = None
     """The new zone in which the velocity limits count days."""
-    debit_block: BlockReason | UnsetType | None = UNSET
-    """A reason blocks debits, and null lifts the block. If omitted, the block stays as it is."""
-    credit_block: BlockReason | UnsetType | None = UNSET
-    """A reason blocks credits, and null lifts the block. If omitted, the block stays as it is."""
-    balance_max: Amount | UnsetType | None = UNSET
-    """The new maximum balance, or null to remove it. If omitted, it stays as it is."""
+    debit_block: BlockReason | UnsetType = UNSET
+    """The reason to block debits. To lift the block, use `remove`."""
+    credit_block: BlockReason | UnsetType = UNSET
+    """The reason to block credits. To lift the block, use `remove`."""
+    balance_max: Amount | UnsetType = UNSET
+    """The new maximum balance."""
     remove: Annotated[list[RemovableSetting], Meta(max_length=len(get_args(RemovableSetting)))] | None = None
-    """The blocks to lift and the limits to remove. Prefer this field to null, which a gateway may reject."""
+    """The blocks to lift and the limits to remove."""
     limit: BalanceLimit | None = None
     """A balance limit to add permanently. The update is refused if the account already exceeds it."""
     owner: Owner | None = None
@@ -163,7 +163,7 @@ class TransferChange(Input, kw_only=True):
 
     id: Id | None = None
     """The id of this change. Required unless the `Idempotency-Key` header is sent."""
-    expected_version: Unsigned32 | None = None
+    expected_version: Unsigned32 | UnsetType = UNSET
     """The `annotations_version` that you read. The change is refused if the transfer has changed since."""
 
 
@@ -267,7 +267,7 @@ class ConditionalDependent(DependentTransfer, kw_only=True):
 class NewCommit(ConditionalDependent, kw_only=True):
     """A request to move all or part of the money that a hold reserves."""
 
-    amount: AmountOrAll | UnsetType | None = UNSET
+    amount: AmountOrAll | UnsetType = UNSET
     """The amount to move. The default is `all`, which is everything that is still reserved."""
     keep_rest: bool = False
     """Keep the remaining amount reserved for further commits, instead of releasing it."""
@@ -291,7 +291,7 @@ class NewReversal(ConditionalDependent, kw_only=True):
 
     offered_flags = _REVERSAL_FLAGS
 
-    amount: AmountOrAll | UnsetType | None = UNSET
+    amount: AmountOrAll | UnsetType = UNSET
     """The amount to move back. The default is `all`, which is everything that has not been reversed yet."""
 
 
@@ -302,7 +302,7 @@ class Leg(TransferWithAccounts, kw_only=True):
 
     kind: KindName = "post"
     """The operation. `reserve` creates a hold. A chain cannot contain `adjust`."""
-    amount: AmountOrAll | UnsetType | None = UNSET
+    amount: AmountOrAll | UnsetType = UNSET
     """Required for `post`, `reserve` and `adjust`. For `commit` and `reverse`, the default is `all` that remains."""
     original: Id | None = None
     """For `commit`, `release`, `adjust` and `reverse`: the hold or transfer to which this transfer refers."""
@@ -361,7 +361,7 @@ class NewPaymentRelease(DerivedChainInput, kw_only=True):
 class NewPaymentCommit(NewPaymentRelease, kw_only=True):
     """A request to move all or part of the money that a hold from several accounts reserves."""
 
-    amount: AmountOrAll | UnsetType | None = UNSET
+    amount: AmountOrAll | UnsetType = UNSET
     """The amount to move. The default is `all`, which is the whole hold."""
 
 
@@ -370,7 +370,7 @@ class Destination(Input):
 
     credit: Id
     """The account."""
-    cap: Amount | None = None
+    cap: Amount | UnsetType = UNSET
     """The most that the account receives, whatever its balance is. Without a cap, it receives at most its debt."""
 
 
@@ -425,7 +425,7 @@ class NewRefund(DerivedChainInput, kw_only=True):
     amount: Amount
     """The part to refund of the money that entered the chain."""
     refunded_before: Amount = "0"
-    """The sum of the chain's earlier refunds. Send it so that rounding differences do not add up."""
+    """The sum of the chain's earlier refunds. With 0, the gateway reads it from the ledger."""
     other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []
     """Any leg of each further chain of the same order, such as the split that followed a capture."""
     backwards: bool = False

@@ -45,8 +45,8 @@ An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. Accoun
 `key:KEY~TEXT` and the same KEY are in the same group. A ledger is a code such as `EUR`. An amount \
 is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A query parameter must not be empty.
 
-In a commit or a reversal, a missing or `null` amount means the whole remaining amount. JavaScript writes `NaN` as \
-`null`, so check the amount before you send it.
+In a commit or a reversal, a missing amount means the whole remaining amount. `null` is rejected wherever it could \
+move a whole amount, lift a block or remove a limit.
 
 Every POST outside `/v1/days` and `/v1/books` needs an id that you choose, in the field `id` or in the header \
 `Idempotency-Key`. After a timeout, a lost connection, or the status 429, 500, 503 or 504, resend the same request: it \

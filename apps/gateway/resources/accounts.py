@@ -1,14 +1,14 @@
 """Operations on accounts: creation, updates, balances, statements and search."""
 
+from collections.abc import Collection
 from itertools import filterfalse
 from typing import Any, Final
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
 from apps.gateway.dates import RequestDates
-from apps.gateway.null_fields import convert_removals_to_nulls
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import (
@@ -130,10 +130,10 @@ async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
         description=body.description or "",
         metadata=body.metadata or {},
         name=body.name or "",
-        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", None),
-        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
+        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits"),
+        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits"),
         limits_time_zone=body.limits_time_zone or "",
-        **_parse_controls(body, ledger, None),
+        **_parse_controls(body, ledger),
         owner=body.owner or "",
     )
 
@@ -145,7 +145,7 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
     without the `read` role must send `ledger`, `frozen` and `overdraft_limit`, because they are otherwise looked up.
     """
     id, session = call.choose_id(body.id), call.session
-    convert_removals_to_nulls(body)
+    removed = _check_removals(body)
     try:
         ledger, frozen, overdraft_limit = await _complete_update(call, body)
     except NotAllowed as fault:
@@ -163,10 +163,10 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         name=body.name,
         description=body.description,
         metadata=body.metadata,
-        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", NO_LIMIT),
-        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
+        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", removed),
+        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", removed),
         limits_time_zone=body.limits_time_zone or "",
-        **_parse_controls(body, ledger, NO_LIMIT),
+        **_parse_controls(body, ledger, removed),
         add_balance_limit=_FLAG_BY_LIMIT[body.limit],
         redact=body.redact,
         owner=body.owner or "",
@@ -335,26 +335,39 @@ async def _require_enforced_overdraft(session: Session, update: AccountUpdate) -
         raise invalid_field("overdraft_limit", message)
 
 
-def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str, null: int | None) -> Limits | None:
-    """Convert velocity limits to minor units. `null` is the value that the client expects for a JSON null."""
-    if limits is None:
-        return None
-    return Limits(*(_parse_limit(getattr(limits, name), ledger, f"{field}.{name}", null) for name in Limits._fields))
+def _check_removals(update: inputs.NewAccountUpdate) -> Collection[str]:
+    """Return the settings that an update removes. Raises `ProblemError` if it also gives one of them a value."""
+    for path in update.remove or ():
+        side, _, name = path.rpartition(".")
+        if isinstance(getattr(getattr(update, side) if side else update, name, None), str):
+            raise invalid_field(path, "must not have a value, because `remove` names it: send only one of them")
+    return update.remove or ()
+
+
+def _parse_limits(
+    limits: inputs.LimitsInput | None, ledger: Ledger, side: str, removed: Collection[str] = ()
+) -> Limits | None:
+    """Convert the velocity limits of one side to minor units, or return None if the request names none."""
+    amounts = dict[str, int]()
+    for name in Limits._fields:
+        if f"{side}.{name}" in removed:
+            amounts[name] = NO_LIMIT
+        elif isinstance(text := getattr(limits, name, None), str):
+            amounts[name] = parse_amount(text, ledger, f"{side}.{name}")
+    return Limits(**amounts) if amounts else None
 
 
 def _parse_controls(
-    body: inputs.NewAccount | inputs.NewAccountUpdate, ledger: Ledger, null: int | None
+    body: inputs.NewAccount | inputs.NewAccountUpdate, ledger: Ledger, removed: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Return the controls that a request sets, as arguments for the client. `null` stands for a null amount."""
-    return {
-        setting.name: _parse_limit(text, ledger, setting.name, null) if setting.is_amount else text or ""
-        for setting in CONTROLS
-        if (text := getattr(body, setting.name)) is not UNSET
-    }
-
-
-def _parse_limit(text: str | UnsetType | None, ledger: Ledger, field: str, null: int | None) -> int | None:
-    return None if text is UNSET else null if text is None else parse_amount(text, ledger, field)
+    """Return the controls that a request sets or removes, as arguments for the client."""
+    controls = dict[str, Any]()
+    for setting in CONTROLS:
+        if setting.name in removed:
+            controls[setting.name] = setting.empty
+        elif isinstance(text := getattr(body, setting.name), str):
+            controls[setting.name] = parse_amount(text, ledger, setting.name) if setting.is_amount else text
+    return controls
 
 
 def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:

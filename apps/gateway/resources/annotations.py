@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec import UNSET
+
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, build_problem
@@ -23,7 +25,7 @@ async def annotate_transfer(call: Call, body: inputs.NewAnnotations) -> outputs.
     Annotations are searchable pairs that you can change at any time, even in a closed day. Other pairs stay.
     """
     result = await call.session.client.annotate(
-        call.path_id, body.set, remove=body.remove, id=call.choose_id(body.id), expected_version=body.expected_version
+        call.path_id, body.set, remove=body.remove, id=call.choose_id(body.id), expected_version=_read_version(body)
     )
     return _build_receipt(call, result)
 
@@ -35,9 +37,13 @@ async def redact_transfer(call: Call, body: inputs.TransferChange) -> outputs.An
     and the journal and its backups keep the texts. Redact the transfer's commits, releases and reversals separately.
     """
     result = await call.session.client.redact_transfer(
-        call.path_id, id=call.choose_id(body.id), expected_version=body.expected_version
+        call.path_id, id=call.choose_id(body.id), expected_version=_read_version(body)
     )
     return _build_receipt(call, result)
+
+
+def _read_version(body: inputs.TransferChange) -> int | None:
+    return None if body.expected_version is UNSET else body.expected_version
 
 
 def _build_receipt(call: Call, result: AnnotationResult) -> outputs.AnnotationReceipt:

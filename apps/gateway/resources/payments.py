@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec import UNSET
+
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import invalid_field
@@ -58,7 +60,7 @@ async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.C
     id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
     ledger, destinations = await call.session.ledger_by_code(body.ledger), []
     for index, item in enumerate(body.destinations):
-        cap = None if item.cap is None else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
+        cap = None if item.cap is UNSET else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
         destinations.append(Destination(parse_id(item.credit, f"destinations[{index}].credit"), cap))
     payment = prepare_posting(id, Kind.POST, Parties(debit, debit, ledger), body, body.amount)
     return await _post_legs(call, legs_to_destinations(destinations, payment.to_transfer()), ledger, body)

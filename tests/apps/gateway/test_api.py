@@ -156,8 +156,8 @@ def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
 def test_a_conflict_of_a_new_account_names_the_limit_or_control(books: Books, field, first, second) -> None:
     for number, (stored, sent) in enumerate(((None, first), (first, None), (first, second))):
         account = {"id": books.id(f"wallet-{number}"), "ledger": "EUR"}
-        books.post("/v1/accounts", account | {field: stored})
-        conflict = books.post("/v1/accounts", account | {field: sent}, 409)
+        books.post("/v1/accounts", account | ({field: stored} if stored else {}))
+        conflict = books.post("/v1/accounts", account | ({field: sent} if sent else {}), 409)
         assert conflict["field"] == field
         assert conflict["code"] in ("ID_REUSED_WITH_DIFFERENT_AMOUNT", "ID_REUSED_WITH_DIFFERENT_REFERENCE")
 
@@ -300,7 +300,7 @@ def test_http_chain_is_atomic_but_transfers_in_an_http_batch_have_independent_ou
     chain = {"transfers": [books.payment("c", "1"), books.payment("d", "2", kind="reserve")]}
     assert [books.post("/v1/chains", chain)["replayed"] for _ in range(2)] == [False, True]
     transfers = [
-        books.payment("e", None, kind="commit", original=books.id("d")),
+        books.payment("e", "all", kind="commit", original=books.id("d")),
         books.payment("f", "500"),
         books.payment("top-up", "1", debit=books.id("bank"), credit=books.id("customer")),
         books.payment("g", "1", kind="commit"),
@@ -453,7 +453,7 @@ def test_http_account_with_special_characters_in_its_name_can_be_read_limited_an
     account = books.get(path)
     assert (account["name"], account["balance"]) == (name.removeprefix("name:"), "0")
     update = {"id": books.id("freeze"), "expected_version": account["version"], "frozen": True, "overdraft_limit": "0"}
-    update["debit_limits"] = {"payment_max": None}
+    update["remove"] = ["debit_limits.payment_max"]
     assert [books.post(f"{path}/updates", update)["replayed"] for _ in range(2)] == [False, True]
     assert books.post(f"{path}/updates", update | {"id": books.id("stale")}, 422)["field"] == "expected_version"
     account = books.get(path)
@@ -560,7 +560,7 @@ def test_http_account_events_include_the_account_settings_and_are_ascii_encoded(
     card = {"id": books.id("card"), "ledger": "EUR", "overdraft_limit": "5", "description": "Caf\u00e9"}
     created = books.post("/v1/accounts", card | {"debit_limits": {"day_max": "9", "month_max": "90"}})
     update = {"id": books.id("freeze"), "expected_version": 1, "frozen": True, "overdraft_limit": "7"}
-    books.post(f"/v1/accounts/{card['id']}/updates", update | {"debit_limits": {"day_max": None}})
+    books.post(f"/v1/accounts/{card['id']}/updates", update | {"remove": ["debit_limits.day_max"]})
     query = {"account": card["id"], "from": created["booked_at"], "kind": ["create_account", "update_account"]}
     with books.http.stream("GET", "/v1/events", params=query) as response:
         response.encoding = "ascii"
@@ -610,7 +610,7 @@ def test_a_batch_of_accounts_gives_each_its_own_result_and_is_safe_to_resend(boo
     assert books.balances("new-2") == ("0.00", "0.00")
 
 
-def test_an_update_keeps_omitted_controls_and_null_removes_them(books: Books) -> None:
+def test_an_update_keeps_omitted_controls_and_only_remove_removes_them(books: Books) -> None:
     path = f"/v1/accounts/{books.id('shop')}"
 
     def update(version: int, status: int = 201, **fields: object) -> list[object]:
@@ -621,8 +621,9 @@ def test_an_update_keeps_omitted_controls_and_null_removes_them(books: Books) ->
 
     assert update(1, debit_block="Case 17", balance_max="50") == ["Case 17", "50.00"]
     assert update(2, 400, debit_block="") == update(2, description="Other") == ["Case 17", "50.00"]
-    assert update(3, debit_block=None) == [None, "50.00"]
-    assert update(4, balance_max=None) == [None, None]
+    assert update(3, 400, debit_block=None) == update(3, 400, balance_max=None) == ["Case 17", "50.00"]
+    assert update(3, remove=["debit_block"]) == [None, "50.00"]
+    assert update(4, remove=["balance_max"]) == [None, None]
     assert [revision["changes"] for revision in books.read_all(f"{path}/history", newest_first=True)][:-1] == [
         {"balance_max": None},
         {"debit_block": None},

@@ -1,4 +1,4 @@
-"""`--reject-nulls` rejects exactly the nulls that would have an effect."""
+"""The gateway rejects each null that could move a whole amount, lift a block or drop a limit."""
 
 import json
 
@@ -7,36 +7,49 @@ import pytest
 from apps.gateway import inputs
 from apps.gateway.application import OPERATIONS
 from apps.gateway.decoding import decode_body
-from apps.gateway.null_fields import reject_nulls
 from apps.gateway.openapi import build_document
 from apps.gateway.problems import ProblemError
 
 UPDATE = {"expected_version": 1, "name": None, "frozen": None, "credit_limits": None, "remove": None}
-LEG = {"debit": "name:a", "credit": "name:b", "ledger": "EUR", "amount": None}
+ACCOUNT = {"ledger": "EUR", "description": None}
+LEG = {"debit": "name:a", "credit": "name:b", "ledger": "EUR", "kind": "commit"}
+ALLOCATION = {"debit": "name:a", "amount": "5", "ledger": "EUR", "destinations": [{"credit": "name:b"}]}
 
 
 @pytest.mark.parametrize(
-    ("body_type", "harmless", "harmful", "field"),
+    ("body_type", "harmless", "harmful", "field", "advice"),
     [
-        (inputs.NewCommit, {"reference": None}, {"amount": None}, "amount"),
-        (inputs.NewReversal, {"amount": "all"}, {"amount": None}, "amount"),
-        (inputs.NewPaymentCommit, {}, {"amount": None}, "amount"),
-        (inputs.NewAccountUpdate, UPDATE, {"credit_block": None}, "credit_block"),
-        (inputs.NewAccountUpdate, UPDATE, {"balance_max": None}, "balance_max"),
-        (inputs.NewAccountUpdate, UPDATE, {"debit_limits": {"day_max": None}}, "debit_limits.day_max"),
+        (inputs.NewCommit, {"reference": None}, {"amount": None}, "amount", '"all"'),
+        (inputs.NewReversal, {"amount": "all"}, {"amount": None}, "amount", '"all"'),
+        (inputs.NewPaymentCommit, {}, {"amount": None}, "amount", '"all"'),
+        (inputs.NewAccountUpdate, UPDATE, {"credit_block": None}, "credit_block", "`remove`"),
+        (inputs.NewAccountUpdate, UPDATE, {"balance_max": None}, "balance_max", "`remove`"),
+        (inputs.NewAccountUpdate, UPDATE, {"debit_limits": {"day_max": None}}, "debit_limits.day_max", "`remove`"),
+        (inputs.NewAccount, ACCOUNT, {"balance_max": None}, "balance_max", "leave"),
+        (inputs.NewAccount, ACCOUNT, {"debit_limits": {"payment_max": None}}, "debit_limits.payment_max", "leave"),
+        (inputs.TransferChange, {}, {"expected_version": None}, "expected_version", "leave"),
+        (
+            inputs.NewAllocation,
+            ALLOCATION,
+            {"destinations": [{"credit": "name:b", "cap": None}]},
+            "destinations[0].cap",
+            "leave",
+        ),
         (
             inputs.NewTransfers,
-            {"transfers": [LEG | {"kind": "release"}]},
-            {"transfers": [LEG | {"kind": "commit"}]},
+            {"transfers": [LEG]},
+            {"transfers": [LEG | {"amount": None}]},
             "transfers[0].amount",
+            '"all"',
         ),
     ],
 )
-def test_only_a_null_with_an_effect_is_rejected(body_type, harmless, harmful, field):
-    reject_nulls(decode_body(json.dumps(harmless).encode(), body_type))
+def test_only_a_null_with_an_effect_is_rejected(body_type, harmless, harmful, field, advice):
+    decode_body(json.dumps(harmless).encode(), body_type)
     with pytest.raises(ProblemError) as raised:
-        reject_nulls(decode_body(json.dumps(harmless | harmful).encode(), body_type))
+        decode_body(json.dumps(harmless | harmful).encode(), body_type)
     assert raised.value.problem.field == field
+    assert "must not be null" in raised.value.problem.detail and advice in raised.value.problem.detail
 
 
 def test_the_changes_of_a_revision_are_an_untyped_map_for_code_generators():

@@ -101,7 +101,7 @@ class Commands:
 
     def respond(self, command: Json) -> Json:
         if day_max := command.pop("day_max", None):
-            command["debit_limits"] = {"day_max": None if day_max == "none" else day_max}
+            command["debit_limits"] = {"day_max": day_max}
         try:
             return getattr(self, command.pop("op"))(**command)
         except ProblemResponse as error:
@@ -136,11 +136,17 @@ class Commands:
     def update_account(self, account: str, **fields: object) -> Json:
         path = f"/v1/accounts/{quote(account, safe='')}"
         state = self._call(path)
-        unchanged = {name: state[name] for name in ("frozen", "overdraft_limit", "closed")}
-        fields |= {name: None for name in ("debit_block", "credit_block") if fields.get(name) == ""}
-        fields |= {"balance_max": None} if fields.get("balance_max") == "none" else {}
+        removals = {"debit_block": "", "credit_block": "", "balance_max": "none"}
+        removed = [name for name, removal in removals.items() if fields.get(name) == removal]
+        fields = {name: value for name, value in fields.items() if name not in removed}
+        if fields.get("debit_limits") == {"day_max": "none"}:
+            del fields["debit_limits"]
+            removed.append("debit_limits.day_max")
         fields |= {"limit": "debits"} if fields.pop("no_overdraft", False) else {}
-        return self._call(f"{path}/updates", {"expected_version": state["version"], **unchanged, **fields})
+        return self._call(
+            f"{path}/updates",
+            {"expected_version": state["version"], "closed": state["closed"], "remove": removed, **fields},
+        )
 
     def post(self, transfer: Json) -> Json:
         return self._call("/v1/transfers", transfer | {"flags": [flag.lower() for flag in transfer.get("flags", ())]})
