@@ -262,8 +262,8 @@ class Queries(ABC):
         request = api.ListEntriesRequest(
             account=as_id(account, "account"),
             basis=f"BASIS_{Basis(basis).name}",
-            from_time=time_ns(from_time, "from_time", is_of_old=True),
-            to_time=time_ns(to_time, "to_time", is_of_old=True),
+            from_time=time_ns(from_time, "from_time"),
+            to_time=time_ns(to_time, "to_time"),
             newest_first=newest_first,
             page_size=page_entries,
             consistency=reads.consistency(consistency),

@@ -196,7 +196,7 @@ class Reader(ABC):
         request = messages.GetBalanceAtRequest(
             account=as_id(account, "account"),
             basis=f"BASIS_{Basis(basis).name}",
-            time=inclusive_time_ns(time, "time", is_of_old=True),
+            time=inclusive_time_ns(time, "time"),
             consistency=self.consistency(freshness),
         )
         return await self.read(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)

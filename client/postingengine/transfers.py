@@ -2,7 +2,6 @@
 
 import operator
 import struct
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -273,7 +272,7 @@ def pack(
             amount >> 64,
             followed if followed is NO_ID else as_id(followed, "followed"),
             reference if reference is NO_ID else as_id(reference, "reference"),  # type: ignore[arg-type]
-            effective_at if effective_at == 0 else time_ns(effective_at, "effective_at", is_of_old=True),
+            effective_at if effective_at == 0 else time_ns(effective_at, "effective_at"),
             0,
             ledger,
             expires_after_s,
@@ -344,12 +343,11 @@ def _is_linked(packed: bytes | bytearray, row: int) -> bool:
     return bool(packed[row * RECORD_BYTES + FLAGS_AT] & _LINKED)
 
 
-def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
+def time_ns(value: Time, field_name: str) -> int:
     """Convert a time to nanoseconds since the Unix epoch. Raise `InvalidItem` if it is invalid.
 
     An int that looks like current Unix seconds or milliseconds is rejected, because as nanoseconds it would mean the
-    first hours of 1970. With `is_of_old`, such an int only causes a warning. Set `is_of_old` where earlier releases
-    accepted such values, because a payment must be retried with identical fields.
+    first hours of 1970.
     """
     if isinstance(value, datetime):
         if value.tzinfo is None:
@@ -360,26 +358,19 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
         raise wrong_type(message, field_name)
     elif _SECONDS_MIN <= value < _MILLISECONDS_MAX:
         unit = "seconds" if value < _MILLISECONDS_MIN else "milliseconds"
-        if not is_of_old:
-            message = f"{field_name} is {value}, which looks like {unit}: give nanoseconds, or a datetime"
-            raise invalid(message, field_name)
-        message = (
-            f"{field_name} looks like {unit} but is read as nanoseconds, a time in 1970: pass nanoseconds, or "
-            "a datetime"
-        )
-        warnings.warn(message, RuntimeWarning, stacklevel=2)
+        raise invalid(f"{field_name} is {value}, which looks like {unit}: give nanoseconds, or a datetime", field_name)
     if not 0 <= value <= _TIME_NS_MAX:
         message = f"{field_name} is out of range: it must be a time from 1970 to 2262; got {value} ns since 1970"
         raise invalid(message, field_name)
     return value
 
 
-def inclusive_time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
+def inclusive_time_ns(value: Time, field_name: str) -> int:
     """Convert the time up to which entries count, like `time_ns`.
 
     A datetime covers its entire microsecond, so that an entry's `booked_at` includes that entry.
     """
-    first_ns = time_ns(value, field_name, is_of_old=is_of_old)
+    first_ns = time_ns(value, field_name)
     return min(first_ns + 999, _TIME_NS_MAX) if first_ns and isinstance(value, datetime) else first_ns
 
 
