@@ -225,6 +225,8 @@ class RunAccount(NamedTuple):
     """Whether the account's balance must never be negative."""
     day_max: int = 0
     """The account's daily debit limit in minor units, or 0 for no limit."""
+    payment_max: int = 0
+    """The account's debit limit per payment in minor units, or 0 for no limit."""
 
 
 @dataclass(slots=True)
@@ -434,8 +436,8 @@ class HistoryWriter:
 
 
 def _encode_account(account: RunAccount) -> dict[str, Any]:
-    """Encode an account, omitting a zero `day_max` so that older releases can still read the history."""
-    return {name: value for name, value in account._asdict().items() if value or name != "day_max"}
+    """Encode an account, omitting velocity limits of zero so that older releases can still read the history."""
+    return {name: value for name, value in account._asdict().items() if value or not name.endswith("_max")}
 
 
 def read_history(path: Path) -> History:

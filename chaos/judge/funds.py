@@ -12,6 +12,7 @@ from typing import Final
 
 from chaos.history import BALANCES, HOLDS, LegResult, RecordedLeg
 from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal, is_variable, moves_money
+from chaos.judge.payment_limits import check_payment_limits
 from chaos.judge.promises import CheckFindings, Promise
 from chaos.judge.reads import compute_posted_bounds
 
@@ -21,7 +22,7 @@ DAY_NS: Final = 86_400 * 10**9
 
 
 def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
-    """Check refusals for insufficient funds or daily limits, and the reserved amounts in balance reads."""
+    """Check refusals for insufficient funds or velocity limits, and the reserved amounts in balance reads."""
     refusals = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
     sums, reserved_totals, released_totals = (
         compute_posted_bounds(facts),
@@ -59,6 +60,7 @@ def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
                 findings.add(Promise.REFUSAL, message, payment.first_response_ns)
 
     _check_day_limits(facts, findings)
+    check_payment_limits(facts, findings)
     _check_reserved_upper_bound(facts, reserved_totals, released_totals, findings)
     _check_reserved_lower_bound(facts, findings)
     _check_reserved_credits(facts, findings)

@@ -12,6 +12,7 @@ from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
 from chaos.judge.locks import PERIOD_LOCKED
+from chaos.judge.payment_limits import is_payment_limit_refusal
 from chaos.judge.promises import CheckFindings, Promise
 
 ABORTED: Final = "CHAIN_ABORTED"
@@ -159,6 +160,7 @@ def _report_external_changes(facts: HistoryFacts, periods: ControlPeriods, findi
         for payment in facts.payments
         for leg, result in zip(payment.legs, payment.first_results or (), strict=False)
         if result.outcome in EXTERNAL_REFUSALS and not is_day_limit_refusal(facts, leg, result)
+        if not is_payment_limit_refusal(facts, leg, result)
         if not (result.outcome in CONTROL_REFUSALS and list_causes(periods, payment, leg, result.outcome))
     )
     for (account, outcome), times in refusal_counts.items():

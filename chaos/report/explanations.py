@@ -29,6 +29,7 @@ FAULT_EXPLANATIONS: Final = {
 REFUSAL_EXPLANATIONS: Final = {
     "INSUFFICIENT_FUNDS": "The wallet had too little available. The workload keeps balances low on purpose.",
     "DEBIT_DAY_MAX_EXCEEDED": "The payment would have exceeded the account's daily limit (see --day-max).",
+    "DEBIT_PAYMENT_MAX_EXCEEDED": "The legs together exceeded the card's limit per payment, as the workload intends.",
     "RESERVATION_EXPIRED": "The reservation had expired. The workload commits some just before or after their expiry.",
     "RESERVATION_ALREADY_COMMITTED": "The reservation was already committed. The workload tries to use some twice.",
     "RESERVATION_ALREADY_RELEASED": "The reservation was already released. The workload tries to use some twice.",

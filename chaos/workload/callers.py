@@ -46,6 +46,8 @@ FEATURES: Final = frozenset(
 BANK: Final = "bank"
 FEES: Final = "fees"
 PAYROLL: Final = "payroll"
+CARD: Final = "card"
+"""The account that has a limit per payment, which is `PRICE_MAX`."""
 WALLET_COUNT: Final = 24
 FORCED_WALLET_COUNT: Final = 6
 """The number of wallets that FORCE may overdraw. The limits of the other wallets can thus be checked."""
@@ -87,9 +89,12 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
     unlimited_names = [BANK, FEES, *(f"shop-{account_number}" for account_number in range(1, SHOP_COUNT + 1))]
     return {
         name: RunAccount(
-            id_of_name(f"chaos-{run}-{name}").hex, name in limited_names, day_max * name.startswith("wallet")
+            id_of_name(f"chaos-{run}-{name}").hex,
+            name in limited_names,
+            day_max * name.startswith("wallet"),
+            PRICE_MAX * (name == CARD),
         )
-        for name in [*unlimited_names, *limited_names, *FORMER_CUSTOMERS, *LOAN_ACCOUNTS]
+        for name in [*unlimited_names, *limited_names, *FORMER_CUSTOMERS, *LOAN_ACCOUNTS, CARD]
     }
 
 
@@ -190,6 +195,7 @@ class Scenarios:
             lock_next_day = LockScenario(recorder, self._post_in_race, [BANK, *self._shops], rng).lock_next_day
             self.scenarios[lock_next_day] = 0.5
             self._first_scenarios.append(lock_next_day)
+            self.scenarios[self.pay_by_card] = 2  # A cluster of release 0.4.0 would apply the limit to each leg.
 
     async def fund(self) -> None:
         """Post the opening balances of the wallets and the payroll account, and record each account's group."""
@@ -254,6 +260,16 @@ class Scenarios:
     async def pay_out(self) -> None:
         """Pay wages to a wallet from the shared payroll account."""
         await self._post("payroll", [new_post(PAYROLL, self._rng.choice(self._wallets), self._pick_price())])
+
+    async def pay_by_card(self) -> None:
+        """Pay or reserve for several shops in one chain, whose total is near the card's limit per payment."""
+        rng, total = self._rng, PRICE_MAX + self._rng.choice((-1, 0, 1, PRICE_MAX // 2))
+        first, second = rng.randint(1, total // 2), rng.randint(1, total // 4)
+        legs = [new_post(CARD, rng.choice(self._shops), amount) for amount in (first, second, total - first - second)]
+        if rng.random() < 0.3:
+            legs[0] = legs[0]._replace(kind="RESERVE", expires_s=RESERVATION_EXPIRY_S_MAX)
+            self.reservation_ids.append(legs[0].id)
+        await self._post("chains", legs, self._pick_timeout())
 
     async def post_in_bulk(self) -> None:
         """Post wages and purchases in one call. Every second purchase is far too expensive, and is refused."""

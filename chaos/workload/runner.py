@@ -60,7 +60,7 @@ class RunPlan(NamedTuple):
     day_max: int = 0
     """Each wallet's daily debit limit in minor units, or 0 for no limit."""
     locks: bool = False
-    """Whether the run may lock periods, which affects all ledgers of the cluster."""
+    """Whether the run owns the cluster, so that it may lock periods and expect the rules of this release."""
 
 
 class RunProgress(NamedTuple):
@@ -182,7 +182,7 @@ async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], l
             ledger,
             get_account_code(name),
             flags=no_overdraft_flag if account.is_limited else AccountFlag.NONE,
-            debit_limits=Limits(day_max=account.day_max) if account.day_max else None,
+            debit_limits=Limits(account.payment_max or None, account.day_max or None),
         )
         for name, account in accounts.items()
     ]

@@ -16,6 +16,7 @@ from engine.core.books import PeriodLock, SetPeriodLock
 from engine.core.business_days import DAY_NS, NO_CLOSED_DAY, CloseDay, ClosedDay
 from engine.core.checks.validation import faults_of
 from engine.core.cross_group.model.steps import StepModel
+from engine.core.formats.log_record import NEWEST_VERSION
 from engine.core.formats.record_objects import pack
 from engine.core.formats.records import AccountFlag, Kind, as_words
 from engine.core.model.state import StoredRecord
@@ -104,6 +105,7 @@ class LedgerModel:
 
     def __init__(self) -> None:
         self.ledger, self.time_ns = StepModel(0), BEGIN_NS
+        self.ledger.rules = NEWEST_VERSION
         self.ledger.apply_settings(_build_settings(), BEGIN_NS)
         self.transfers: dict[str, ModelTransfer] = {}
         self._dependents: dict[str, tuple[ModelTransfer, ...]] = {}

@@ -7,6 +7,7 @@ Other accounts cost nothing. The rules are:
   journal row in their group. Any part that is not posted in the end, or is reversed, is refunded to that day and month.
 - A transfer is checked with its requested amount. On a side that it balances, that amount is capped at the available
   balance. No group's check therefore depends on an amount that another group determines.
+- The limit per payment applies to the sum of a chain's legs on that side. Before version 23, it applied to each leg.
 - A FORCE transfer is counted but not checked. COMMIT, RELEASE and REVERSE are neither checked nor counted.
 - A LIMIT_EXEMPT transfer, such as the bank's own fee, is neither checked nor counted. Reversing it refunds nothing.
 - Days and months follow the business calendar, or the calendar of the account's time zone

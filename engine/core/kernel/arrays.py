@@ -105,7 +105,13 @@ WAIT_RANGE_END: Final = 8
 A caller can require that a range of transfers is applied in order. If one of them must wait for a cross-group decision,
 this value is set to the end of its range. The value is 0 until that happens.
 """
-WORK_COUNT_WORDS: Final = 9
+CHAIN_TOTALS: Final = 9
+"""The index in `WorkArrays.counts` of two 128-bit amounts, which are 0 unless a leg of a chain is being validated.
+
+They are what the earlier legs have paid from this leg's debit account and to its credit account, if that side has a
+limit per payment (`engine.core.kernel.chain_totals`).
+"""
+WORK_COUNT_WORDS: Final = CHAIN_TOTALS + 4
 
 IN_DOUBT_RULES: Final = np.uint64(log_record.IN_DOUBT_RULES)
 PEAK_NEED_RULES: Final = np.uint64(log_record.PEAK_NEED_RULES)
@@ -120,6 +126,7 @@ CONTROL_RULES: Final = np.uint64(log_record.CONTROL_RULES)
 ISOLATION_RULES: Final = np.uint64(log_record.ISOLATION_RULES)
 ROUTE_RULES: Final = np.uint64(log_record.ROUTE_RULES)
 FAR_TIME_RULES: Final = np.uint64(log_record.FAR_TIME_RULES)
+PAYMENT_RULES: Final = np.uint64(log_record.PAYMENT_RULES)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 UNROUTED: Final = np.uint64(log_record.UNROUTED)
 

@@ -35,6 +35,7 @@ from engine.core.kernel.arrays import (
     LedgerTables,
     WorkArrays,
 )
+from engine.core.kernel.chain_totals import clear_chain_totals, set_chain_totals
 from engine.core.kernel.check_transfer import check_transfer
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
@@ -134,6 +135,8 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
     work.counts[UNDO_COUNT] = unpaid_low = unpaid_high = ZERO
     for record_index in range(start, end):
         leg_row, leg = row_index + record_index - start, np.uint64(record_index - start)
+        if record_index > start:
+            set_chain_totals(tables, work, start, row_index, record_index)
         if in_chain and is_variable(work.batch[record_index, LAST_WORD]):
             if not is_remainder(work.batch[record_index, LAST_WORD]):
                 unpaid_low, unpaid_high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
@@ -142,6 +145,8 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
             target = np.int64(-1)
         else:
             refusal, low, high, target = check_transfer(tables, work, record_index, True)
+        if record_index > start:
+            clear_chain_totals(work)
         refusal = check_locks(tables, work, record_index, refusal, low, high)
         if refusal != ACCEPTED:
             if refusal & _PROVISIONAL == ZERO and is_tentative(work, start):

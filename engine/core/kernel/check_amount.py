@@ -49,6 +49,7 @@ from engine.core.kernel.accounts import (
 )
 from engine.core.kernel.arrays import (
     BUCKET_RULES,
+    CHAIN_TOTALS,
     IN_DOUBT_RULES,
     LEG_REMOTE,
     MARK_RULES,
@@ -60,6 +61,7 @@ from engine.core.kernel.arrays import (
     LedgerTables,
     WorkArrays,
 )
+from engine.core.kernel.chain_totals import has_chain_totals
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
@@ -378,8 +380,10 @@ def check_velocity_limits(tables: LedgerTables, work: WorkArrays, record_index: 
     low, high = read_requested_amount(work, record_index)
     debit_velocity_row = find_velocity_row(tables.accounts, work.debit_rows[record_index], np.int64(0))
     credit_velocity_row = find_velocity_row(tables.accounts, work.credit_rows[record_index], np.int64(1))
-    if _is_clearly_within_limits(tables.velocity_rows, debit_velocity_row, low, high) and _is_clearly_within_limits(
-        tables.velocity_rows, credit_velocity_row, low, high
+    if (
+        not has_chain_totals(work)
+        and _is_clearly_within_limits(tables.velocity_rows, debit_velocity_row, low, high)
+        and _is_clearly_within_limits(tables.velocity_rows, credit_velocity_row, low, high)
     ):
         return ACCEPTED
     return check_velocity_in_full(tables, work, record_index, ZERO, ZERO)
@@ -448,12 +452,13 @@ def check_velocity_in_full(
             low, high = cap_at_available(tables, account_row, side, low, high)
         # A side's outcomes are numbered consecutively: payment, day, month.
         reason = OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED if side else OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED
-        if is_less(
+        left_low, left_high = saturating_subtract(
             velocity_rows[velocity_row, PAYMENT_LIMIT_WORD],
             velocity_rows[velocity_row, PAYMENT_LIMIT_WORD + 1],
-            low,
-            high,
-        ):
+            work.counts[CHAIN_TOTALS + 2 * side],
+            work.counts[CHAIN_TOTALS + 2 * side + 1],
+        )
+        if is_less(left_low, left_high, low, high):
             return reason
         low, high = subtract(low, high, counted_low, counted_high)
         if _exceeds_period_limit(tables, velocity_row, MONTH_LIMIT_WORD, MONTH_USAGE, low, high, ZERO, ZERO):

@@ -366,16 +366,19 @@ class Model(RouteRules):
             if isinstance(refusal, Underfunded | InDoubt):
                 self._restore(accounts, originals)
                 self._discard_chain(chain)
+                self.chain_totals.clear()
                 flag = ResultFlag.SHORT if isinstance(refusal, Underfunded) else ResultFlag.IN_DOUBT
                 return [ModelResult(len(chain.legs), refusal.reason, 0, flag, self.group)] * len(events)
             record = self._store(event, chain, refusal, amount)
             if refusal is None:
                 self.execute(record)
+                self.add_to_chain_totals(event, record.accounts, record.moved)
             elif not has_failed:
                 has_failed = True
                 self._restore(accounts, originals)
                 for leg in chain.legs[:-1]:
                     leg.undo(Outcome.CHAIN_FAILED)
+        self.chain_totals.clear()
         return self._write_chain(chain)
 
     def _take_snapshot(

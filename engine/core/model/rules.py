@@ -31,7 +31,14 @@ from engine.core.accounts.velocity_limits import (
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.conditions import is_condition, is_met
-from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES, ROUTE_RULES
+from engine.core.formats.log_record import (
+    FORMAT_VERSION,
+    IN_DOUBT_RULES,
+    ISOLATION_RULES,
+    MARK_RULES,
+    PAYMENT_RULES,
+    ROUTE_RULES,
+)
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import (
     AMOUNT_ALL,
@@ -151,6 +158,8 @@ class LedgerRules:
         self.zones: LimitZones = ()
         self.velocity_account_count = 0
         """The number of accounts that have ever had velocity limits."""
+        self.chain_totals = Counter[tuple[bytes, int]]()
+        """What the earlier legs of the chain that is being validated have paid, by account id and side."""
         self.marks: dict[bytes, ResolvedMark] = {}
         """The marks of split accounts in the current log record, by account id."""
 
@@ -723,7 +732,7 @@ class LedgerRules:
             amount, reasons, limits = event.amount, _VELOCITY_OUTCOMES[side], velocity_limit.limits
             if event.flags & _BALANCING_FLAGS[side]:
                 amount = min(amount, max(0, account.available_to_credit() if side else account.available_to_debit()))
-            if amount > limits[0]:
+            if limits[0] != NO_LIMIT and amount > max(0, limits[0] - self.chain_totals[account_id, side]):
                 return reasons[0]
             amount -= counted_amount
             for period, limit, reason in (
@@ -738,6 +747,12 @@ class LedgerRules:
                     decided_usage = max(0, spent_amount - (velocity_limit.undecided + returnable) % _U128)
                     return reason if amount > max(0, limit - decided_usage) else InDoubt(reason)
         return None
+
+    def add_to_chain_totals(self, event: Event, account_ids: Iterable[bytes] | None, amount: int) -> None:
+        """Count an accepted leg toward the limits per payment that the later legs of its chain must keep."""
+        if is_payment(event) and self.rules >= PAYMENT_RULES:
+            for side, account_id in enumerate(account_ids or ()):
+                self.chain_totals[account_id, side] += amount
 
     def _list_velocity_limits(
         self, account_ids: Iterable[bytes] | None

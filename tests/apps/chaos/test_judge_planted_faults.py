@@ -75,6 +75,8 @@ BROKEN = {
     Lie.DEBT_SKIPPED: Promise.SERIAL,
     Lie.LOCK_IGNORED: Promise.LIMIT,
     Lie.LOCK_TOO_LONG: Promise.REFUSAL,
+    Lie.LIMIT_PER_LEG: Promise.LIMIT,
+    Lie.PAYMENT_LIMIT_TOO_LOW: Promise.REFUSAL,
 }
 QUICK_LIES = (Lie.OLDER_READ, Lie.NEW_PLACE, Lie.REMAINDER_IGNORED)
 
@@ -99,7 +101,7 @@ def test_history_checker_passes_a_correct_ledger_despite_lost_responses(tmp_path
     flags = {name for leg in legs for name in (*leg.flags.split(","), "KEEP_REST" * leg.keep_rest) if name}
     assert flags == {flag.name for flag in Flag} - {"LINKED"}
     outcomes = {result.outcome for payment in found.facts.payments for result in payment.first_results}
-    assert {"CONDITION_FAILED", "PERIOD_LOCKED"} <= outcomes
+    assert {"CONDITION_FAILED", "PERIOD_LOCKED", "DEBIT_PAYMENT_MAX_EXCEEDED"} <= outcomes
     assert any(leg.is_condition for leg in legs)
 
 

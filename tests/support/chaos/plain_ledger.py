@@ -105,6 +105,8 @@ class Lie(StrEnum):
     DEBT_SKIPPED = "pays a later destination before an earlier debt"
     LOCK_IGNORED = "acknowledges a lock but goes on posting into its days"
     LOCK_TOO_LONG = "locks one day too many"
+    LIMIT_PER_LEG = "applies a limit per payment to each leg alone"
+    PAYMENT_LIMIT_TOO_LOW = "refuses a chain whose total equals the limit per payment"
 
 
 class Line(NamedTuple):
@@ -146,6 +148,7 @@ class Book:
     balance_max: int = NO_LIMIT
     reserved_credits: int = 0
     name: str = ""
+    payment_max: int | None = None
 
 
 class PlainLedger:
@@ -169,6 +172,7 @@ class PlainLedger:
         for one in accounts:
             assert isinstance(one.id, bytes)
             self.books.setdefault(one.id, Book(bool(one.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)))
+            self.books[one.id].payment_max = one.debit_limits and one.debit_limits.payment_max
         return SimpleNamespace(results=lambda: [SimpleNamespace(timestamp=self.now_ns())])
 
     async def update_account(self, update, *, timeout_s):
@@ -405,6 +409,7 @@ class PlainLedger:
             resolved.append(replace(leg, amount=trial.resolve_amount(leg, wanted)))
             unpaid = wanted - resolved[-1].amount
             reason = trial.check_frozen(leg) or trial.reason(resolved[-1]) or trial.check_controls(resolved[-1])
+            reason = reason or self.check_payment_limit(resolved)
             if is_condition(leg):
                 reason = self.check_condition(leg)
             elif 0 < leg.effective_at < self.locked_before_ns:
@@ -426,6 +431,14 @@ class PlainLedger:
             for one in legs:
                 self.take_effect(one, timestamp)
         return self.results(legs, [Outcome.POSTED] * len(legs), timestamp, group)
+
+    def check_payment_limit(self, legs: list[Transfer]) -> Outcome | None:
+        """Check the last of a chain's legs so far. Only the card has such a limit, and all its legs count."""
+        if (limit := self.books[legs[-1].debit].payment_max) is None:
+            return None
+        total = sum(leg.amount for leg in legs[-1 if self.lies_now(Lie.LIMIT_PER_LEG, 1.0) else 0 :])
+        is_refused = total + self.lies_now(Lie.PAYMENT_LIMIT_TOO_LOW, 1.0) > limit
+        return Outcome.DEBIT_PAYMENT_MAX_EXCEEDED if is_refused else None
 
     def check_condition(self, leg: Transfer) -> Outcome | None:
         book = self.books[leg.debit]

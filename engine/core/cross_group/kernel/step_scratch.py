@@ -50,6 +50,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
+from engine.core.kernel.chain_totals import clear_chain_totals, set_chain_totals
 from engine.core.kernel.check_transfer import check_transfer, check_without_amount, find_original
 from engine.core.kernel.constants import (
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
@@ -134,6 +135,7 @@ def check_legs(
             if refusal != ACCEPTED:
                 break
             continue
+        set_chain_totals(tables, work, first_record, first_record, record_index)
         if is_variable(last_word):
             if not is_remainder(last_word):
                 unpaid_low, unpaid_high = work.requested[record_index, 0], work.requested[record_index, 1]
@@ -152,6 +154,7 @@ def check_legs(
                 refusal |= IN_DOUBT_BIT
         else:
             refusal, target = _check_fixed_leg(tables, work, steps, record_index, is_coordinator)
+        clear_chain_totals(work)
         if step != STEP_ABORT:
             low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
             refusal = check_locks(tables, work, record_index, refusal, low, high)

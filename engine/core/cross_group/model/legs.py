@@ -400,6 +400,7 @@ class LegRules(LedgerRules):
         originals = [self.history[leg.event.followed] for leg in legs if leg.event.followed in self.history]
         accounts, copies = self.copy_accounts(account_ids), [original.copy() for original in originals]
         yield
+        self.chain_totals.clear()
         self.accounts.update(accounts)
         for original, copy in zip(originals, copies, strict=True):
             vars(original).update(vars(copy))
@@ -419,6 +420,7 @@ class LegRules(LedgerRules):
         )
         if is_payment(leg.event):
             self.add_velocity_usage(accounts, leg.amount)
+        self.add_to_chain_totals(leg.event, accounts, leg.amount)
         if self.rules >= IN_DOUBT_RULES:
             tentative_record = StoredRecord(leg.event, Outcome.POSTED, 0, self.time, RecordedChain(), leg.amount)
             tentative_record.placement = self.build_placement(leg, transaction_id, coordinator)
