@@ -7,3 +7,7 @@ lint:
 breaking:
   use:
     - FILE
+  ignore_only:
+    # AccountUpdate.frozen has gained presence since the baseline, which is compatible on the wire.
+    FIELD_SAME_CARDINALITY:
+      - postingengine/v1/account.proto

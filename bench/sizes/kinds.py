@@ -255,7 +255,7 @@ def _prepare_frozen_list(fixture: Fixture, size: int) -> Request:
 
 def _prepare_account_history(fixture: Fixture, size: int) -> Request:
     (account,) = fixture.open_accounts(1)
-    updates = [AccountUpdate(account, LEDGER, version, balance_max=version) for version in range(1, size + 1)]
+    updates = [AccountUpdate(account, LEDGER, version, 0, False, balance_max=version) for version in range(1, size + 1)]
     _require_outcomes(fixture.client.update_accounts(updates).results())
     return _prepare_page(partial(fixture.client.account_history_pages, account, page_revisions=size), size)
 

@@ -158,9 +158,9 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		Account:         e.requiredID("account", state.ID),
 		Ledger:          ledger.Number,
 		ExpectedVersion: state.Version,
-		// Every update sets the overdraft limit and the frozen flag.
+		// The update repeats the overdraft limit and the frozen flag, because an engine of release 0.4.0 resets them.
 		OverdraftLimit:  e.amount("overdraft_limit", change.OverdraftLimit, ledger),
-		Frozen:          state.Flags&Frozen != 0,
+		Frozen:          change.Frozen,
 		Closed:          change.Close || change.Redact && state.Flags&Closed != 0,
 		Description:     e.optionalText("description", change.Description),
 		DebitBlock:      e.optionalText("debit_block", change.DebitBlock),
@@ -174,8 +174,9 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		LimitsTimeZone:  e.text("limits_time_zone", change.LimitsTimeZone),
 		Owner:           e.text("owner", change.Owner),
 	}
-	if change.Frozen != nil {
-		update.Frozen = *change.Frozen
+	if change.Frozen == nil {
+		isFrozen := state.Flags&Frozen != 0
+		update.Frozen = &isFrozen
 	}
 	if change.Metadata != nil {
 		update.Metadata, update.ClearMetadata = e.metadata(*change.Metadata), *change.Metadata == Metadata{}

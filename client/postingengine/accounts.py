@@ -54,6 +54,8 @@ class AccountStatus(IntEnum):
 
 NO_LIMIT: Final = AMOUNT_MAX
 """Use this value in an `AccountUpdate` to remove a velocity limit or the maximum balance."""
+OVERDRAFT_UNCHANGED: Final = AMOUNT_MAX - 1
+"""The `overdraft_limit` on the wire of an update with omitted fields. An engine that would reset them rejects it."""
 
 
 class Limits(NamedTuple):
@@ -63,7 +65,7 @@ class Limits(NamedTuple):
     """
 
     payment_max: Amount | None = None
-    """Largest amount that one transfer or one leg of a chain may move."""
+    """Largest amount of one transfer, or of all legs of one chain together."""
     day_max: Amount | None = None
     """Largest total amount of payments per day. `Account.limits_time_zone` defines when days and months begin."""
     month_max: Amount | None = None
@@ -156,8 +158,7 @@ class Account:
 class AccountUpdate:
     """A change to an account, applied only if the account still has `expected_version`.
 
-    The update always replaces `overdraft_limit`, `frozen` and `closed`, so omitting them removes the overdraft and
-    unfreezes the account. Use `AccountState.changed` to preserve the current values.
+    Every setting that you omit stays unchanged. `AccountState.changed` fills in the first three fields.
     """
 
     account: Id
@@ -166,10 +167,10 @@ class AccountUpdate:
     """The account's ledger, by number or by code."""
     expected_version: int
     """The `AccountState.version` that you read. The update is refused if the account has changed since."""
-    overdraft_limit: Amount = 0
-    """The new overdraft limit. The default removes the overdraft. Without a balance rule, it changes no transfer."""
-    frozen: bool = False
-    """Whether the account is frozen after the update."""
+    overdraft_limit: Amount | None = None
+    """The new overdraft limit, or None to keep it. A new value above zero needs a balance rule."""
+    frozen: bool | None = None
+    """True to freeze the account, False to unfreeze it, or None to keep it as it is."""
     closed: bool = False
     """Close the account permanently. Its debits and credits must be equal, with nothing reserved."""
     id: Id = field(default_factory=new_returned_id)

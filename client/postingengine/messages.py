@@ -15,6 +15,7 @@ from postingengine.account_settings import (
     CONTROLS,
 )
 from postingengine.accounts import (
+    OVERDRAFT_UNCHANGED,
     Account,
     AccountFlag,
     AccountState,
@@ -120,13 +121,15 @@ def transfer_message(transfer: Transfer) -> transfer_pb2.Transfer:
 
 def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.AccountUpdate:
     """Encode an account update. Raise `InvalidItem` for an invalid field."""
-    description = update.description
+    description, overdraft = update.description, None if update.overdraft_limit is None else uint128(overdraft_minor)
+    is_complete = overdraft is not None and update.frozen is not None
     return account_pb2.AccountUpdate(
         id=as_id(update.id),
         account=as_id(update.account, "account"),
         ledger=whole(update.ledger, "ledger", LEDGER_MAX),
         expected_version=whole(update.expected_version, "expected_version", VERSION_MAX),
-        overdraft_limit=uint128(overdraft_minor),
+        overdraft_limit=overdraft if is_complete else uint128(OVERDRAFT_UNCHANGED),
+        new_overdraft_limit=None if is_complete else overdraft,
         frozen=update.frozen,
         closed=update.closed,
         reference=_empty_if_zero(as_id(update.reference, "reference")),
@@ -273,6 +276,22 @@ def ignored_owner(request: account_pb2.Account | account_pb2.AccountUpdate, resu
     return not result.knows_owners and bool(request.owner) and 1 <= result.outcome <= TOOK_EFFECT_MAX
 
 
+def _explain_rejection(request: account_pb2.Account | account_pb2.AccountUpdate, status: ErrorStatus) -> ErrorStatus:
+    """Reword the fault with which an engine of release 0.4.0 rejects an update that omits a field."""
+    if (
+        status.reason == "OVERDRAFT_TOO_LARGE"
+        and isinstance(request, account_pb2.AccountUpdate)
+        and unsigned(request.overdraft_limit) == OVERDRAFT_UNCHANGED
+        and not unsigned(request.new_overdraft_limit) >> 127
+    ):
+        message = (
+            "the engine runs release 0.4.0, which would reset the fields that this update omits, so nothing changed: "
+            "state both `frozen` and `overdraft_limit`, or upgrade the servers"
+        )
+        return status._replace(message=message)
+    return status
+
+
 def account_answers(
     asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
     results: Iterable[account_pb2.AccountResult],
@@ -285,7 +304,7 @@ def account_answers(
     packed_results, statuses = bytearray(), dict[int, ErrorStatus]()
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
-            statuses[index] = decode_status(result.fault)
+            statuses[index] = _explain_rejection(request, decode_status(result.fault))
         elif ignored_controls(request, result):
             # The outcome is not reported as unknown, because a retry with the same id cannot help.
             statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, CONTROLS_IGNORED, "CONTROLS_IGNORED", "no")

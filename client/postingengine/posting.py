@@ -531,7 +531,10 @@ class Posting(ABC):
         resolved_items, minor_amounts = list[RequestItem](), list[int]()
         try:
             for item in items:
-                minor, ledger = await self._resolve_amount(item.overdraft_limit, item.ledger, deadline_s)
+                overdraft = item.overdraft_limit
+                if overdraft is None and isinstance(item, AccountUpdate):
+                    overdraft = 0
+                minor, ledger = await self._resolve_amount(overdraft, item.ledger, deadline_s)
                 resolved_item = item if ledger is item.ledger else replace(item, ledger=ledger)
                 if item.debit_limits is not None or item.credit_limits is not None:
                     resolved_item = replace(

@@ -110,7 +110,10 @@ def test_each_name_of_a_divided_call_is_in_the_block_of_its_row(monkeypatch: pyt
     monkeypatch.setattr(account_commands, "SETTINGS_BYTES_TARGET", 60)
 
     async def test(player: Player) -> None:
-        updates = [build_update(f"u{version}", version, name=f"Customer {version}") for version in range(1, 9)]
+        complete = {"frozen": False, "overdraft_limit": uint128(0)}  # Such updates need not wait for each other.
+        updates = [
+            build_update(f"u{version}", version, name=f"Customer {version}", **complete) for version in range(1, 9)
+        ]
         assert await send(player, *updates) == ["ACCOUNT_UPDATED"] * 8
         blocks = [block for block in list_blocks(player) if b"Customer" in block.extra]
         assert [(len(block.rows), block.extra.count(b"Customer")) for block in blocks] == [(3, 3), (3, 3), (2, 2)]

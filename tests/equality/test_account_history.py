@@ -77,6 +77,7 @@ def test_history_lists_each_change_once_in_both_orders_after_splits_and_reshardi
 
 def test_history_returns_an_update_as_it_was_sent():
     update = AccountUpdate(id=id_of("u"), account=id_of("a"), ledger=1, expected_version=1, reference=id_of("case"))
+    update.frozen = False
     update.code, update.clear_metadata, update.limits_time_zone = 7, True, "Europe/Berlin"
     update.overdraft_limit.low, update.credit_limits.day_max.low, update.description = 50, 900, ""
 

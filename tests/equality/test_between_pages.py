@@ -245,7 +245,7 @@ def test_split_succeeds_despite_a_slow_group_and_an_unavailable_group() -> None:
 
 def test_split_preserves_the_available_amount_of_an_account_with_overdraft() -> None:
     request = GetAccountsRequest(ids=[id_of("h")])
-    beginning = "update h id=u version=1 overdraft=5\nsplit h"
+    beginning = "update h id=u version=1 limit=debits overdraft=5\nsplit h"
     told = lived(TWO, beginning, lambda caller: caller.ask(request, GetAccountsResponse))
     assert signed(told.accounts[0].state.balances.available) == 5
 
@@ -670,7 +670,7 @@ def test_truncated_transfer_history_keeps_the_earliest_events_in_order(monkeypat
 @pytest.mark.parametrize("read", ["read h", "accounts 9"])
 def test_split_account_accepts_payments_once_a_read_shows_it_unfrozen(read: str) -> None:
     async def live(caller: Caller) -> list[str]:
-        thaw = AccountUpdate(id=id_of("thaw"), account=id_of("h"), ledger=1, expected_version=2)
+        thaw = AccountUpdate(id=id_of("thaw"), account=id_of("h"), ledger=1, expected_version=2, frozen=False)
         request, home = UpdateAccountsRequest(updates=[thaw]).SerializeToString(), caller.cluster.nodes[0].address
         method = "/postingengine.v1.PostingService/UpdateAccounts"
         await caller.cluster.wire.call("", home, method, request, CALL_S, ())  # as by a router that fell behind it

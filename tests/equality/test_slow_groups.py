@@ -43,7 +43,7 @@ post c hot 500 id=in2
 """
 CHANGES = """
 account new => ACCOUNT_CREATED
-update c id=u version=1 overdraft=5 => ACCOUNT_UPDATED
+update c id=u version=1 label=C => ACCOUNT_UPDATED
 post a b 1 id=t1 + post b c 1 id=t2 => POSTED, POSTED
 reserve c a 5 id=hold => POSTED
 commit c a 3 id=paid of=hold => POSTED

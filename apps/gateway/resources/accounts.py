@@ -142,22 +142,18 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
     """Freeze, block, close or change an account.
 
     Read the account first, and send its `version` as `expected_version`. Omitted settings stay as they are. A caller
-    without the `read` role must send `ledger`, `frozen` and `overdraft_limit`, because they are otherwise looked up.
+    without the `read` role must send `ledger`, because it is otherwise looked up.
     """
     id, session = call.choose_id(body.id), call.session
     removed = _check_removals(body)
-    try:
-        ledger, frozen, overdraft_limit = await _complete_update(call, body)
-    except NotAllowed as fault:
-        omitted = [f"`{name}`" for name in ("ledger", "frozen", "overdraft_limit") if getattr(body, name) is None]
-        advice = f"The request needs the missing role only to look up the account: send {' and '.join(omitted)}"
-        raise ProblemError(session.describe_fault(fault, f"{advice} to skip the lookup" if omitted else "")) from None
+    ledger = await _find_ledger(call, body.ledger)
+    overdraft = None if body.overdraft_limit is None else parse_amount(body.overdraft_limit, ledger, "overdraft_limit")
     update = AccountUpdate(
         call.path_id,
         ledger.ledger,
         body.expected_version,
-        overdraft_limit=overdraft_limit,
-        frozen=frozen,
+        overdraft_limit=overdraft,
+        frozen=body.frozen,
         closed=body.closed,
         id=id,
         name=body.name,
@@ -171,43 +167,21 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         redact=body.redact,
         owner=body.owner or "",
     )
-    if update.overdraft_limit and body.limit is None:
-        await _require_enforced_overdraft(session, update)
     result = await session.client.update_account(update)
     if result.refused:
         raise ProblemError(describe_refused_command(result))
     return _build_receipt(result, call.path_id)
 
 
-async def _complete_update(call: Call, body: inputs.NewAccountUpdate) -> tuple[Ledger, bool, int]:
-    """Return the ledger, `frozen` and the overdraft limit, which the engine needs in every update."""
-    if body.ledger is None:
-        ledger = await call.session.ledger_by_number((await read_account(call.session, call.path_id)).ledger)
-    else:
-        ledger = await call.session.ledger_by_code(body.ledger)
-    frozen, overdraft_limit = False, 0
-    if body.frozen is None or body.overdraft_limit is None:
-        frozen, overdraft_limit = await _read_settings_at(call, body.expected_version)
-    if body.overdraft_limit is not None:
-        overdraft_limit = parse_amount(body.overdraft_limit, ledger, "overdraft_limit")
-    return ledger, frozen if body.frozen is None else body.frozen, overdraft_limit
-
-
-async def _read_settings_at(call: Call, version: int) -> tuple[bool, int]:
-    """Return `frozen` and the overdraft limit of one version of the account.
-
-    The current values would not do, because a retry after another update would then conflict with its first attempt.
-    """
-    state = await read_account(call.session, call.path_id)
-    if version == state.version:
-        return AccountFlag.FROZEN in state.flags, state.overdraft_limit
-    if 0 < version < state.version:
-        async for revision in call.session.client.account_history(call.path_id, newest_first=True):
-            if revision.version <= version:
-                request = revision.request
-                frozen = request.frozen if isinstance(request, AccountUpdate) else AccountFlag.FROZEN in request.flags
-                return frozen, int(request.overdraft_limit)
-    raise invalid_field("expected_version", f"must be the account's version, which is {state.version}; got {version}")
+async def _find_ledger(call: Call, code: str | None) -> Ledger:
+    """Return the ledger with this code, or else the ledger of the account in the path."""
+    if code is not None:
+        return await call.session.ledger_by_code(code)
+    try:
+        return await call.session.ledger_by_number((await read_account(call.session, call.path_id)).ledger)
+    except NotAllowed as fault:
+        advice = "The request needs the missing role only to look up the account: send `ledger` to skip the lookup"
+        raise ProblemError(call.session.describe_fault(fault, advice)) from None
 
 
 async def get_account(call: Call, query: inputs.SingleAccountQuery) -> outputs.Account:
@@ -320,19 +294,6 @@ async def read_account(
     if state is None:
         raise request_error(404, "ACCOUNT_NOT_FOUND", f"there is no account {format_id(id)}", "account")
     return state
-
-
-async def _require_enforced_overdraft(session: Session, update: AccountUpdate) -> None:
-    """Reject a new overdraft limit that the engine would ignore, if the caller may read the account."""
-    try:
-        (state,) = await session.client.accounts([update.account])
-    except NotAllowed:
-        return
-    if state is None or state.version != update.expected_version:  # The engine refuses or replays the update.
-        return
-    if update.overdraft_limit != state.overdraft_limit and name_balance_limit(state.flags) is None:
-        message = "would have no effect, because the account has no `limit`: send `limit` too"
-        raise invalid_field("overdraft_limit", message)
 
 
 def _check_removals(update: inputs.NewAccountUpdate) -> Collection[str]:

@@ -107,7 +107,7 @@ class Account(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., owner: _Optional[str] = ..., by_owner: _Optional[bool] = ...) -> None: ...
 
 class AccountUpdate(_message.Message):
-    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone", "description", "metadata", "clear_metadata", "debit_block", "credit_block", "balance_max", "add_balance_limit", "redact", "owner", "by_owner")
+    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone", "description", "metadata", "clear_metadata", "debit_block", "credit_block", "balance_max", "add_balance_limit", "redact", "owner", "by_owner", "new_overdraft_limit")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -138,6 +138,7 @@ class AccountUpdate(_message.Message):
     REDACT_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     BY_OWNER_FIELD_NUMBER: _ClassVar[int]
+    NEW_OVERDRAFT_LIMIT_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     account: bytes
     ledger: int
@@ -161,7 +162,8 @@ class AccountUpdate(_message.Message):
     redact: bool
     owner: str
     by_owner: bool
-    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., clear_metadata: _Optional[bool] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., add_balance_limit: _Optional[_Union[AccountFlag, str]] = ..., redact: _Optional[bool] = ..., owner: _Optional[str] = ..., by_owner: _Optional[bool] = ...) -> None: ...
+    new_overdraft_limit: _types_pb2.Uint128
+    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., clear_metadata: _Optional[bool] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., add_balance_limit: _Optional[_Union[AccountFlag, str]] = ..., redact: _Optional[bool] = ..., owner: _Optional[str] = ..., by_owner: _Optional[bool] = ..., new_overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
 
 class ControlChanges(_message.Message):
     __slots__ = ("debit_block", "credit_block", "balance_max", "added_balance_limit", "redacted")

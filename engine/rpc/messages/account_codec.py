@@ -32,6 +32,7 @@ from engine.rpc.messages.message_codec import (
 )
 from engine.rpc.messages.texts import BLOCK_FIELDS, TextRefused, Texts, register_update_texts
 from postingengine.account_settings import LABELS, SETTINGS, AccountSetting
+from postingengine.accounts import OVERDRAFT_UNCHANGED
 from postingengine.amounts import uint128, unsigned
 from postingengine.texts import fault_in
 from postingengine.v1 import account_pb2
@@ -85,8 +86,16 @@ def encode_accounts(accounts: Sequence[Account], zones: ZoneNumbers) -> AccountC
 
 
 def encode_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> AccountCommands:
-    """Convert protobuf updates to UPDATE_ACCOUNT commands."""
+    """Convert protobuf updates to UPDATE_ACCOUNT commands. A row has zero for an omitted overdraft limit or freeze."""
     return _encode_commands(updates, zones, _encode_update)
+
+
+def read_stated_overdraft(update: AccountUpdate) -> int | None:
+    """Return the overdraft limit that an update sets, in minor units, or None if the limit stays unchanged."""
+    if update.HasField("new_overdraft_limit"):
+        return unsigned(update.new_overdraft_limit)
+    overdraft = unsigned(update.overdraft_limit)
+    return overdraft if update.HasField("overdraft_limit") and overdraft != OVERDRAFT_UNCHANGED else None
 
 
 def decode_command_settings(command: Event, block_reasons: BlockReasons, tagged: AccountSettings) -> AccountSettings:
@@ -188,7 +197,12 @@ def _encode_update(update: AccountUpdate, settings: _Settings, texts: Texts) -> 
         reference = register_update_texts(optional_id(update.reference, "reference"), update, texts)
     except TextRefused as error:
         raise UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
-    overdraft, flags = update.overdraft_limit, update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
+    if update.HasField("new_overdraft_limit") and unsigned(update.overdraft_limit) != OVERDRAFT_UNCHANGED:
+        # A router of release 0.4.0 checks only `overdraft_limit` against the bounds of the role `manage`.
+        message = "new_overdraft_limit requires the value 2^128 - 2 in overdraft_limit: set it, or use only that field"
+        raise UnencodableField(Reason.REQUEST_INVALID, "new_overdraft_limit", message)
+    overdraft = uint128(read_stated_overdraft(update) or 0)
+    flags = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
     return RECORD_STRUCT.pack(
         *(require_id(update.id, "id"), require_id(update.account, "account"), NO_ID, overdraft.low, overdraft.high),
         *(NO_ID, reference, 0, 0, update.ledger, update.expected_version),

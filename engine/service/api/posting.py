@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -35,6 +35,7 @@ from engine.rpc.reads.internal_reads import InternalContext, Response
 from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.rpc.streams import NumberedBatch, Streams
+from engine.service.api.account_updates import post_updates
 from engine.service.api.annotations import annotate_transfers
 from engine.service.api.callers import (
     bind_to_placement,
@@ -269,7 +270,7 @@ class PostingServicer:
         zones = await resolve_zone_numbers(self._replica, request.accounts, caller_identity(context), deadline)
         commands = encode_accounts(request.accounts, zones)
         commands = commands.with_faults(find_inactive_ledger_faults(self._replica.settings(), commands.rows))
-        results, indexes = await self._post_accounts(commands, request.attempt, context)
+        results, indexes = await self._post_accounts(post_with_implied_limits, commands, request.attempt, context)
         return CreateAccountsResponse(results=results, log_indexes=indexes)
 
     async def UpdateAccounts(self, request: UpdateAccountsRequest, context: Context) -> UpdateAccountsResponse:  # noqa: N802
@@ -277,7 +278,8 @@ class PostingServicer:
         require_count(len(request.updates), "updates")
         deadline = deadline_s(context, self._post_timeout_s)
         zones = await resolve_zone_numbers(self._replica, request.updates, caller_identity(context), deadline)
-        results, indexes = await self._post_accounts(encode_updates(request.updates, zones), request.attempt, context)
+        send, commands = partial(post_updates, request.updates), encode_updates(request.updates, zones)
+        results, indexes = await self._post_accounts(send, commands, request.attempt, context)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
 
     async def AnnotateTransfers(self, request: AnnotateTransfersRequest, context: Context) -> AnnotateTransfersResponse:  # noqa: N802
@@ -343,7 +345,11 @@ class PostingServicer:
             raise CallFailed(_ROUTER_REQUIRED)
 
     async def _post_accounts(
-        self, commands: AccountCommands, attempt: int, context: Context
+        self,
+        send: Callable[[Replica, AccountCommands, Caller, float], Awaitable[BatchResponse]],
+        commands: AccountCommands,
+        attempt: int,
+        context: Context,
     ) -> tuple[list[AccountResult], list[GroupLogIndex]]:
         rows, sender = commands.rows, parse_request_metadata(context)
         require_placement(sender, self._replica)
@@ -356,7 +362,7 @@ class PostingServicer:
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             await ensure_default_zone_logged(self._replica, caller.identity, deadline)
         with WriteScope():
-            response = await post_with_implied_limits(self._replica, commands, caller, deadline)
+            response = await send(self._replica, commands, caller, deadline)
             if names_limits:  # a concurrent calendar change may not have seen these limits
                 await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             response = await self._freezes.wait_for_freezes(rows, response, deadline)

@@ -643,7 +643,7 @@ def test_an_update_removes_named_settings_and_keeps_the_others_even_in_a_late_re
         {"overdraft_limit": "8"},
     ]
     updates = [{"id": books.id(f"u{n}"), "expected_version": n} | fields for n, fields in enumerate(changes, 1)]
-    assert books.post(f"{path}/updates", updates[2], 400)["field"] == "expected_version"
+    assert books.post(f"{path}/updates", updates[2] | {"id": books.id("early")}, 422)["field"] == "expected_version"
     assert books.post(f"{path}/updates", updates[0] | {"remove": ["debit_block"]}, 400)["field"] == "debit_block"
     for is_retry in (False, True):
         assert [books.post(f"{path}/updates", update)["replayed"] for update in updates] == [is_retry] * 4

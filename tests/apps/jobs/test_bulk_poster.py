@@ -44,7 +44,7 @@ async def make(client: AsyncClient, numbers: Iterable[int], flags: AccountFlag =
 
 async def thaw(client: AsyncClient, number: int) -> None:
     state = await client.account(number)
-    assert (await client.update_account(AccountUpdate(number, 1, state.version))).posted
+    assert (await client.update_account(AccountUpdate(number, 1, state.version, frozen=False))).posted
 
 
 def rows_to(numbers: Collection[int], job: Job = JOB) -> Words:

@@ -1,4 +1,4 @@
-"""An overdraft limit implies the debit limit on a new account, and leaves an existing account as it is."""
+"""An overdraft limit implies the debit limit on a new account, and needs a balance limit in an update."""
 
 from engine.core.outcomes import Outcome
 from engine.service.api import account_commands, posting
@@ -39,17 +39,26 @@ async def test_overdraft_limit_is_enforced_by_default_only_on_new_accounts_and_a
         assert (ledger.unenforced_overdrafts, list(ledger.unenforced_overdraft_accounts)) == (1, [OLD])
 
 
-async def test_setting_an_overdraft_limit_on_an_unlimited_account_succeeds_with_a_warning(tmp_path, caplog):
+async def test_a_new_overdraft_limit_that_would_limit_nothing_is_rejected(tmp_path, monkeypatch):
+    debit_limit = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
     async with running_node(cluster(tmp_path)) as node:
-        await node.make_accounts(SHOP)
+        await node.make_accounts(SHOP, LOAN)
         await node.make_accounts(NEW, **FIELDS)
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(posting, "post_with_implied_limits", account_commands.post_commands)
+            await node.make_accounts(OLD, **FIELDS)
+        changes = [(SHOP, 9, None), (NEW, 9, None), (LOAN, 9, debit_limit), (OLD, 50, None)]
         updates = [
             AccountUpdate(
-                id=identity(number), account=account, ledger=1, expected_version=1, overdraft_limit=uint128(9)
+                id=identity(number),
+                account=account,
+                ledger=1,
+                expected_version=1,
+                overdraft_limit=uint128(overdraft),
+                add_balance_limit=limit,
             )
-            for number, account in enumerate((NEW, SHOP), 1)
+            for number, (account, overdraft, limit) in enumerate(changes, 1)
         ]
         response = await node.posting.UpdateAccounts(UpdateAccountsRequest(updates=updates), timeout=WAIT_S_MAX)
-    assert [result.outcome for result in response.results] == [Outcome.ACCOUNT_UPDATED] * 2
-    (warning,) = (message for message in caplog.messages if "can therefore spend any amount" in message)
-    assert SHOP.hex() in warning
+    assert "would limit nothing" in response.results[0].fault.message
+    assert [result.outcome for result in response.results[1:]] == [Outcome.ACCOUNT_UPDATED] * 3

@@ -138,7 +138,7 @@ public final class AccountChange {
     return this;
   }
 
-  /** Repeats the overdraft limit and the frozen flag unless they change, because every update sets both. */
+  /** Repeats the overdraft limit and the frozen flag unless they change, because an engine of release 0.4.0 resets them. */
   AccountUpdate encode(AccountState state, Ledger ledger) {
     Account account = state.account();
     AccountUpdate.Builder update = fields.clone();
