@@ -14,9 +14,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from fractions import Fraction
+from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 import yaml
@@ -32,7 +33,7 @@ from engine.core.bounds import (
     SHARED_RECORD_BYTES_MAX,
     SLOTS,
 )
-from engine.core.roles import Policy
+from engine.core.roles import Grant, Policy, Role, Roles
 from engine.core.settings import NEWEST_HASH_VERSION, ChainRouting, Ledger, Settings, SlotRange, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -146,6 +147,10 @@ HOT_DAYS_MAX: Final = 36_500
 _BUCKET_LOCATION: Final = re.compile(r"s3://[a-z0-9][a-z0-9.-]+(/[\w=-][\w.=-]*)*/?", re.ASCII)
 _ENDPOINT: Final = re.compile(rf"https?://({_HOST.pattern})(:[0-9]{{1,5}})?/?", re.ASCII)
 LOOPBACK: Final = "127.0.0.1"
+DESPITE_ROLES: Final = "despite-roles"
+"""The value of `insecure` with which a copy of a cluster that enforces roles serves without TLS."""
+OPERATOR: Final = "operator"
+"""Name of the client certificate that commands use by default, and that has all roles in a new cluster."""
 
 
 class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -248,7 +253,7 @@ class RouterConfig(_Section, frozen=True, omit_defaults=True):
     """Optional host:port for callers that authenticate with a token instead of a client certificate (see
     `router.tokens`).
 
-    It requires the `security` section.
+    It requires `token_issuer` in the `security` section.
     """
     processes: int = 1
     """The number of worker processes that serve the router's ports, at most 64.
@@ -494,7 +499,7 @@ class SecurityConfig(_Section, frozen=True):
     """Whether ports also accept plain text: `refused`, `accepted` or `preferred`.
 
     Change it only to turn on TLS without downtime: restart the processes one by one with `preferred`, then with
-    `accepted`, then with `refused`.
+    `accepted`, then with `refused`. Roles can be enforced only with `refused`.
     """
     revoked: str | None = None
     """Path of the certificate revocation list (CRL).
@@ -505,14 +510,21 @@ class SecurityConfig(_Section, frozen=True):
     token_issuer: str | None = None
     """The exact `iss` claim that every token must have.
 
-    Set it whenever a router has a `tokens` port. Identity providers sign the tokens of all their tenants with the same
-    keys, so a valid signature alone does not show that a token comes from your tenant.
+    A router with a `tokens` port does not start without it. Identity providers sign the tokens of all their tenants
+    with the same keys, so a valid signature alone does not show that a token comes from your tenant.
+    """
+    token_audience: str | None = None
+    """The value that every token must have in its `aud` claim. The default is the `cluster_id`.
+
+    Set it if your identity provider chooses the audience. Give each cluster its own audience.
     """
 
     def __post_init__(self) -> None:
-        """Refuse an empty issuer, which is usually a template variable that was never filled in."""
+        """Refuse an empty issuer or audience, which is usually a template variable that was never filled in."""
         if self.token_issuer is not None and not self.token_issuer.strip():
             raise ValueError("token_issuer must not be empty: name the issuer of the tokens, or remove the key")
+        if self.token_audience is not None and not self.token_audience.strip():
+            raise ValueError("token_audience must not be empty: name the audience of the tokens, or remove the key")
 
 
 class ColdHistoryConfig(_Section, frozen=True):
@@ -569,18 +581,19 @@ class ClusterConfig(_Section, frozen=True):
     """Resource limits and timeouts of each process. Every key has a default."""
     hot_accounts: HotAccountsConfig = HotAccountsConfig()
     """When an account counts as hot, and whether it is split automatically. Every key has a default."""
-    unique_ids: bool = False
+    unique_ids: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether two different transfers under one id are kept from both posting, even if they have no group in common.
 
-    `init`, `up` and the first `groups add` set it. With several groups, a transfer whose id the client did not
-    generate costs one more round trip, and depends on one more group. It cannot be turned off, because groups log it.
+    Without the key, a new cluster has the setting, and an existing cluster keeps its logged value. With several groups,
+    a transfer whose id the client did not generate costs one more round trip, and depends on one more group. It cannot
+    be turned off, because groups log it.
     """
     begun: bool = False
     """Whether the cluster has been bootstrapped, so that a group's only replica must not start on an empty folder.
 
-    Such a replica records this itself, in a `.begun` file next to cluster.yml. If that folder is read-only or
-    can be lost with the data volume, set the key after all groups have served. It does not cover groups that
-    `groups add` created.
+    Such a replica records this itself, in a `.begun` file next to cluster.yml. If that folder is writable but can be
+    lost with the data volume, set the key after all groups have served. It does not cover groups that `groups add`
+    created.
     """
     standby: str | None = None
     """The archive folder of a primary cluster.
@@ -592,6 +605,13 @@ class ClusterConfig(_Section, frozen=True):
     """Turns on mutual TLS. Write `security: {}` for the defaults.
 
     A bare `security:` is rejected, because YAML reads it as null, which would leave the cluster unsecured.
+    """
+    insecure: bool | Literal["despite-roles"] | msgspec.UnsetType = msgspec.UNSET
+    """Set it to `true` to serve addresses other than loopback without `security`. Anyone who reaches a port can then
+    read and post everything.
+
+    A cluster that enforces roles still refuses to start without TLS. For an isolated copy of such a cluster,
+    `restore --plain` writes the value `despite-roles`.
     """
     cold_history: ColdHistoryConfig | msgspec.UnsetType = msgspec.UNSET
     """Moves old history to cheaper storage. After history has moved, the replicas do not start without this section."""
@@ -687,9 +707,36 @@ def initial_settings(config: ClusterConfig) -> Settings:
         ledgers=config.ledgers,
         slots=slot_ranges(config.groups),
         placement_hash=NEWEST_HASH_VERSION,
-        unique_ids=config.unique_ids,
+        roles=_build_initial_roles(config.cluster_id, is_enforced=requires_tls(config)),
+        unique_ids=config.unique_ids is not False,
         chain_routing=ChainRouting.ON,
     )
+
+
+def requires_tls(config: ClusterConfig) -> bool:
+    """Return whether every port authenticates every caller."""
+    return isinstance(config.security, SecurityConfig) and config.security.plain is PlainTextMode.REFUSED
+
+
+def get_effective_roles(config: ClusterConfig, settings: Settings) -> Roles:
+    """Return the roles by which a replica must check its callers.
+
+    These are the logged roles, except in a cluster that began without TLS, has it now, and has never changed its roles.
+    That cluster enforces roles like a new secure cluster. A cluster of release 0.4.0 or earlier began without any
+    grant, and keeps its policy because its callers may have no roles.
+    """
+    if not settings.roles.version and settings.roles.grants and requires_tls(config):
+        return _build_initial_roles(settings.cluster_id, is_enforced=True)
+    return settings.roles
+
+
+@lru_cache  # `AccessControl` indexes the grants again whenever it gets another object.
+def _build_initial_roles(cluster_id: str, *, is_enforced: bool) -> Roles:
+    operator = f"spiffe://{cluster_id}/client/{OPERATOR}"
+    if not is_enforced:
+        return Roles(grants=(Grant(operator, Role.ADMIN),))
+    grants = (Grant(operator, role) for role in Role if role is not Role.MANAGE)  # `accounts` allows more.
+    return Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
 
 
 def slot_ranges(groups: tuple[GroupConfig, ...]) -> tuple[SlotRange, ...]:
@@ -778,7 +825,7 @@ def _format_decoder_error(error: Exception) -> str:
 def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
     """Yield a message for each validation error that type checking alone cannot detect."""
     if not CLUSTER_ID_PATTERN.fullmatch(config.cluster_id):
-        yield "cluster_id must be 32 lower-case hexadecimal digits"
+        yield "cluster_id must be 32 lower-case hexadecimal digits: choose random ones, as `openssl rand -hex 16` does"
     if not 0 <= config.hash_seed < 1 << 64:
         yield "hash_seed must be a number from 0 to 2^64-1"
     if config.tls is not None:
@@ -786,6 +833,8 @@ def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
             "`tls` is not a valid section: write `security: {}` instead, and create certificates with "
             "`posting-engine certs`"
         )
+    if config.insecure and requires_tls(config):
+        yield "`insecure` contradicts `security`, which requires TLS on every port: remove `insecure`"
     yield from _ledger_problems(config.ledgers)
     yield from _group_problems(config.groups)
     yield from _address_problems(config)
@@ -995,16 +1044,6 @@ ROLES_NOT_ENFORCED: Final = (
     "until cluster.yml has `security: {}` and `posting-engine certs` has made certificates"
 )
 
-TOKEN_ISSUER_MISSING: Final = (
-    "cluster.yml does not set security.token_issuer, so tokens of your identity provider's other tenants may be "
-    "accepted: set it to the `iss` claim of your tokens, then restart the routers, the nodes and the console"
-)
-
-
-def _accepts_tokens_without_issuer(config: ClusterConfig) -> bool:
-    has_token_port = any(router.tokens for router in config.routers)
-    return has_token_port and isinstance(config.security, SecurityConfig) and config.security.token_issuer is None
-
 
 def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
     """Return a warning, with advice, for each difference between cluster.yml and the settings in the replicated log.
@@ -1022,7 +1061,6 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
     has_roles_without_tls = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
     return [
         *([ROLES_NOT_ENFORCED] if has_roles_without_tls else []),
-        *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
         *(
             f"cluster.yml is missing group {group}, which has accounts: add the group to the file, and reload it"
             for group in missing_groups

@@ -105,7 +105,7 @@ class ClusterDirectory:
         self._known_epoch = 0
         """The epoch of the last placement that a node has sent."""
         self.clients = dict[int, GroupClient]()
-        self.unique_ids = config.unique_ids
+        self.unique_ids = config.unique_ids is True
         """Whether cluster.yml or any node has reported the setting `unique_ids`."""
         self.roles: Roles | None = None
         """The newest access-control roles that any node has reported, or None before the first report."""
@@ -130,7 +130,7 @@ class ClusterDirectory:
     def add_groups(self, config: ClusterConfig) -> None:
         """Adopt a reloaded cluster.yml, and create clients for its new groups."""
         self.config = config
-        self.unique_ids |= config.unique_ids
+        self.unique_ids |= config.unique_ids is True
         for section in config.groups:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)

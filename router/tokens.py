@@ -1,25 +1,26 @@
 """Authenticates callers that cannot use a certificate, by verifying signed JWTs against the public keys in a file.
 
-A token names its caller (`sub`), this cluster's id (`aud`) and its expiry (`exp`). The token issuer is trusted to name
+A token names its caller (`sub`), its audience (`aud`) and its expiry (`exp`). The token issuer is trusted to name
 callers just as a certificate authority is, except that it cannot name nodes or routers.
 
-The issuer (`iss`) must equal `security.token_issuer` in cluster.yml (RFC 8725, section 3.8). Without that setting, a
-token is refused only if it names a different issuer than the `issuer` member of the key that signed it.
+The issuer (`iss`) must equal `security.token_issuer` in cluster.yml (RFC 8725, section 3.8). A JWT that declares
+another purpose than access is refused, because a provider signs logout tokens with the same key and claims.
 """
 
-import json
 import logging
 import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import jwt
+import msgspec
 
-from engine.config import TOKEN_ISSUER_MISSING, ClusterConfig, SecurityConfig
+from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason
 from engine.rpc.security.callers import TokenClaims
 from engine.rpc.security.certificates import Security
+from engine.rpc.security.start_checks import TOKEN_ISSUER_MISSING
 
 logger = logging.getLogger(__name__)
 
@@ -35,14 +36,28 @@ CLOCK_SKEW_S: Final = 10
 CACHED_TOKENS_MAX: Final = 4096
 """The maximum number of verified tokens to cache. Verifying a token takes about 0.1 ms."""
 BEARER: Final = "bearer "
+ACCESS_TOKEN_TYPES: Final = frozenset({"jwt", "jose", "at+jwt"})
+"""The accepted values of the `typ` header, in lower case and without the optional prefix `application/`."""
+OTHER_KEYCLOAK_TYPES: Final = ("ID", "Logout", "Refresh", "Offline")
+"""The values of the `typ` claim by which Keycloak marks other tokens than access tokens."""
+LOGOUT_EVENT: Final = "http://schemas.openid.net/event/backchannel-logout"
+"""The member of the `events` claim that every logout token has, even if its header does not name its type."""
 _ERROR_EXPLANATIONS: Final[dict[type[Exception], str]] = {
     jwt.ExpiredSignatureError: "has expired: get a new one",
     jwt.ImmatureSignatureError: "is not valid yet: compare the clocks",
-    jwt.InvalidAudienceError: "is for a different audience: its `aud` must include this cluster's id",
+    jwt.InvalidAudienceError: (
+        "is for a different audience: its `aud` must include this cluster's id, or its `token_audience` if that is set"
+    ),
     jwt.InvalidIssuerError: "is not from the issuer that this cluster trusts: check its `iss` claim",
     jwt.MissingRequiredClaimError: "lacks one of `sub`, `aud` and `exp`",
     jwt.InvalidSignatureError: "was not signed by a key that this cluster knows",
 }
+
+
+class _KeySet(msgspec.Struct):
+    """A JSON Web Key Set."""
+
+    keys: list[dict[str, Any]]
 
 
 class _SigningKey(NamedTuple):
@@ -51,8 +66,6 @@ class _SigningKey(NamedTuple):
     id: str | None
     public: Any
     algorithms: tuple[str, ...]
-    issuer: str | None
-    """The only issuer that uses this key, if the key set names one."""
 
 
 class TokenVerifier:
@@ -61,44 +74,56 @@ class TokenVerifier:
     Changes to the key file take effect within seconds, as for certificates.
     """
 
-    def __init__(self, cluster_id: str, folder: Path, issuer: str | None = None) -> None:
-        """Read the keys, and log a warning if `issuer` is None; raises `EngineStopped(CONFIG_INVALID)`."""
-        self._issuer = issuer
-        self._cluster_id, self._path = cluster_id, folder / KEYS_FILE
+    def __init__(self, audience: str, folder: Path, issuer: str) -> None:
+        """Read the keys. Raises `EngineStopped(CONFIG_INVALID)`."""
+        self._issuer, self._audience, self._path = issuer, audience, folder / KEYS_FILE
         self._cache: dict[str, TokenClaims] = {}
-        self._file_contents = b""
+        self._keys: list[_SigningKey] = []
+        self._file_contents: bytes | None = None
         try:
-            self.reload_keys()
+            problem = self._load_keys()
         except ValueError as error:
             raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
-        if issuer is None:
-            logger.warning(TOKEN_ISSUER_MISSING)
+        if problem:
+            raise EngineStopped(ExitCode.CONFIG_INVALID, problem)
 
     def reload_keys(self) -> None:
-        """Load the key file if it has changed.
+        """Load the key file if it has changed. An empty key set or a deleted file leaves no valid token.
 
-        Raises ValueError, and keeps the old keys, if the file has no usable key.
+        Raises ValueError, and keeps the old keys, if the file is unreadable or is not a JWKS, as during a copy.
         """
+        had_keys, problem = bool(self._keys), self._load_keys()
+        if had_keys and not self._keys:
+            logger.warning("every token is refused, because %s", problem or f"{self._path} lists no key")
+
+    def _load_keys(self) -> str:
+        """Adopt the file's keys, and return why none is usable unless the set is simply empty. Raises ValueError."""
         try:
             data = self._path.read_bytes()
         except OSError as error:
-            raise ValueError(
-                f"cannot read the token key file {self._path} ({error.strerror}): check its path and permissions"
-            ) from error
+            problem = (
+                f"the token key file {self._path} cannot be read ({error.strerror}): check its path and permissions"
+            )
+            if not isinstance(error, FileNotFoundError):
+                raise ValueError(problem) from error
+            self._replace_keys([], None)
+            return problem
         if data == self._file_contents:
-            return
+            return ""
         try:
-            jwt.PyJWKSet.from_json(data.decode())
-            parsed_keys = [key for entry in json.loads(data)["keys"] if (key := _parse_key(entry)) is not None]
-        except (jwt.PyJWTError, ValueError, AttributeError) as error:
+            entries = msgspec.json.decode(data, type=_KeySet).keys
+        except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(
                 f"{self._path} is not a valid JWKS ({error}): replace the file with the JSON Web Key Set of your "
                 "token issuer"
             ) from error
-        keys = [candidate for candidate in parsed_keys if candidate.algorithms[0] in ALGORITHMS]
-        if not keys:
-            raise ValueError(f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}")
-        self._keys, self._file_contents = keys, data
+        self._replace_keys([key for entry in entries if (key := _parse_key(entry)) is not None], data)
+        if entries and not self._keys:
+            return f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}"
+        return ""
+
+    def _replace_keys(self, keys: list[_SigningKey], file_contents: bytes | None) -> None:
+        self._keys, self._file_contents = keys, file_contents
         self._cache.clear()
 
     def verify(self, authorization: str) -> TokenClaims:
@@ -125,6 +150,9 @@ class TokenVerifier:
                 f"cannot be read ({error})",
             )
             raise CallFailed(_invalid_token_fault(f"the token {reason}")) from error
+        if not _is_access_token(jwt.get_unverified_header(token), claims):
+            message = "the token is not an access token, but for example a logout token: send an access token"
+            raise CallFailed(_invalid_token_fault(message))
         if not claims["sub"]:
             raise CallFailed(
                 _invalid_token_fault(
@@ -147,11 +175,12 @@ class TokenVerifier:
                     token,
                     key.public,
                     algorithms=key.algorithms,
-                    audience=self._cluster_id,
+                    audience=self._audience,
                     leeway=CLOCK_SKEW_S,
                     options={"require": ["sub", "aud", "exp"]},
                 )
-                self._check_issuer(claims, key)
+                if claims.get("iss") != self._issuer:
+                    raise jwt.InvalidIssuerError
                 return claims
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
                 continue
@@ -159,36 +188,35 @@ class TokenVerifier:
                 last_error = error
         raise last_error
 
-    def _check_issuer(self, claims: dict[str, Any], key: _SigningKey) -> None:
-        """Raise `jwt.InvalidIssuerError` unless the token comes from the trusted issuer."""
-        if self._issuer is not None:
-            is_trusted = claims.get("iss") == self._issuer
-        else:  # Tokens without `iss` stay valid, because configurations without the setting may rely on them.
-            is_trusted = key.issuer is None or claims.get("iss") in (None, key.issuer)
-        if not is_trusted:
-            raise jwt.InvalidIssuerError
-
 
 def load_tokens(config: ClusterConfig, security: Security) -> TokenVerifier:
     """Return the cluster's token verifier, which reloads its keys with the certificates; raises `EngineStopped`."""
-    issuer = config.security.token_issuer if isinstance(config.security, SecurityConfig) else None
-    tokens = TokenVerifier(config.cluster_id, security.folder, issuer)
+    section = config.security
+    if not isinstance(section, SecurityConfig) or section.token_issuer is None:
+        raise EngineStopped(ExitCode.CONFIG_INVALID, TOKEN_ISSUER_MISSING)
+    tokens = TokenVerifier(section.token_audience or config.cluster_id, security.folder, section.token_issuer)
     security.reload_callbacks.append(tokens.reload_keys)
     return tokens
+
+
+def _is_access_token(header: dict[str, Any], claims: dict[str, Any]) -> bool:
+    """Return whether a verified JWT declares no other purpose than access (RFC 8725, section 3.11)."""
+    declared_type, events = str(header.get("typ") or "jwt").lower(), claims.get("events")
+    return (
+        declared_type.removeprefix("application/") in ACCESS_TOKEN_TYPES
+        and claims.get("typ") not in OTHER_KEYCLOAK_TYPES
+        and not (isinstance(events, dict) and LOGOUT_EVENT in events)
+    )
 
 
 def _parse_key(entry: dict[str, Any]) -> _SigningKey | None:
     """Parse one JWKS entry, or return None if the key is invalid or of an unsupported type."""
     try:
         key = jwt.PyJWK.from_dict(entry)
-    except jwt.PyJWTError:
+    except (jwt.PyJWTError, ValueError, TypeError, KeyError):
         return None
-    allows_any_rsa = key.key_type == "RSA" and "alg" not in entry
-    issuer = entry.get("issuer")
-    # A template such as Microsoft Entra's ".../{tenantid}/v2.0" stands for every tenant, so it restricts nothing.
-    names_one_issuer = isinstance(issuer, str) and issuer != "" and "{" not in issuer
-    algorithms = RSA_ALGORITHMS if allows_any_rsa else (key.algorithm_name,)
-    return _SigningKey(key.key_id, key.key, algorithms, issuer if names_one_issuer else None)
+    algorithms = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
+    return _SigningKey(key.key_id, key.key, algorithms) if algorithms[0] in ALGORITHMS else None
 
 
 def _invalid_token_fault(message: str) -> Fault:

@@ -27,6 +27,7 @@ from apps.beancount.plan import compute_required_scales
 from apps.beancount.posting import PostingPace, PostingTally
 from apps.beancount.source import Balances, BeancountFile, read_source
 from engine.config import ClusterConfig
+from engine.core.bounds import GROUPS_MAX
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
@@ -40,7 +41,7 @@ from operations.common.trial_balance import require_balanced
 from operations.local_cluster.security import secure_cluster
 from operations.local_cluster.up_process import POLL_PAUSE_S, UpProcess
 from operations.local_cluster.up_state import READY_S_MAX
-from operations.options.common import groups_option, replicas_option, secure_option
+from operations.options.common import replicas_option, secure_option
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription, ReplicaRole
 
 REQUEST_TIMEOUT_S: Final = 15.0
@@ -380,7 +381,9 @@ def _run_verify(folder: str) -> FolderVerification:
 
 
 @click.command()
-@groups_option
+@click.option(
+    "--groups", type=click.IntRange(1, GROUPS_MAX), default=2, show_default=True, help="Number of shard groups."
+)
 @replicas_option
 @secure_option
 @click.option("--keep", is_flag=True, help="Keep the temporary folder afterwards.")

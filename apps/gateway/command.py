@@ -84,13 +84,6 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
     show_default=True,
     help="Most tokens that have a connection to the engine at the same time.",
 )
-@click.option(
-    "--reject-nulls",
-    is_flag=True,
-    envvar="POSTING_ENGINE_REJECT_NULLS",
-    help="Reject a JSON null that would lift a block, remove a limit, or commit or reverse a whole amount. Use it if "
-    "callers send null for unset fields. [env: POSTING_ENGINE_REJECT_NULLS]",
-)
 @click.option("--parent", type=int, hidden=True, help="Process id of the `up` command with which to exit.")
 def gateway(
     server: str | None,
@@ -104,7 +97,6 @@ def gateway(
     host_names: tuple[str, ...],
     deadline: float,
     tokens_max: int,
-    reject_nulls: bool,
     parent: int | None,
 ) -> None:
     """Serve the API as JSON over HTTP.
@@ -147,7 +139,7 @@ def gateway(
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
     if not engine.needs_tokens and not is_loopback(host):
         LOG.warning("the gateway requires no tokens, so anyone who reaches %s can read and post everything", listen)
-    run_process(_serve(engine, listen, certificate, host_names, tokens_max, reject_nulls))
+    run_process(_serve(engine, listen, certificate, host_names, tokens_max))
 
 
 def _reject_other_clusters(routers: Sequence[str], cluster_id: str, deadline_s: float) -> None:
@@ -168,7 +160,6 @@ async def _serve(
     certificate: "ServerCertificate | None",
     host_names: tuple[str, ...],
     tokens_max: int,
-    rejects_nulls: bool,
 ) -> None:
     from apps.gateway.server import Listener, serve
     from engine.rpc.process.process import ProcessLifetime, finish_startup
@@ -190,5 +181,5 @@ async def _serve(
         raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
     except OSError as error:
         raise address_in_use(listen) from error
-    listener = Listener(sockets, certificate, (host, *host_names), rejects_nulls)
+    listener = Listener(sockets, certificate, (host, *host_names))
     await serve(engine, listener, tokens_max, announce, lifetime.wait_for_shutdown)

@@ -88,7 +88,6 @@ class Listener(NamedTuple):
     sockets: list[socket.socket]
     certificate: ServerCertificate | None
     host_names: Collection[str]
-    rejects_nulls: bool = False
 
 
 async def serve(
@@ -101,7 +100,7 @@ async def serve(
     """Serve until `wait_for_shutdown` returns. Then stop accepting, end the event streams and finish all requests."""
     sessions = SessionPool(engine.connect, needs_tokens=engine.needs_tokens, sessions_max=sessions_max)
     readiness = Readiness(engine.routers, engine.anonymous_credentials)
-    gateway = Gateway(sessions, readiness, listener.host_names, rejects_nulls=listener.rejects_nulls)
+    gateway = Gateway(sessions, readiness, listener.host_names)
     certificate = listener.certificate
     config = uvicorn.Config(
         gateway,

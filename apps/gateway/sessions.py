@@ -23,10 +23,11 @@ UNVERIFIED_SESSIONS_MAX: Final = 64
 IDLE_S_MAX: Final = 300.0
 LISTED_LEDGERS_MAX: Final = 20
 """Most ledger codes that an error message lists."""
+TOKEN_BYTES_MAX: Final = 16 << 10
 ROLE_MISSING: Final = "ROLE_MISSING"
 
 _LEDGER_NUMBER: Final = re.compile(r"(?:(?<= in ledger )|(?<= --ledger ))[0-9]+\b")
-_BEARER: Final = re.compile(r"bearer +([A-Za-z0-9._~+/=-]{1,8000})", re.IGNORECASE | re.ASCII)
+_BEARER: Final = re.compile(r"bearer +([A-Za-z0-9._~+/=-]+)", re.IGNORECASE | re.ASCII)
 
 
 class Session:
@@ -219,6 +220,9 @@ def _parse_token(authorization: str | None) -> str:
     if bearer is None:
         message = "this gateway requires a token: send the header `Authorization: Bearer TOKEN`"
         raise request_error(401, "TOKEN_MISSING", message, "Authorization")
+    if len(bearer[1]) > TOKEN_BYTES_MAX:
+        message = f"the token must have at most {TOKEN_BYTES_MAX} bytes; got {len(bearer[1])}: request fewer claims"
+        raise request_error(401, "TOKEN_INVALID", message, "Authorization")
     return bearer[1]
 
 

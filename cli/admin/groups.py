@@ -237,6 +237,7 @@ def add(
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         source = _choose_source_group(config, cluster, split)
         source_slots = sum(_count_slots(group) for group in cluster.description.groups if group.group == source)
+        has_unique_ids = cluster.description.unique_ids
         misses_keys = len(config.groups) == 1 and cluster.description.placement_hash == UNKEYED_HASH_VERSION
     if check:
         if misses_keys:
@@ -255,9 +256,9 @@ def add(
     print_line(
         f"group {group} is in {target.folder / FILE_NAME}, and will take over {portion} of group {source}'s accounts"
     )
-    if load_folder_config(target.folder).unique_ids != config.unique_ids:
+    if not has_unique_ids and load_folder_config(target.folder).unique_ids:
         print_line("the file now has `unique_ids: true`, so that a reused transfer id is rejected in every group")
-    elif not config.unique_ids:
+    elif not has_unique_ids:
         print_note("without `unique_ids: true` in that file, two different transfers under one id can both post")
     certify_new_groups(config, target.folder)
     if wait:

@@ -114,6 +114,8 @@ class SupervisedProcess:
         self.address, self.metrics = address, metrics
         self.log = log
         self.restarts = 0
+        self.identity_check = ""
+        """The name of a health check that a server of another cluster fails, in case one has taken the address."""
         self.gave_up: ExitCode | None = None
         self._launch, self._wait_for_repair = launch or launch_program, wait_for_repair
         self._process: ProcessHandle | None = None

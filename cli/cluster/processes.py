@@ -6,11 +6,12 @@ from pathlib import Path
 import click
 
 from cli.cluster.server_imports import import_without_collections
-from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config
+from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import follow_test_clock
 from engine.rpc.process.logs import set_up_logs, start_stderr_filter
 from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.rpc.security.start_checks import require_safe_config
 from operations.local_cluster.kernels import compile_with_progress, write_byte_code
 from operations.options.common import process_config_option
 
@@ -19,7 +20,13 @@ from operations.options.common import process_config_option
 @process_config_option
 @click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="Number of the group.")
 @click.option("--replica", required=True, help="The replica's name in that group.")
-def node(config_path: Path, group: int, replica: str) -> None:
+@click.option(
+    "--prepare",
+    is_flag=True,
+    help="Only create the data folder of a new cluster's replica, and exit. A group's only replica needs this once if "
+    "it cannot write next to cluster.yml. After a lost volume, restore a backup instead, or old ids would post again.",
+)
+def node(config_path: Path, group: int, replica: str, prepare: bool) -> None:
     """Run one replica in the foreground.
 
     On SIGTERM, the replica finishes the requests that it has admitted and shuts down cleanly.
@@ -27,6 +34,14 @@ def node(config_path: Path, group: int, replica: str) -> None:
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     config = load_config(config_path)
     compile_with_progress()
+    if prepare:
+        from engine.service.health.data_marker import prepare_folder
+        from engine.service.replica_identity import ReplicaIdentity
+
+        section = replica_config(config, group, replica)
+        prepare_folder(ReplicaIdentity(config, group, section, config_path=config_path))
+        click.echo(f"Prepared {section.folder}. Start the replica without --prepare.")
+        return
     # Imported late so that `--help` does not load the compiled kernels.
     with import_without_collections():
         from engine.rpc.process.process import run_process
@@ -74,6 +89,7 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
     if number >= len(config.routers):
         message = f"{config_path} has no router {number}: it lists {len(config.routers)}, and --number counts from 0"
         raise EngineStopped(ExitCode.CONFIG_INVALID, message)
+    require_safe_config(config)
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     with import_without_collections():

@@ -53,7 +53,8 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.grpc.server import CAUGHT_UP, LEADS
-from engine.rpc.process.new_groups import groups_health_name, only_adds_groups
+from engine.rpc.process.new_groups import file_health_name, groups_health_name, only_adds_groups
+from engine.rpc.security.start_checks import find_start_problems
 from engine.service.health.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably
@@ -285,7 +286,7 @@ class Supervisor:
         self.nodes, self.routers = self._build_children(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
-        self._reload_state = ReloadState(os.getpid(), begun_ns=0, loads_anew=True)
+        self._reload_state = ReloadState(os.getpid(), begun_ns=0, loads_anew=True, knows_insecure=True)
         self._serving: set[SupervisedProcess] = set()
         """The processes that have served at least once."""
         self._stop_requested = asyncio.Event()
@@ -311,6 +312,8 @@ class Supervisor:
     def start(self) -> None:
         """Start every process without waiting for it to serve."""
         for child in self.children:
+            # A reload omits this check, because it may start the previous release, which does not know it.
+            child.identity_check = file_health_name(self._config_path)
             child.start(self._handle_crash, self._publish_state)
 
     async def wait_until_ready(self) -> bool:
@@ -346,7 +349,7 @@ class Supervisor:
                 f"some processes are still not ready after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
             )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return is_ready
+        return is_ready and not self._stop_requested.is_set()
 
     @property
     def unavailable_children(self) -> list[SupervisedProcess]:
@@ -477,7 +480,10 @@ class Supervisor:
         """Raise `EngineStopped` if the cluster could not keep serving with this configuration."""
         unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         running_cluster = self._snapshot_processes()
-        obstacle = next(find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), "")
+        obstacle = next(find_start_problems(config), "")
+        obstacle = obstacle or next(
+            find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), ""
+        )
         obstacle = obstacle or next(find_cold_history_problems(self.config, config), "")
         omits_nodes = not {node.name for node in self.nodes} <= _map_replicas_by_name(config).keys()
         if not obstacle and omits_nodes and running_cluster.processes:
@@ -830,7 +836,12 @@ def _is_still_loading(child: SupervisedProcess) -> bool:
 
 async def wait_until_settled(child: SupervisedProcess, credentials: grpc.ChannelCredentials | None = None) -> bool:
     """Wait until a process either serves or has failed fatally, and return whether it serves."""
-    serving_task = asyncio.create_task(wait_until_serving(child.address, credentials))
+
+    async def wait_for_checks() -> None:
+        for name in dict.fromkeys((child.identity_check, "")):
+            await wait_until_serving(child.address, credentials, name)
+
+    serving_task = asyncio.create_task(wait_for_checks())
     try:
         while not serving_task.done() and child.gave_up is None:
             await asyncio.wait({serving_task}, timeout=POLL_INTERVAL_S)

@@ -33,6 +33,8 @@ from engine.formatting import escape_for_terminal
 from engine.host.clock_offset import create_offset_file, has_test_clock
 from engine.host.paths import exists
 from engine.rpc.process.logs import format_utc_time
+from engine.rpc.security.start_checks import require_own_cluster_id, require_safe_config
+from engine.service.health.data_marker import has_data
 from operations.common.child_process import exit_with_parent
 from operations.common.cluster_file import (
     DEFAULT_LEDGERS,
@@ -200,6 +202,9 @@ def up(
             raise data_loss_error
         if secure:
             config = secure_cluster(path)
+        require_safe_config(config)
+        if not any(has_data(Path(replica.folder)) for group in config.groups for replica in group.replicas):
+            require_own_cluster_id(config)
         compile_once(lambda message: _print_safely(message, err=True))
         supervisor = (
             Supervisor(config, path, logs, _announce, hosts)

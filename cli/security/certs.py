@@ -119,7 +119,8 @@ def certs(
     machine needs ca.pem, and the .pem and .key files of its own processes. Keep ca.key off all of these machines.
 
     To switch a running cluster to TLS, write `security: {plain: preferred}` into cluster.yml and restart the processes
-    one at a time. Repeat this with `{plain: accepted}`, and finally with `{}` after all clients use TLS.
+    one at a time. Repeat this with `{plain: accepted}`, move the clients to TLS, and grant their roles. Finally repeat
+    it with `{}`, and run `posting-engine roles policy enforced`.
 
     Running processes load changed files automatically. To replace the authority, first put both the old and the new one
     into every ca.pem, then replace the other files, and then remove the old authority.

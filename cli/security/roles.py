@@ -10,6 +10,7 @@ import click
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role, parse_grant
 from engine.core.roles import OwnerGrant as StoredOwnerGrant
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.callers import encode_granted_name
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import unreachable_group_json
@@ -73,8 +74,9 @@ def roles() -> None:
     audit     audits, open items, settings, backups
     admin     grant and revoke roles
 
-    Start with `roles grant me admin`, then grant the roles that your services need. Test them with
-    `roles policy trial`, and finish with `roles policy enforced`.
+    A new secure cluster enforces roles, and `client/operator` has all of them. In a cluster whose policy is `off`,
+    start with `roles grant me admin`, grant the roles that your services need, test them with `roles policy trial`, and
+    finish with `roles policy enforced`.
     """
 
 
@@ -143,8 +145,8 @@ def grant(
 ) -> None:
     """Grant roles to a caller.
 
-    NAME is the URI or DNS name in the caller's certificate. Use `client/shop` for the certificate from `posting-engine
-    certs --client shop`, and `me` for yourself.
+    NAME is the URI or DNS name in the caller's certificate, or its token's `sub`. Use `client/shop` for the
+    certificate from `posting-engine certs --client shop`, and `me` for yourself.
 
     Grants add up, so a role with --owner limits nothing while the caller also has that role for all accounts. Give a
     tenant `manage`, because `accounts` and `force` override the bank's blocks and limits.
@@ -158,7 +160,7 @@ def grant(
     response = _change_roles(cluster, ChangeRolesRequest(grant_for_owners=owner_grants), as_json)
     _warn_of_overrides({(name, str(item.role)) for item in owner_grants if not item.credit_only})
     for other in response.grants:
-        if other.name == grants[0].name and any(
+        if other.name == encode_granted_name(grants[0].name) and any(
             other.role == limited.role and other.ledger in (ALL_LEDGERS, limited.ledger) for limited in grants
         ):
             option = f" --ledger {other.ledger}" * bool(other.ledger)
@@ -192,10 +194,9 @@ def revoke(
     owner_grants = _limit_to_owners(grants, owners, credit_only=credit_only)
     request = ChangeRolesRequest(revoke_for_owners=owner_grants) if owners else ChangeRolesRequest(revoke=grants)
     response = _change_roles(cluster, request, as_json)
-    if name == SELF_NAME and (caller := response.caller):
-        for revoked in owner_grants or grants:
-            revoked.name = caller
-    caller_names = {role_grant.name for role_grant in grants}
+    for revoked in owner_grants or grants:
+        revoked.name = response.caller if name == SELF_NAME else encode_granted_name(revoked.name)
+    caller_names = {role_grant.name for role_grant in owner_grants or grants}
     _require_no_owner_grant(name, owner_grants or grants, response)
     for remaining_grant in response.grants:
         if (

@@ -2,6 +2,7 @@
 cluster_id: "1a9709c0c0de4c1a8d3e5b7f2a6c4e10"
 hash_seed: 7046029254386353131
 unique_ids: true
+insecure: true # compose.yaml publishes the router's port only on the host's loopback address.
 ledgers:
   - {ledger: 1, code: EUR, scale: 2}
   - {ledger: 2, code: USD, scale: 2}

@@ -1,21 +1,23 @@
 """A replica's periodic work: health checks, expiry without traffic, log truncation and the group's first record."""
 
 import asyncio
+import contextlib
 import logging
 import shutil
 from collections.abc import Callable
 from typing import Final
 
-from engine.config import initial_settings
+from engine.config import SecurityConfig, get_effective_roles, initial_settings
 from engine.core.format_pin import find_pinned_level
 from engine.core.formats.log_record import RecordKind
 from engine.core.settings import encode_settings
-from engine.core.settings_change import DeleteCursor, encode_change
+from engine.core.settings_change import DeleteCursor, SetRoles, encode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import NS_PER_S
 from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.rpc.faults import CallFailed
+from engine.rpc.security.start_checks import find_policy_problem, require_own_cluster_id
 from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
 from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compute_aligned_delay_s
 from engine.service.health.health_monitors import QuorumMonitor
@@ -47,15 +49,18 @@ class Maintenance:
         self._task: asyncio.Task[None] | None = None
         self._initial_settings_task: asyncio.Task[None] | None = None
         self._pin_task: asyncio.Task[None] | None = None
+        self._roles_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start the periodic work, after the log has started."""
         self._task = asyncio.create_task(self._run())
         self._task.add_done_callback(self._on_exit)
+        if not isinstance(self._replica.identity.config.security, SecurityConfig):
+            self._replica.applier.on_apply.append(self._stop_if_roles_are_bypassed)
 
     def stop(self) -> None:
         """Cancel all work."""
-        for task in (self._task, self._initial_settings_task, self._pin_task):
+        for task in (self._task, self._initial_settings_task, self._pin_task, self._roles_task):
             if task is not None:
                 task.cancel()
 
@@ -82,9 +87,38 @@ class Maintenance:
             LOG.info("the check of the group's settings is postponed: %s", error)
             return
         if settings is None and replica.is_leader and not replica.is_stopping:
+            try:
+                require_own_cluster_id(replica.identity.config)
+            except EngineStopped as error:
+                replica.fail(error)
+                return
             replica.batcher.propose_without_rows(
                 RecordKind.SETTINGS, encode_settings(initial_settings(replica.identity.config))
             )
+
+    def _stop_if_roles_are_bypassed(self, *_: object) -> None:
+        """End a process without TLS if it has applied a record that enforces roles. Any thread may call this.
+
+        The check at startup misses such a record if the store had not saved it, or if it arrives from another replica.
+        """
+        config, settings = self._replica.identity.config, self._replica.machine.ledger_state.settings
+        if settings is not None and (problem := find_policy_problem(config, settings.roles.policy)):
+            self._loop.call_soon_threadsafe(self._replica.fail, EngineStopped(ExitCode.CONFIG_INVALID, problem))
+
+    def _check_roles(self) -> None:
+        """Start logging the enforced roles of a cluster that has just got TLS, so that it cannot restart without it."""
+        replica, settings = self._replica, self._replica.machine.ledger_state.settings
+        if not isinstance(replica.identity.config.security, SecurityConfig):
+            self._stop_if_roles_are_bypassed()  # A snapshot brings roles without applying a record.
+        if settings is None or not replica.is_leader or replica.batcher.refusal is not None:
+            return
+        roles = get_effective_roles(replica.identity.config, settings)
+        if roles is not settings.roles and (self._roles_task is None or self._roles_task.done()):
+            self._roles_task = asyncio.create_task(self._log_roles(SetRoles(roles)))
+
+    async def _log_roles(self, change: SetRoles) -> None:
+        with contextlib.suppress(CallFailed):  # The next tick retries.
+            await self._replica.batcher.log_change(encode_change(change), "")
 
     def _check_pins(self) -> None:
         """Start deleting the format pins that this release cannot keep, which remain after a full stop.
@@ -116,6 +150,7 @@ class Maintenance:
             replica.clock_monitor.check(leads=replica.is_leader)
             self._quorum_monitor.check()
             self.ensure_settings()
+            self._check_roles()
             self._check_pins()
             self._expire_due()
             self._on_tick()

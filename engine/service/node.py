@@ -9,7 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-from engine.config import ClusterConfig, group_config, list_hosts, metrics_address, replica_config, settings_differences
+from engine.config import (
+    ClusterConfig,
+    get_effective_roles,
+    group_config,
+    list_hosts,
+    metrics_address,
+    replica_config,
+    settings_differences,
+)
 from engine.core.roles import Roles
 from engine.core.settings import owns_all_slots
 from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
@@ -40,6 +48,7 @@ from engine.rpc.security.access import DESCRIBE_CLUSTER, AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import make_server
 from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
+from engine.rpc.security.start_checks import find_policy_problem, require_safe_config
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP, ClientTransportServer, Handler
@@ -265,6 +274,7 @@ async def serve_node(
 
     `clock_ns` replaces this machine's clocks (UTC) in tests.
     """
+    require_safe_config(replica_identity.config)
     replica_identity = replica_identity._replace(
         security=load_security(replica_identity.config, node_name(replica_identity.group, replica_identity.replica.id)),
         members=GroupAddresses(replica_identity.config, replica_identity.group, replica_identity.replica.id),
@@ -327,7 +337,7 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_by
 
 
 def _compare_settings(replica_identity: ReplicaIdentity, machine: StateMachine) -> None:
-    """Refuse to start if the stored settings belong to another cluster.
+    """Refuse to start if the stored settings belong to another cluster, or enforce roles that callers could bypass.
 
     Log a warning for each other difference from cluster.yml. The stored settings take precedence over that file.
     """
@@ -340,6 +350,8 @@ def _compare_settings(replica_identity: ReplicaIdentity, machine: StateMachine) 
             "use that cluster's file"
         )
         raise EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
+    if problem := find_policy_problem(replica_identity.config, settings.roles.policy):
+        raise EngineStopped(ExitCode.CONFIG_INVALID, problem)
     for difference in settings_differences(replica_identity.config, settings):
         LOG.warning("%s", difference)
 
@@ -494,7 +506,7 @@ def _make_clock(replica_identity: ReplicaIdentity, clock_ns: Callable[[], int] |
 def _applied_roles(replica: Replica) -> Roles | None:
     """Return the access roles in the replica's applied settings, or None before there are settings."""
     settings = replica.machine.ledger_state.settings
-    return None if settings is None else settings.roles
+    return None if settings is None else get_effective_roles(replica.identity.config, settings)
 
 
 def _add_capacity_sources(replica: Replica, subscriptions: Subscriptions, store: StoreSizeWatch) -> None:

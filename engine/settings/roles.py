@@ -10,6 +10,7 @@ administrator is therefore a name that someone can authenticate as, and no chang
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -44,7 +45,7 @@ from engine.rpc.faults import (
     overloaded,
     refused,
 )
-from engine.rpc.security.callers import CallerIdentity
+from engine.rpc.security.callers import CallerIdentity, encode_caller_name, encode_granted_name
 from engine.settings.ledgers import ROUNDS_MAX, SendSettingsRequest, SettingsCoordinator
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup
@@ -54,6 +55,11 @@ _UNAUTHENTICATED: Final = refused(
     Reason.NAME_UNPROVEN,
     "roles require authenticated callers, and this port does not authenticate them: first secure the "
     "cluster, see `posting-engine certs --help`",
+)
+_PLAIN_TEXT_ACCEPTED: Final = refused(
+    Reason.NAME_UNPROVEN,
+    "nothing was changed, because callers that use plain text would bypass the roles: use the policy `trial` until "
+    "every process runs without `plain` in the `security` section of cluster.yml",
 )
 
 
@@ -74,10 +80,21 @@ class RoleChanges(SettingsCoordinator):
         super().__init__(cluster_id, groups, send_request)
         self._caller = caller
 
-    async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
-        """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
+    async def change(self, request: ChangeRolesRequest, *, can_enforce: bool = True) -> ChangeRolesResponse:
+        """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`.
+
+        `can_enforce` is False while the server's ports accept plain text.
+        """
+        if request.policy == Policy.ENFORCED and not can_enforce:
+            raise CallFailed(_PLAIN_TEXT_ACCEPTED)
         added = self._parse_grants(request.grant) | self._parse_owner_grants(request.grant_for_owners)
         removed = self._parse_grants(request.revoke) | self._parse_owner_grants(request.revoke_for_owners)
+        # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
+        removed |= {
+            msgspec.structs.replace(grant, name=unquote(grant.name))
+            for grant in removed
+            if _is_unencoded(unquote(grant.name))
+        }
         if (count := len(added) + len(removed)) > GRANTS_PER_CHANGE_MAX:
             message = f"a request can change at most {GRANTS_PER_CHANGE_MAX} grants; got {count}: send several requests"
             raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="grant"))
@@ -186,17 +203,32 @@ class RoleChanges(SettingsCoordinator):
         response = await self._send_change(group, change)
         return response if isinstance(response, Fault) else decode_roles(response.roles)
 
+    def _list_names(self, grant: RoleGrant | admin.OwnerGrant) -> set[str]:
+        """Return the names that authentication can produce for a grant's caller. Raises `CallFailed`."""
+        name = encode_granted_name(grant.name)
+        if len(name) > IDENTITY_BYTES_MAX:
+            problem = f"a caller's name must have at most {IDENTITY_BYTES_MAX} bytes after percent-encoding"
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"{problem}; {name[:40]}... has more", field="name"))
+        if grant.name.startswith("urn:"):  # A slash is encoded in a token's name, but not in a certificate's URI.
+            return {name, encode_caller_name(grant.name, is_uri=True)}
+        return {name or self._caller.name}
+
     def _parse_grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
-        return {Grant(grant.name or self._caller.name, _parse_role(grant), grant.ledger) for grant in items}
+        return {Grant(name, _parse_role(item), item.ledger) for item in items for name in self._list_names(item)}
 
     def _parse_owner_grants(self, items: Iterable[admin.OwnerGrant]) -> set[OwnerGrant]:
         grants = [
-            OwnerGrant(item.name or self._caller.name, _parse_role(item), item.ledger, item.owner, item.credit_only)
+            OwnerGrant(name, _parse_role(item), item.ledger, item.owner, item.credit_only)
             for item in items
+            for name in self._list_names(item)
         ]
         for problem in filter(None, map(check_owner_grant, grants)):
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, problem, field="owner"))
         return set(grants)
+
+
+def _is_unencoded(name: str) -> bool:
+    return encode_granted_name(name) != name
 
 
 def _require_valid(roles: Roles) -> None:
@@ -211,11 +243,6 @@ def _require_valid(roles: Roles) -> None:
 
 def _parse_role(grant: RoleGrant | admin.OwnerGrant) -> Role:
     """Validate a grant and return its role. Raises `CallFailed`."""
-    if len(grant.name.encode()) > IDENTITY_BYTES_MAX:
-        message = (
-            f"a caller's name must have at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {grant.name[:40]}... has more"
-        )
-        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))
     if grant.role not in list(Role):
         message = f"there is no role {grant.role[:40]!r}; the roles are {', '.join(Role)}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="role"))

@@ -28,6 +28,7 @@ from operations.common.cluster_file import (
     REPLICA_NAMES,
     ClusterShape,
     ExistingCluster,
+    append_plain_consent,
     append_security_section,
     new_cluster_text,
     replica_folder,
@@ -110,7 +111,7 @@ def restore_cluster(
             note_differences=note_differences,
         )
         secure = was_secure(archive, settings)
-        text = _format_config(cluster_id, settings, layout, shape, secure=secure and not plain)
+        text = _format_config(cluster_id, settings, layout, shape, secure=secure, plain=plain)
         write_durably(staging_folder / FILE_NAME, text.encode())
     return RecoveredCluster(selection.until_ns, secure, selection)
 
@@ -154,7 +155,7 @@ def create_standby(
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
         settings = restore.prepare_standby(archive, manifest, until_ns, layout, report, show_progress=report_progress)
         secure = was_secure(archive, settings)
-        text = _format_config(manifest.cluster_id, settings, layout, shape, secure=secure and not plain)
+        text = _format_config(manifest.cluster_id, settings, layout, shape, secure=secure, plain=plain)
         text += STANDBY_CONFIG_TEMPLATE.format(archive=json.dumps(str(archive_root)))
         write_durably(staging_folder / FILE_NAME, text.encode())
     return RecoveredCluster(until_ns, secure)
@@ -209,10 +210,18 @@ def _lay_out_folders(folder: Path, manifest: ArchiveManifest, replicas: int) -> 
 
 
 def _format_config(
-    cluster_id: str, settings: Settings, layout: restore.DataFolderLayout, shape: ClusterShape, *, secure: bool
+    cluster_id: str,
+    settings: Settings,
+    layout: restore.DataFolderLayout,
+    shape: ClusterShape,
+    *,
+    secure: bool,
+    plain: bool,
 ) -> str:
     cluster = ExistingCluster(cluster_id, settings.hash_seed, tuple(layout))
     text = new_cluster_text(settings.ledgers, shape._replace(groups=len(layout)), cluster)
+    if plain:
+        return append_plain_consent(text)
     return append_security_section(text) if secure else text
 
 

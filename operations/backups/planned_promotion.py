@@ -174,7 +174,7 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
         was_secure(archive, end.settings) for end in plan.ends.values()
     )
     if config.standby is not None:
-        text = build_promoted_config(folder / FILE_NAME, config, plan.cluster_id, secure=secure and not plan.plain)
+        text = build_promoted_config(folder / FILE_NAME, config, plan.cluster_id, secure=secure, plain=plan.plain)
         write_durably(folder / FILE_NAME, text.encode())
     return RecoveredCluster(plan.selection.until_ns, secure, plan.selection)
 

@@ -21,7 +21,13 @@ from engine.storage.files import write_durably
 from engine.storage.recovery import StoreLimits
 from operations.backups.new_cluster import RecoveredCluster, was_secure
 from operations.backups.selection import Selection, select_records
-from operations.common.cluster_file import FILE_NAME, PROMOTING_FILE, append_security_section, load_folder_config
+from operations.common.cluster_file import (
+    FILE_NAME,
+    PROMOTING_FILE,
+    append_plain_consent,
+    append_security_section,
+    load_folder_config,
+)
 
 
 class PromotionMarker(msgspec.Struct, frozen=True):
@@ -117,7 +123,7 @@ def promote_from_archive(folder: Path, report: Callable[[str], None], *, plain: 
         message = "this promotion was begun with --without-archive or by an earlier release: finish it in the same way"
         raise EngineStopped(ExitCode.REFUSED, message)
     secure = _was_secure(archive, config, group_states)
-    text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
+    text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure, plain=plain)
     limits, cluster_id = promotion.selection.limits, promotion.cluster_id
     restore.promote(
         archive, manifest, limits, cluster_id, layout, group_states, report, tails, cold_storage=cold_storage
@@ -155,7 +161,7 @@ def promote_without_archive(folder: Path, report: Callable[[str], None], *, plai
     if promotion is None or all(state.settings.cluster_id != promotion.cluster_id for state in group_states.values()):
         promotion = _write_marker(folder, promotion, max(state.time_ns for state in group_states.values()), None)
     secure = _was_secure(None, config, group_states)
-    text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
+    text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure, plain=plain)
     restore.promote(
         None,
         manifest,
@@ -213,10 +219,13 @@ def _require_current_archive(is_newest: bool) -> None:
     require(is_newest, ExitCode.REFUSED, message)
 
 
-def build_promoted_config(path: Path, config: ClusterConfig, cluster_id: str, *, secure: bool) -> str:
+def build_promoted_config(
+    path: Path, config: ClusterConfig, cluster_id: str, *, secure: bool, plain: bool = False
+) -> str:
     """Return the text of cluster.yml with the new cluster id and without the `standby` key.
 
-    A `security` section is added if `secure` is set and there is none. The rest of the text is unchanged.
+    A `security` section is added if `secure` is set and there is none, unless `plain` is set. The rest of the text is
+    unchanged.
     """
     text = re.sub(r"^cluster_id:.*$", f"cluster_id: {json.dumps(cluster_id)}", path.read_text(), flags=re.MULTILINE)
     text = re.sub(r"^(#.*`posting-engine promote`.*\n)?standby:.*\n?", "", text, flags=re.MULTILINE)
@@ -224,4 +233,6 @@ def build_promoted_config(path: Path, config: ClusterConfig, cluster_id: str, *,
     if parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path)) != expected_config:
         message = f"{path} cannot be edited automatically: write `cluster_id` and `standby` on lines of their own"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, then repeat this command")
+    if plain:
+        return append_plain_consent(text)
     return append_security_section(text) if secure and not isinstance(config.security, SecurityConfig) else text

@@ -10,7 +10,9 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from engine.config import DEFAULT_SHARE, ClusterConfig, format_ledger_entry, load_config, parse_config
+import yaml
+
+from engine.config import DEFAULT_SHARE, DESPITE_ROLES, ClusterConfig, format_ledger_entry, load_config, parse_config
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import TEST_CLUSTER_PREFIX
@@ -33,6 +35,7 @@ REPLICA_PORT_KEYS: Final = ("peer", "grpc", "link", "metrics", "callers")
 DEFAULT_LEDGERS: Final = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 LEDGER_PATTERN: Final = re.compile(r"([^:]{1,32}):([0-9]{1,2})")
 
+_INSECURE_LINE: Final = re.compile(r"^insecure:.*\n?", re.MULTILINE)
 _SECURITY_SECTION: Final = (
     "\n# TLS with certificates on both sides, on every port: `posting-engine certs` makes them.\nsecurity: {}\n"
 )
@@ -156,8 +159,19 @@ def append_unique_ids(text: str, *, is_on: bool) -> str:
 
 
 def append_security_section(text: str) -> str:
-    """Return the text of a cluster.yml with a `security` section appended."""
-    return text.rstrip("\n") + "\n" + _SECURITY_SECTION
+    """Return the text of a cluster.yml with a `security` section appended, and without the key `insecure`."""
+    return _INSECURE_LINE.sub("", text).rstrip("\n") + "\n" + _SECURITY_SECTION
+
+
+def append_plain_consent(text: str) -> str:
+    """Return the text of a cluster.yml that serves without TLS although its log enforces roles, for `--plain`.
+
+    A file that has a `security` section keeps it, and is returned unchanged.
+    """
+    if "security" in yaml.safe_load(text):
+        return text
+    line = f"insecure: {DESPITE_ROLES}  # Anyone who reaches a port can read and post everything."
+    return _INSECURE_LINE.sub("", text).rstrip("\n") + f"\n\n{line}\n"
 
 
 def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) -> ClusterConfig:

@@ -7,6 +7,7 @@ from typing import Final
 
 import grpc
 
+from engine.config import OPERATOR as OPERATOR  # noqa: PLC0414 - commands take the name from this module
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
@@ -14,8 +15,6 @@ from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, 
 from operations.common.cluster_file import FILE_NAME
 from postingengine.certificates import Shown, chosen, token_credentials
 
-OPERATOR: Final = "operator"
-"""Name of the client certificate that commands use by default."""
 TLS_PROBE_TIMEOUT_S: Final = 2.0
 
 

@@ -148,6 +148,8 @@ class ReloadState(msgspec.Struct, frozen=True):
     """A description of what the reload in progress is doing, such as which process is being restarted."""
     loads_anew: bool = False
     """Whether the supervisor restarts processes with the currently installed code. Older versions do not."""
+    knows_insecure: bool = False
+    """Whether the supervisor accepts the key `insecure` in cluster.yml. Release 0.4.0 does not."""
     running: RunningCluster = RunningCluster()
     """The processes that are running now."""
 
@@ -184,6 +186,12 @@ def loads_anew(logs: Path, process: int) -> bool:
     """Return whether the supervisor restarts processes with newly installed code, which an upgrade requires."""
     state = _read_reload_state(logs)
     return state is not None and state.process == process and state.loads_anew
+
+
+def knows_insecure(logs: Path, process: int) -> bool:
+    """Return whether the supervisor can reload a cluster.yml that has the key `insecure`."""
+    state = _read_reload_state(logs)
+    return state is not None and state.process == process and state.knows_insecure
 
 
 def read_running_cluster(logs: Path, process: int) -> RunningCluster:

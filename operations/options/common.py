@@ -28,7 +28,7 @@ from postingengine.v1.types_pb2 import Basis
 Command = TypeVar("Command", bound=Callable[..., Any])
 Value = TypeVar("Value")
 
-GROUPS_DEFAULT: Final = 2
+GROUPS_DEFAULT: Final = 1
 GROUPS_MAX: Final = 64
 """Maximum number of groups in a generated single-machine cluster. Each replica needs two ports."""
 REPLICAS_DEFAULT: Final = 3
@@ -116,7 +116,7 @@ groups_option = click.option(
     type=click.IntRange(1, GROUPS_MAX),
     default=GROUPS_DEFAULT,
     show_default=True,
-    help="Number of shard groups in a new cluster.yml.",
+    help="Number of shard groups in a new cluster.yml. A group can be added later, but never removed.",
 )
 replicas_option = click.option(
     "--replicas",

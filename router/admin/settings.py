@@ -6,7 +6,7 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from engine.config import ClusterConfig
+from engine.config import ClusterConfig, requires_tls
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
 from engine.rpc.security.callers import CallerIdentity
@@ -59,7 +59,8 @@ class ClusterSettingsHandlers:
         self, request: messages.ChangeRolesRequest, caller: CallerContext, asker: CallerIdentity | None
     ) -> messages.ChangeRolesResponse:
         """Change roles in every group."""
-        return await RoleChanges(*self._change_arguments(caller), asker).change(request)
+        changes = RoleChanges(*self._change_arguments(caller), asker)
+        return await changes.change(request, can_enforce=requires_tls(self._config))
 
     async def read_days(self, _: messages.ReadDaysRequest, caller: CallerContext) -> messages.ReadDaysResponse:
         """Read the business days of every group."""

@@ -34,10 +34,12 @@ async def test_no_call_fails_while_a_cluster_under_load_switches_to_tls(cluster:
         before, after = Load(plain), Load(secure)
         await before.begin()
         for number, step in enumerate(STEPS):
-            cluster.path.write_text(f"{plain_file}\nsecurity: {step}\n")
-            if number == len(STEPS) - 1:  # by then all callers speak TLS
+            if number == len(STEPS) - 1:  # by then all callers speak TLS, and have their roles
+                grant = ("roles", "grant", "client/shop", "read", "post", "accounts", "--folder", str(cluster.folder))
+                assert (await asyncio.to_thread(run, *grant)).returncode == 0
                 await after.begin()
                 await before.end()
+            cluster.path.write_text(f"{plain_file}\nsecurity: {step}\n")
             await restarted(cluster, after if number == len(STEPS) - 1 else before)
         await after.end()
         for load in (before, after):

@@ -41,6 +41,7 @@ class GroupOnMachines(Cluster):
             for port, use in enumerate(("peer", "grpc", "link", "metrics"), 7100):
                 replica[use] = f"{machines.address(replica['id'])}:{port}"
         self.config["routers"] = [{"grpc": f"{machines.address(CALLERS)}:{ROUTER_PORT}"}]
+        self.config["insecure"] = True
         self.path.write_bytes(msgspec.yaml.encode(self.config))
 
     def start_process(

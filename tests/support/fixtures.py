@@ -4,10 +4,28 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from engine import config
+from engine.core.roles import Roles
 from tests.support.apps.bench_run import bench_run  # noqa: F401 - a fixture
 from tests.support.replication.raft_harness import Bench
 
 ATTEMPT_S_MAX = 300.0
+
+
+@pytest.fixture(scope="session", autouse=True)
+def clusters_without_initial_roles() -> Iterator[None]:
+    """Let in-process clusters with the usual test id begin without roles, as clusters of release 0.4.0 did.
+
+    Their tests grant exactly the roles that they need. A test of a new cluster's roles uses another id.
+    """
+    build_roles = config._build_initial_roles
+
+    def build_unless_test_cluster(cluster_id: str, *, is_enforced: bool) -> Roles:
+        return Roles() if cluster_id == "0123456789abcdef" * 2 else build_roles(cluster_id, is_enforced=is_enforced)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(config, "_build_initial_roles", build_unless_test_cluster)
+        yield
 
 
 @pytest.fixture

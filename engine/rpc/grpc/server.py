@@ -61,7 +61,11 @@ CONNECTIONS_WARNING_THRESHOLD: Final = 800
 
 The usual limit of 1024 files allows more.
 """
+METADATA_BYTES_MAX: Final = 32 << 10
+"""Maximum size of a call's metadata, which fits a token of 16 KiB. By default gRPC rejects some calls above 8 KiB."""
 OPTIONS: Final = (
+    ("grpc.max_metadata_size", METADATA_BYTES_MAX),
+    ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),
     ("grpc.max_concurrent_streams", CONCURRENT_STREAMS_MAX),
     # Limits on calls that Python has not accepted yet. By default gRPC starts to cancel such calls, without
     # explanation, at 1000.

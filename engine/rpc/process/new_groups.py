@@ -6,6 +6,7 @@ A restart would have the same effect, but it would interrupt callers.
 import asyncio
 import hashlib
 import logging
+import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from engine.config import ClusterConfig, load_config
+from engine.config import ClusterConfig, load_config, resolve_config_folder
 from engine.exit_codes import EngineStopped
 from engine.host.unix import IS_UNIX
 
@@ -30,6 +31,14 @@ because the default action would end the process.
 def groups_health_name(config: ClusterConfig) -> str:
     """Return the health check service name that reports whether a process uses the groups in `config`."""
     return f"groups {hashlib.sha256(msgspec.json.encode(config.groups)).hexdigest()[:16]}"
+
+
+def file_health_name(path: Path) -> str:
+    """Return the health check service name that reports whether a process was started with the cluster.yml at `path`.
+
+    The name identifies the file instead of the cluster id, because a copy of a cluster's folder has the same id.
+    """
+    return f"file {hashlib.sha256(os.fsencode(resolve_config_folder(path))).hexdigest()[:16]}"
 
 
 def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
@@ -71,12 +80,13 @@ class GroupConfigReloader:
         self._reload_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Publish the configured groups through the health check service, and install the reload signal's handler.
+        """Publish the file and its groups through the health check service, and install the reload signal's handler.
 
         cluster.yml is also reloaded once now, because the signal may have arrived during startup.
         """
         await self._server.set_health_condition(groups_health_name(self._config), is_met=True)
         if self._path is not None:
+            await self._server.set_health_condition(file_health_name(self._path), is_met=True)
             asyncio.get_running_loop().add_signal_handler(RELOAD_SIGNAL, self._schedule_reload)
             self._schedule_reload()
 

@@ -157,7 +157,18 @@ def encode_caller_name(name: str, *, is_uri: bool) -> str:
 
     A name that is not a URI also has its slashes encoded, so that it cannot pass for a URI.
     """
-    return quote(name, safe=_SAFE_CHARACTERS if is_uri else _SAFE_CHARACTERS.replace("/", "").replace("%", ""))
+    safe_characters = _SAFE_CHARACTERS if is_uri else _SAFE_CHARACTERS.replace("/", "").replace("%", "")
+    return quote(name, safe=safe_characters, errors="surrogatepass")
+
+
+def encode_granted_name(name: str) -> str:
+    """Return a name from a grant as `encode_caller_name` gives it for that caller.
+
+    A name that is already encoded stays unchanged, because denials and the journal show names in that form.
+    """
+    is_uri = "://" in name
+    is_encoded = encode_caller_name(unquote(name), is_uri=is_uri) == name
+    return name if is_encoded else encode_caller_name(name, is_uri=is_uri)
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"

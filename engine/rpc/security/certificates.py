@@ -11,7 +11,6 @@ import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -20,7 +19,7 @@ import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, split_address
+from engine.config import ClusterConfig, PlainTextMode, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
@@ -290,28 +289,16 @@ def load_security(config: ClusterConfig, name: str) -> Security | None:
 
 
 def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
-    """Return a warning if the cluster has ports that accept unauthenticated callers.
-
-    Loopback ports count only if the cluster has certificates, because an operator then expects every port to be
-    protected.
-    """
-    is_secure = isinstance(config.security, SecurityConfig)
-    if isinstance(config.security, SecurityConfig) and config.security.plain is PlainTextMode.REFUSED:
+    """Return a warning if a cluster with certificates still accepts plain text, as it does while it moves to TLS."""
+    if not isinstance(config.security, SecurityConfig) or config.security.plain is PlainTextMode.REFUSED:
         return []
-    servers: list[tuple[str | None, ...]] = [(router.grpc, router.link) for router in config.routers]
-    servers += [(replica.grpc, replica.link, replica.callers) for group in config.groups for replica in group.replicas]
-    addresses = [address for server_addresses in servers for address in server_addresses if address is not None]
-    open_addresses = [address for address in addresses if is_secure or not is_loopback(split_address(address)[0])]
-    if not open_addresses:
-        return []
-    risk = f"anyone who can reach {open_addresses[0]}{' or other ports' * (len(open_addresses) > 1)} may post, because"
-    if is_secure:
-        remedy = "remove `plain` from `security` after all callers use TLS"
-        return [f"{risk} the ports still accept plain text, which bypasses roles: {remedy}"]
-    return [f"{risk} no port uses TLS: keep the ports on a private network, or see `posting-engine certs`"]
+    address = (config.routers or config.groups[0].replicas)[0].grpc
+    return [
+        f"anyone who can reach {address} or other ports may post, because the ports still accept plain text, which "
+        "bypasses roles: remove `plain` from `security` after all callers use TLS"
+    ]
 
 
-@lru_cache  # Every DescribeCluster call checks each address of the cluster.
 def is_loopback(host: str) -> bool:
     """Return whether `host` is a loopback address, which other machines cannot reach."""
     try:

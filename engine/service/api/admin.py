@@ -4,7 +4,14 @@ from collections.abc import Callable
 from math import ceil
 from typing import Final
 
-from engine.config import ReplicaConfig, SecurityConfig, resolve_wildcard, settings_differences
+from engine.config import (
+    ReplicaConfig,
+    SecurityConfig,
+    get_effective_roles,
+    requires_tls,
+    resolve_wildcard,
+    settings_differences,
+)
 from engine.core.roles import LEVEL_11_ROLES, Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
@@ -219,7 +226,7 @@ class AdminServicer:
             placement_epoch=0 if settings is None else settings.placement_epoch,
             hash_seed=config.hash_seed if settings is None else settings.hash_seed,
             placement_hash=0 if settings is None else settings.placement_hash,
-            unique_ids=config.unique_ids or (settings is not None and settings.unique_ids),
+            unique_ids=config.unique_ids is True or (settings is not None and settings.unique_ids),
             chain_routing=0 if settings is None else settings.chain_routing,
             ids_always_unique=self._replica.machine.ledger_state.ids_always_unique
             and bool(settings and settings.unique_ids),
@@ -241,7 +248,7 @@ class AdminServicer:
             if group.group == self._replica.identity.group:
                 self._add_subscriptions(group, request)
         if settings is not None and principal is not None and principal.is_member:
-            _add_roles(description, request, settings.roles)
+            _add_roles(description, request, get_effective_roles(config, settings))
         if settings is not None:
             add_pinned_accounts(description, request, settings, is_trusted=principal is None or principal.is_member)
         return description
@@ -337,7 +344,8 @@ class AdminServicer:
 
     async def ChangeRoles(self, request: ChangeRolesRequest, context: Context) -> ChangeRolesResponse:  # noqa: N802
         """Change roles in every group, as a router would."""
-        return await RoleChanges(*self._build_change_context(context), get_caller_identity(context)).change(request)
+        changes = RoleChanges(*self._build_change_context(context), get_caller_identity(context))
+        return await changes.change(request, can_enforce=requires_tls(self._replica.identity.config))
 
     async def ReadDays(self, _: ReadDaysRequest, context: Context) -> ReadDaysResponse:  # noqa: N802
         """Read the business days of every group, as a router would."""

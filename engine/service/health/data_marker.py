@@ -2,12 +2,13 @@
 
 An unmounted disk must not become an empty ledger, because that would post acknowledged transfers again. Every replica
 keeps a marker next to its data folder, but that marker may be lost with the volume. Peers would still notice the loss.
-A group's only replica has no peers, so it keeps a second marker next to cluster.yml. If that marker cannot be
-written or is lost too, only `begun` in cluster.yml can distinguish a new volume from a new cluster.
+A group's only replica has no peers, so it keeps a second marker next to cluster.yml. If it cannot write there,
+it cannot distinguish a new volume from a new cluster, and starts only in a folder that `node --prepare` has created.
 """
 
 import contextlib
-import logging
+import os
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,12 +18,10 @@ from engine.config import group_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.storage.files import write_durably
-from engine.storage.folder import IDENTITY_FILE, STORE_FOLDER, FolderIdentity
+from engine.storage.folder import IDENTITY_FILE, STORE_FOLDER, FolderIdentity, open_folder
 
 if TYPE_CHECKING:
     from engine.service.replica_identity import ReplicaIdentity
-
-LOG: Final = logging.getLogger(__name__)
 
 MARKER_SUFFIX: Final = ".begun"
 _DATA_ENTRIES: Final = (IDENTITY_FILE, STORE_FOLDER, "log")
@@ -37,29 +36,53 @@ def marker_path(folder: Path) -> Path:
 
 
 def write_data_markers(place: "ReplicaIdentity") -> None:
-    """Durably record that this replica has data. A failure does not stop the replica, but may log a warning."""
+    """Durably record that this replica has data. A failure does not stop the replica."""
     paths = _list_marker_paths(place)
     for path in paths if _is_only_replica(place) else paths[:1]:
         if not _is_own_marker(path, place):
             with contextlib.suppress(OSError, EngineStopped):
                 write_durably(path, msgspec.json.encode(folder_identity(place)))
-    if _is_only_replica(place) and place.config_path is not None and not _is_declared_bootstrapped(place):
-        with contextlib.suppress(OSError):  # The devices differ if cluster.yml is mounted as a single file.
-            if paths[-1].stat().st_dev == place.config_path.stat().st_dev:
-                return
-        LOG.warning(
-            "this group's only replica cannot keep a marker with %s, so it could start on a new volume as an empty "
-            "ledger and post old ids again: let the replica write to that file's folder, or %s",
-            place.config_path,
-            "give the group three replicas" if _is_added_group(place) else "add `begun: true` after all groups serve",
-        )
 
 
 def require_data_present(place: "ReplicaIdentity") -> None:
-    """Raise `EngineStopped(DATA_MISSING)` if the replica once had data and its folder is now empty."""
-    folder, identity = Path(place.replica.folder), folder_identity(place)
-    if place.config.standby is not None or has_data(folder):
+    """Raise `EngineStopped(DATA_MISSING)` if the replica's folder is empty, and the replica may once have had data."""
+    if place.config.standby is not None or has_data(Path(place.replica.folder)):
         return
+    _require_no_marker(place)
+    if _is_only_replica(place) and place.config_path is not None and not _can_keep_marker(place.config_path):
+        options = f"--config {place.config_path} --group {place.group} --replica {place.replica.id}"
+        message = (
+            f"the only replica of group {place.group} has no data in {place.replica.folder}, and cannot tell whether "
+            f"it has lost its volume, because it cannot keep a marker next to {place.config_path}: if the group has "
+            "served before, mount its disk again or restore a backup; if the group is new, run "
+            f"`posting-engine node {options} --prepare` once"
+        )
+        raise EngineStopped(ExitCode.DATA_MISSING, message)
+
+
+def prepare_folder(place: "ReplicaIdentity") -> None:
+    """Create a new replica's data folder. Raises `EngineStopped` if the replica has data, or is known to have had it.
+
+    The refusal for existing data keeps this step out of scripts that run before every start.
+    """
+    folder = Path(place.replica.folder)
+    if has_data(folder):
+        raise EngineStopped(ExitCode.REFUSED, f"{folder} is already prepared: start the replica without --prepare")
+    _require_no_marker(place)
+    open_folder(folder, folder_identity(place)).close()
+
+
+def _can_keep_marker(config_path: Path) -> bool:
+    """Return whether a marker can be stored with cluster.yml. A file that is mounted alone is on another device."""
+    try:
+        with tempfile.TemporaryFile(dir=config_path.parent) as probe:
+            return os.fstat(probe.fileno()).st_dev == config_path.stat().st_dev
+    except OSError:
+        return False
+
+
+def _require_no_marker(place: "ReplicaIdentity") -> None:
+    folder, identity = Path(place.replica.folder), folder_identity(place)
     markers = [str(path) for path in _list_marker_paths(place) if _is_own_marker(path, place)]
     if _is_declared_bootstrapped(place):
         markers.append("the key `begun` from cluster.yml")

@@ -14,6 +14,7 @@ import pytest
 from postingengine.testing import executable
 from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
 from tests.support.ports import free_address, free_port
+from tests.support.security.secure_cluster import TOKEN_ISSUER
 from tests.support.security.tokens import THEIRS, token, write_keys
 
 pytestmark = pytest.mark.long
@@ -57,12 +58,12 @@ def callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callers]:
     folder = tmp_path_factory.mktemp("secure")
     init_cluster(folder)
     before, _, routers = (folder / "cluster.yml").read_text().rpartition("- {grpc:")
-    (folder / "cluster.yml").write_text(f'{before}- {{tokens: "{free_address()}", grpc:{routers}security: {{}}\n')
+    security = f"security: {{token_issuer: '{TOKEN_ISSUER}'}}\n"
+    (folder / "cluster.yml").write_text(f'{before}- {{tokens: "{free_address()}", grpc:{routers}{security}')
     write_keys(folder / "certificates")
     with gateway_cluster(folder, "--secure") as cluster:
         for name, roles in GRANTS.items():
             cluster.run("roles", "grant", name, *roles)
-        cluster.run("roles", "policy", "enforced")
         with cluster.connect(verify=ssl.create_default_context(cafile=folder / "certificates/ca.pem")) as http:
             callers = Callers(cluster, http)
             wait_for(lambda: callers.get("stranger", "/v1/ledgers").status_code == 403)

@@ -66,6 +66,7 @@ class PodCluster(Cluster):
         replicas = [replica for group in self.config["groups"] for replica in group["replicas"]]
         for name, entry in zip([*self.nodes, *self.routers], [*replicas, *self.config["routers"]], strict=True):
             entry.update({key: value.replace(LOOPBACK, format_host(name)) for key, value in entry.items()})
+        self.config["insecure"] = True
         self.path.write_bytes(msgspec.yaml.encode(self.config))
 
     def start(self, *names: str, environment: Mapping[str, str] | None = None) -> None:

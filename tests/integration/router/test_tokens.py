@@ -5,6 +5,7 @@ name.
 import asyncio
 import json
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, cast
 
@@ -29,8 +30,8 @@ from tests.support.clusters.running_node import CLUSTER_ID, channel_to, write_cl
 from tests.support.ports import free_address
 from tests.support.security.expiry_clock import ExpiryClock
 from tests.support.security.roles import FOR_TOOLS, NODES_ONLY, served_at
-from tests.support.security.secure_cluster import secured, shop
-from tests.support.security.tokens import THEIRS, jwt, token, write_keys
+from tests.support.security.secure_cluster import TOKEN_ISSUER, secured, shop
+from tests.support.security.tokens import OURS, THEIRS, jwt, token, write_keys
 
 WAIT_S = 60.0
 
@@ -38,7 +39,7 @@ WAIT_S = 60.0
 @pytest.fixture
 def tokens(tmp_path: Path) -> TokenVerifier:
     write_keys(tmp_path)
-    return TokenVerifier(CLUSTER_ID, tmp_path)
+    return TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
 
 
 @pytest.mark.parametrize(
@@ -119,6 +120,51 @@ def test_token_never_grants_cluster_member_privileges(config: ClusterConfig, tok
         CallerAuthenticator(security).authenticate(cast(Any, Shown(f"Bearer {token()}")))
 
 
+@pytest.mark.parametrize("contents", ['{"keys": []}', '{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', None])
+def test_removing_the_last_usable_key_refuses_even_a_cached_token(
+    tokens: TokenVerifier, tmp_path: Path, contents: str | None
+) -> None:
+    header, path = f"Bearer {token()}", tmp_path / KEYS_FILE
+    tokens.verify(header)
+    path.unlink() if contents is None else path.write_text(contents)
+    tokens.reload_keys()
+    with pytest.raises(CallFailed, match="was not signed by a key"):
+        tokens.verify(header)
+    write_keys(tmp_path)
+    tokens.reload_keys()
+    assert tokens.verify(header).name == "pay.example"
+
+
+def test_router_starts_with_an_empty_key_set_but_not_with_only_unusable_keys(tmp_path: Path) -> None:
+    (tmp_path / KEYS_FILE).write_text('{"keys": []}')
+    with pytest.raises(CallFailed, match="was not signed by a key"):
+        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER).verify(f"Bearer {token()}")
+    write_keys(tmp_path, {"kty": "oct", "k": "c2VjcmV0"})
+    with pytest.raises(EngineStopped, match="has no public key"):
+        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+
+
+@pytest.mark.parametrize(
+    ("declared_type", "claims", "is_accepted"),
+    [
+        (None, {}, True),
+        ("JWT", {"typ": "Bearer"}, True),
+        ("application/AT+JWT", {}, True),
+        ("logout+jwt", {}, False),
+        ("secevent+jwt", {}, False),
+        ("JWT", {"typ": "ID"}, False),
+        ("JWT", {"events": {"http://schemas.openid.net/event/backchannel-logout": {}}}, False),
+    ],
+)
+def test_only_access_tokens_are_accepted(
+    tokens: TokenVerifier, declared_type: str | None, claims: dict[str, Any], is_accepted: bool
+) -> None:
+    payload = jwt.decode(token(**claims), options={"verify_signature": False})
+    header = f"Bearer {jwt.encode(payload, OURS, 'ES256', headers={'typ': declared_type})}"
+    with nullcontext() if is_accepted else pytest.raises(CallFailed, match="not an access token"):
+        assert tokens.verify(header).name == "pay.example"
+
+
 def test_signing_keys_can_be_rotated_and_invalid_key_files_are_rejected(tokens: TokenVerifier, tmp_path: Path) -> None:
     theirs = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(THEIRS.public_key())) | {"kid": "two"}
     before = f"Bearer {token()}"
@@ -128,13 +174,13 @@ def test_signing_keys_can_be_rotated_and_invalid_key_files_are_rejected(tokens: 
     assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example"
     with pytest.raises(CallFailed, match="was not signed by a key"):
         tokens.verify(before)
-    write_keys(tmp_path, {"kty": "oct", "k": "c2VjcmV0", "kid": "three"})
-    with pytest.raises(ValueError, match="has no public key"):
+    (tmp_path / KEYS_FILE).write_text('{"keys": [')
+    with pytest.raises(ValueError, match="not a valid JWKS"):
         tokens.reload_keys()
     assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
     (tmp_path / KEYS_FILE).write_text("{")
     with pytest.raises(EngineStopped, match="is not a valid JWKS"):
-        TokenVerifier(CLUSTER_ID, tmp_path)
+        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
 
 
 def test_token_port_requires_a_tls_cluster(tmp_path: Path) -> None:
@@ -225,8 +271,8 @@ async def test_stream_ends_when_its_token_expires_and_posting_resumes_with_a_new
 def test_rsa_key_without_an_algorithm_verifies_both_rs_and_ps_tokens(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})
-    known = TokenVerifier(CLUSTER_ID, tmp_path)
-    claims = {"sub": "pay.example", "aud": CLUSTER_ID, "exp": time.time() + 3600}
+    known = TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+    claims = {"sub": "pay.example", "iss": TOKEN_ISSUER, "aud": CLUSTER_ID, "exp": time.time() + 3600}
     for algorithm in ("RS256", "PS384"):
         shown = jwt.encode(claims, key, algorithm, headers={"kid": "azure"})
         assert known.verify(f"Bearer {shown}").name == "pay.example"

@@ -1,6 +1,5 @@
 """A token is accepted only from the configured issuer, because providers sign for all tenants with one key set."""
 
-import asyncio
 import json
 import time
 from pathlib import Path
@@ -8,15 +7,15 @@ from pathlib import Path
 import jwt
 import msgspec
 import pytest
-from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from cli.main import posting_engine
-from engine.config import ClusterConfig, SecurityConfig, initial_settings, parse_config, settings_differences
+from engine.config import ClusterConfig, SecurityConfig, parse_config
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
+from engine.rpc.security.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, token_credentials
-from router.tokens import KEYS_FILE, TokenVerifier
+from router.server import Router
+from router.tokens import KEYS_FILE, TokenVerifier, load_tokens
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import CLUSTER_ID, write_cluster
 from tests.support.ports import free_address
@@ -27,8 +26,8 @@ OUR_ISSUER = "https://idp.example/our-bank"
 OTHER_ISSUER = "https://idp.example/other-tenant"
 
 
-def signed_token(issuer: object) -> str:
-    claims = {"sub": "shop", "aud": CLUSTER_ID, "exp": time.time() + 3600} | ({} if issuer is None else {"iss": issuer})
+def signed_token(issuer: object, audience: str = CLUSTER_ID) -> str:
+    claims = {"sub": "shop", "aud": audience, "exp": time.time() + 3600} | ({} if issuer is None else {"iss": issuer})
     return jwt.api_jws.encode(json.dumps(claims).encode(), SIGNING_KEY, "ES256")
 
 
@@ -57,31 +56,21 @@ def test_only_the_exact_configured_issuer_is_accepted(tmp_path: Path, issuer: ob
         tokens.verify(f"Bearer {signed_token(issuer)}")
 
 
-def test_token_issuer_defaults_to_the_one_named_by_the_signing_key(tmp_path: Path) -> None:
-    write_key_set(tmp_path, issuer=OUR_ISSUER)
-    tokens = TokenVerifier(CLUSTER_ID, tmp_path)
-    assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
-    assert tokens.verify(f"Bearer {signed_token(None)}").name == "shop"
-    with pytest.raises(CallFailed, match="`iss`"):
-        tokens.verify(f"Bearer {signed_token(OTHER_ISSUER)}")
+async def test_router_does_not_serve_a_token_port_without_an_issuer(tmp_path: Path) -> None:
+    config = token_cluster(tmp_path, None)
+    with pytest.raises(EngineStopped, match="tokens need `token_issuer`"):
+        Router(config, config.routers[0])
 
 
-@pytest.mark.parametrize("members", [{}, {"issuer": "https://idp.example/{tenantid}/v2.0"}])
-def test_config_without_a_token_issuer_accepts_tokens_and_logs_a_warning(
-    tmp_path: Path, members: dict[str, str], caplog: pytest.LogCaptureFixture
-) -> None:
-    write_key_set(tmp_path, **members)
-    TokenVerifier(CLUSTER_ID, tmp_path, OUR_ISSUER)
-    assert not caplog.records
-    assert TokenVerifier(CLUSTER_ID, tmp_path).verify(f"Bearer {signed_token(OTHER_ISSUER)}").name == "shop"
-    assert "security.token_issuer" in caplog.text
-
-
-def test_no_warning_is_reported_if_the_issuer_is_set_or_no_router_accepts_tokens(tmp_path: Path) -> None:
+def test_configured_audience_replaces_the_cluster_id(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, OUR_ISSUER)
-    assert settings_differences(config, initial_settings(config)) == []
-    without_tokens = msgspec.structs.replace(config, routers=(), security=SecurityConfig())
-    assert settings_differences(without_tokens, initial_settings(config)) == []
+    config = msgspec.structs.replace(
+        config, security=msgspec.structs.replace(config.security, token_audience="api://ledger")
+    )
+    tokens = load_tokens(config, load_security(config, "router/0"))
+    assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER, 'api://ledger')}").name == "shop"
+    with pytest.raises(CallFailed, match="different audience"):
+        tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}")
 
 
 def test_config_with_an_empty_token_issuer_is_rejected(tmp_path: Path) -> None:
@@ -104,15 +93,3 @@ async def test_router_rejects_a_token_from_the_wrong_issuer(tmp_path: Path) -> N
         async with AsyncClient(address, credentials=credentials) as client:
             with pytest.raises(NotAllowed, match="`iss`"):
                 await client.ledgers()
-
-
-@pytest.mark.long
-async def test_describe_command_warns_if_no_token_issuer_is_configured(tmp_path: Path) -> None:
-    config = token_cluster(tmp_path, None)
-    write_cluster(config, tmp_path)
-    caller = shop(config)
-    certificate = ["--ca", str(caller.ca), "--cert", str(caller.cert), "--key", str(caller.key)]
-    async with running(config, caller.credentials):
-        command = ["describe", "--folder", str(tmp_path), *certificate]
-        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, command)
-    assert "security.token_issuer" in result.output

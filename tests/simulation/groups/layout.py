@@ -35,7 +35,12 @@ def configs(count: int, members: tuple[str, ...], *, grows: int = 0) -> tuple[Cl
         for group in range(count + grows)
     )
     config = ClusterConfig(
-        cluster_id=CLUSTER_ID, hash_seed=HASH_SEED, ledgers=(Ledger(1, "EUR", 2),), groups=groups, limits=limits
+        cluster_id=CLUSTER_ID,
+        hash_seed=HASH_SEED,
+        ledgers=(Ledger(1, "EUR", 2),),
+        groups=groups,
+        limits=limits,
+        unique_ids=False,
     )
     ranges = [(SLOTS * share // count, SLOTS * (share + 1) // count - 1) for share in range(count)]
     old = tuple(msgspec.structs.replace(one, slots=(ranges[(one.group + 1) % count],)) for one in groups[:count])

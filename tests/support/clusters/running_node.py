@@ -91,6 +91,7 @@ def cluster(folder: Path, **limits: int) -> ClusterConfig:
         ledgers=(Ledger(1, "EUR", 2), Ledger(2, "USD", 2)),
         groups=(GroupConfig(group=0, replicas=(replica,)),),
         limits=LimitsConfig(**{"store_map_bytes_max": 1 << 30, "segment_bytes": 4 << 20, **limits}),
+        unique_ids=False,  # A test of a named id then involves only the groups of its accounts.
     )
 
 

@@ -19,6 +19,7 @@ from operations.local_cluster.certificates import (
 from postingengine.certificates import credentials_of
 
 DAYS = 2
+TOKEN_ISSUER = "https://idp.example/our-bank"
 OTHER_CLUSTER = "f" * 32
 
 
@@ -56,7 +57,7 @@ def secured(config: ClusterConfig, folder: Path) -> ClusterConfig:
         [*build_process_specs(config), other_replica, *build_client_specs(["shop"])],
         DAYS,
     )
-    return msgspec.structs.replace(config, security=SecurityConfig(folder=str(certificates)))
+    return msgspec.structs.replace(config, security=SecurityConfig(folder=str(certificates), token_issuer=TOKEN_ISSUER))
 
 
 def shown_by(config: ClusterConfig, name: str) -> Shown:

@@ -41,7 +41,7 @@ from operations.local_cluster.up_state import (
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from tests.support.cli.scripted_admin import serving
 from tests.support.clusters.running_cluster import running, two_groups, until
-from tests.support.clusters.running_node import cluster, write_cluster
+from tests.support.clusters.running_node import cluster, running_node, write_cluster
 from tests.support.ports import free_address
 
 
@@ -92,6 +92,26 @@ def test_reload_requested_during_compilation_runs_after_startup(
     said = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
     signal.signal(supervising.RELOAD, before)
     assert (done, "Stopped clean." in said.output) == (["reloaded"], True)
+
+
+async def test_up_does_not_report_serving_because_a_copy_of_the_cluster_has_taken_its_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SupervisedProcess, "start", lambda *_: None)
+    config = cluster(tmp_path)
+    path = write_cluster(config, tmp_path)
+    owner, copy = (
+        Supervisor(config, file, tmp_path / "logs", lambda _: None) for file in (path, tmp_path / "copy/cluster.yml")
+    )
+    async with running_node(config, config_path=path):
+        copy.start()
+        copy_is_ready = asyncio.create_task(copy.wait_until_ready())
+        owner.start()
+        assert await owner.wait_until_ready()
+        assert not (await asyncio.wait({copy_is_ready}, timeout=0.5))[0]
+        copy.nodes[0].gave_up = ExitCode.ADDRESS_IN_USE
+        copy.request_stop()
+        assert not await copy_is_ready
 
 
 def test_supervisor_lock_can_be_reacquired_after_release(tmp_path: Path) -> None:

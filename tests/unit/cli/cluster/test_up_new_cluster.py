@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.cluster.up import init
-from engine.config import load_config
+from engine.config import initial_settings, load_config
 from engine.exit_codes import EngineStopped
 from engine.rpc.process.new_groups import only_adds_groups
 from operations.common.group_sections import add_group
@@ -23,7 +23,7 @@ def write_older_cluster(folder: Path, *options: str) -> Path:
     return path
 
 
-@pytest.mark.parametrize(("options", "is_on"), [([], True), (["--no-unique-ids"], False), (["--groups", "1"], True)])
+@pytest.mark.parametrize(("options", "is_on"), [([], True), (["--no-unique-ids"], False), (["--groups", "2"], True)])
 def test_new_cluster_has_unique_ids(tmp_path: Path, options: list[str], is_on: bool) -> None:
     assert load_config(write_cluster(tmp_path, *options)).unique_ids is is_on
 
@@ -40,8 +40,17 @@ def test_first_added_group_brings_unique_ids_without_a_restart(
     assert only_adds_groups(before, load_config(path))
 
 
-def test_file_of_several_groups_without_the_setting_keeps_its_meaning(tmp_path: Path) -> None:
-    path = write_older_cluster(tmp_path)
+def test_new_cluster_has_one_group(tmp_path: Path) -> None:
+    assert len(load_config(write_cluster(tmp_path)).groups) == 1
+
+
+def test_file_without_the_setting_begins_a_cluster_with_unique_ids(tmp_path: Path) -> None:
+    assert initial_settings(load_config(write_older_cluster(tmp_path / "new", "--groups", "2"))).unique_ids
+    assert not initial_settings(load_config(write_cluster(tmp_path, "--no-unique-ids"))).unique_ids
+
+
+def test_existing_file_of_several_groups_does_not_gain_the_setting(tmp_path: Path) -> None:
+    path = write_older_cluster(tmp_path, "--groups", "2")
     add_group(path, 0, 1)
     assert not load_config(path).unique_ids
 

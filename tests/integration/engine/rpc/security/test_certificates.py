@@ -19,7 +19,7 @@ from engine.rpc import sockets
 from engine.rpc.process import process as open_files
 from engine.rpc.process.logs import RefusedConnectionLog
 from engine.rpc.security.callers import get_certificate_name
-from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings
+from engine.rpc.security.certificates import load_security, node_name
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import STEP, encode_greeting
 from engine.service.group_log import peer_security
@@ -178,18 +178,6 @@ def test_private_key_file_readable_by_other_users_is_rejected(config: ClusterCon
     known.key.chmod(0o640)
     with pytest.raises(ValueError, match="other users can read: run `chmod 600"):
         credentials_of(*known)
-
-
-def test_plaintext_port_on_a_non_loopback_address_produces_a_warning(tmp_path: Path, config: ClusterConfig) -> None:
-    plain = two_groups(tmp_path)
-    assert unprotected_port_warnings(plain) == []
-    reached = msgspec.structs.replace(plain, routers=(RouterConfig(grpc="192.0.2.1:7000"),))
-    (said,) = unprotected_port_warnings(reached)
-    assert said.startswith("anyone who can reach 192.0.2.1:7000 may post, because no port uses TLS")
-    assert unprotected_port_warnings(msgspec.structs.replace(reached, security=config.security)) == []
-    by_link = (RouterConfig(grpc=plain.routers[0].grpc, link="192.0.2.1:7001"),)
-    (said,) = unprotected_port_warnings(msgspec.structs.replace(plain, routers=by_link))
-    assert said.startswith("anyone who can reach 192.0.2.1:7001 may post")
 
 
 @pytest.mark.long

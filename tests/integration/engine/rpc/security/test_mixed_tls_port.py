@@ -13,7 +13,7 @@ from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from tests.support.clusters.running_cluster import running, two_groups
-from tests.support.clusters.running_node import channel_to
+from tests.support.clusters.running_node import Node, channel_to
 from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S = 20.0
@@ -42,6 +42,12 @@ async def test_every_port_serves_tls_and_plaintext_during_the_switch_to_tls(
         with pytest.raises(grpc.aio.AioRpcError, match="this port does not authenticate them"):
             change = ChangeRolesRequest(grant=[RoleGrant(role="admin")])
             await cluster.node.admin.ChangeRoles(change, timeout=WAIT_S)
+        for address in (config.routers[0].grpc, config.groups[0].replicas[0].grpc):
+            async with channel_to(address, shop(config).credentials) as channel:
+                with pytest.raises(grpc.aio.AioRpcError, match="plain text would bypass the roles"):
+                    await Node(address, channel).admin.ChangeRoles(
+                        ChangeRolesRequest(policy="enforced"), timeout=WAIT_S
+                    )
 
 
 def test_warning_is_shown_while_a_tls_cluster_still_accepts_plaintext(tmp_path: Path) -> None:
