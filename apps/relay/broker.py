@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
 from apps.relay.runner import Sink, SinkUnavailable, print_relay_status
-from operations.common.envelope import SOURCE_PREFIX, encode_envelope
+from operations.common.envelope import SOURCE_PREFIX
 from postingengine import Event, EventBatch
 from postingengine.events import Place
 
@@ -68,7 +68,7 @@ class BrokerSink(Sink, Generic[Log]):
         if batch and self._published_digests is None:
             self._published_digests = self._scan_published(batch) if self.may_be_ahead_of_cursor else set()
         messages, published_digests = (
-            [(event, encode_envelope(event, self.cluster)) for event in batch],
+            [(event, self.source.encode(event)) for event in batch],
             self._published_digests,
         )
         return (
@@ -83,7 +83,9 @@ class BrokerSink(Sink, Generic[Log]):
         Those are the events from `batch` on. After a restore, they may come from the cluster that was backed up.
         """
         published_digests = set[bytes]()
-        sources = {SOURCE_PREFIX + cluster for cluster in (self.cluster, *(event.cluster_id for event in batch))}
+        sources = {
+            SOURCE_PREFIX + cluster for cluster in (self.source.cluster_id, *(event.cluster_id for event in batch))
+        }
         try:
             unread_ranges = self._fetch_message_ranges()
             while len(published_digests) < SCANNED_DIGESTS_MAX and (

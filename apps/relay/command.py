@@ -1,6 +1,7 @@
 """The `relay` commands, which export ledger events to PostgreSQL, webhooks, Parquet, Kafka and NATS."""
 
 import re
+import sqlite3
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -8,22 +9,25 @@ from time import sleep
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import click
+from click.core import ParameterSource
 
 from apps.relay.redaction import hide_from_process_list
 from apps.relay.rows import list_flag_names
 from apps.relay.runner import BACKOFF_S_MIN, EventRejected, Relay, Sink, SinkUnavailable, print_relay_status
-from apps.relay.state import open_dead_letters, read_dead_letters
+from apps.relay.state import open_dead_letters, read_binding, read_dead_letters
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.redaction import redact_address
 from operations.common.account_reads import require_accounts_exist
 from operations.common.connection import Server
+from operations.common.cursor_binding import CursorBinding
 from operations.common.envelope import parse_kind_and_subject
 from operations.common.extras import import_extra
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.signals import stop_on_sigterm
 from operations.common.values import NS_PER_S, format_timestamp, id_text
 from operations.options.common import TIME, Command, with_router
-from operations.options.events import EventFilterOptions, build_event_filter, with_event_filter
+from operations.options.events import NOW, EventFilterOptions, build_event_filter, rebind_option, with_event_filter
 from operations.options.owners import event_owners_option
 from postingengine import AccountFlag, Client, Fault
 from postingengine.following import Begin, Wanted
@@ -41,7 +45,8 @@ once_option = click.option(
 refusals_option = click.option(
     "--refusals",
     is_flag=True,
-    help="Also export refused transfers, to `refusals`. An existing relay exports only new refusals.",
+    help="Also export refused transfers, to `refusals`. An existing relay also needs --rebind, and then exports "
+    "only new refusals.",
 )
 
 
@@ -56,6 +61,7 @@ def _require_name(_context: click.Context, _option: click.Parameter, name: str) 
     return name
 
 
+STATE_DEFAULT: Final = "webhook.state"
 DAY_MINUTES: Final = 24 * 60
 DIFFERENCES_SHOWN_MAX: Final = 20
 ADDRESS_IN_USAGE_ERROR: Final = re.compile(r"password\s*=.*|[^\s(']*(?:@|://)\S*")
@@ -91,10 +97,12 @@ class RedactingGroup(click.Group):
 def relay() -> None:
     """Export ledger events to other systems.
 
-    A relay delivers every event, even across crashes and outages. If a webhook keeps refusing an event, the relay skips
-    that event until you run `relay retry`. Events from one group stay in order, so a transfer arrives before its
-    commit, release or reversal. Events from different groups may arrive out of order by as much as a whole backlog,
-    even for one account. To receive each account's entries in order, pass --entries to a webhook, Kafka or NATS relay.
+    A relay delivers every event, even across crashes and outages. If a webhook refuses an event for three days, the
+    relay skips that event until you run `relay retry`.
+
+    Events from one group stay in order, so a transfer arrives before its commit, release or reversal. Events from
+    different groups may arrive out of order by as much as a whole backlog, even for one account. To receive each
+    account's entries in order, pass --entries to a webhook, Kafka or NATS relay.
 
     After a redaction, the PostgreSQL relay clears its copies of the texts. The other relays cannot change what they
     have delivered, so they send an event that names the redacted account or transfer. With --kind, name update-account
@@ -103,7 +111,8 @@ def relay() -> None:
     In a checkout, `make relay` installs the dependencies. Elsewhere, use `pip install 'posting-engine[relay]'` for
     PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
 
-    If several relays share a database, folder, state file or subscription, one is active and the others stand by.
+    A cursor belongs to one target and one filter, and a relay refuses a schema, folder, state file or subscription that
+    belongs to another. If several equal relays share a cursor, one is active and the others stand by.
 
     If URL or SERVERS contains a secret, pass it in POSTING_ENGINE_RELAY_URL instead, because other users can read a
     command line until the relay has started.
@@ -119,9 +128,12 @@ def relay() -> None:
 @schema_option("Schema in which to keep the tables.")
 @event_owners_option
 @refusals_option
+@rebind_option
 @once_option
 @with_router
-def postgres(server: Server, url: str, schema: str, owners: tuple[str, ...], refusals: bool, once: bool) -> None:
+def postgres(
+    server: Server, url: str, schema: str, owners: tuple[str, ...], refusals: bool, rebind: bool, once: bool
+) -> None:
     """Mirror accounts and transfers into PostgreSQL.
 
     URL has the form postgresql://USER@HOST/DATABASE. Other users may see it, so keep the password in ~/.pgpass or
@@ -132,7 +144,8 @@ def postgres(server: Server, url: str, schema: str, owners: tuple[str, ...], ref
     names, and the business day after that day has closed.
 
     A tenant's mirror, or one with --owner, also has a row for each counterparty. Its `created_at` is null, and its sums
-    cover only the mirrored transfers. Use a new schema if the owners change, or if an existing account joins them.
+    cover only the mirrored transfers. Other owners need a new schema. If an existing account gets one of the mirror's
+    owners, the relay scans the journal for that account's earlier history.
     """
     _require_relay_module("postgres")
     from apps.relay.postgres import PostgresSink
@@ -149,6 +162,7 @@ def postgres(server: Server, url: str, schema: str, owners: tuple[str, ...], ref
             once=once,
             refusals=refusals,
             owners=owners,
+            rebind=rebind,
         )
 
 
@@ -271,11 +285,11 @@ def _format_value(value: object) -> str:
     return ",".join(list_flag_names(value)) or "none" if isinstance(value, AccountFlag) else str(value)
 
 
-event_filter_options = with_event_filter("Time or cursor to start from on the first run.  [default: now]")
+event_filter_options = with_event_filter("Time or cursor to start from, or `now`. Required unless a cursor is stored.")
 state_option = click.option(
     "--state",
     type=click.Path(dir_okay=False, path_type=Path),
-    default="webhook.state",
+    default=STATE_DEFAULT,
     show_default=True,
     help="File that stores the relay's cursor and the refused events.",
 )
@@ -305,12 +319,12 @@ def subscription_option(default: str) -> Callable[[Command], Command]:
 @click.option(
     "--attempts",
     type=click.IntRange(1),
-    default=30,
-    show_default=True,
-    help="Attempts before a refused event moves to the dead-letter list. 30 attempts take six minutes.",
+    help="Attempts before a refused event moves to the dead-letter list, at four per minute. "
+    "An entry never moves there.  [default: three days]",
 )
 @click.option("--subscription", help="Store the cursor in the engine under this name, for relays on several machines.")
 @event_filter_options
+@rebind_option
 @once_option
 @with_router
 def webhook(
@@ -318,9 +332,10 @@ def webhook(
     url: str,
     state: Path,
     secret: Path,
-    attempts: int,
+    attempts: int | None,
     subscription: str | None,
     chosen: EventFilterOptions,
+    rebind: bool,
     once: bool,
 ) -> None:
     """Send events to a webhook.
@@ -329,16 +344,32 @@ def webhook(
     order and at least once, except for dead letters. Use the `webhook-id` header to detect duplicates.
 
     The relay waits while URL is unreachable or responds with 408, 429, 502, 503 or 504. Status 410 stops the relay.
-    After any other status except 2xx, it retries the event and finally moves it to the dead-letter list: see
-    `relay dead` and `relay retry`. Redirects are not followed.
+    After any other status except 2xx, it retries the event for three days, and then moves it to the dead-letter list:
+    see `relay dead` and `relay retry`. With --once, the relay then exits with INCOMPLETE. With --entries, it retries
+    without limit, so that each account's entries stay in order. Redirects are not followed.
     """
     _require_relay_module("webhook")
     from apps.relay.webhook import WebhookSink
 
+    _require_own_secret(state, secret)
     receiver = _build_webhook_receiver(url, secret)
-    begins_elsewhere = subscription is not None and chosen["begin"] is not None
+    begins_elsewhere = subscription is not None and chosen["begin"] not in (None, NOW)
     sink = WebhookSink(receiver, state, attempts, ignore_saved_cursor=begins_elsewhere)
-    _relay_selected_events(server, sink, subscription, chosen, once=once)
+    _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once)
+    if once and sink.dead_letter_count:
+        message = f"{receiver.name} refused {sink.dead_letter_count} events, which are now dead letters"
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{message}: repair the receiver, and run `relay retry`")
+
+
+def _require_own_secret(state: Path, secret: Path) -> None:
+    """Raise `EngineStopped` if a second relay in a folder would sign with the first relay's secret by default.
+
+    Either receiver could then forge requests to the other.
+    """
+    is_default = click.get_current_context().get_parameter_source("secret") is ParameterSource.DEFAULT
+    if is_default and not exists(state) and exists(secret) and exists(Path(STATE_DEFAULT)):
+        message = f"{secret} is the secret of the relay that uses {STATE_DEFAULT}: give this relay its own --secret"
+        raise EngineStopped(ExitCode.REFUSED, message)
 
 
 @relay.command()
@@ -367,13 +398,15 @@ def dead(state: Path, as_json: bool) -> None:
 def retry(url: str, state: Path, secret: Path) -> None:
     """Resend the events that a webhook refused.
 
-    Each event that URL accepts is removed from the dead-letter list.
+    Each event that URL accepts is removed from the dead-letter list. URL must be the one that refused the events. If
+    the receiver has moved, first run `relay webhook --rebind` with the new URL.
     """
     _require_relay_module("webhook")
 
     receiver = _build_webhook_receiver(url, secret)
     accepted_count = refused_count = 0
     with open_dead_letters(state) as database:
+        _require_same_receiver(database, state, receiver)
         for letter in read_dead_letters(database):
             try:
                 receiver.send(letter.id, letter.body)
@@ -393,6 +426,17 @@ def retry(url: str, state: Path, secret: Path) -> None:
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
+def _require_same_receiver(database: sqlite3.Connection, state: Path, receiver: "WebhookEndpoint") -> None:
+    """Raise `EngineStopped` unless the dead letters of a state file are meant for `receiver`."""
+    if stored := read_binding(database):
+        is_other = CursorBinding(receiver.target, {}).has_other_target(stored)
+    else:  # An earlier release recorded only the receiver's host, in the reason for each dead letter.
+        is_other = not all(letter.why.startswith(f"{receiver.name} ") for letter in read_dead_letters(database))
+    if is_other:
+        message = f"the dead letters in {state} belong to another URL, so none was sent"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: pass that URL, or the --state of this URL's relay")
+
+
 @relay.command()
 @click.argument("files", metavar="FOLDER", type=click.Path(file_okay=False, path_type=Path))
 @click.option(
@@ -409,10 +453,18 @@ def retry(url: str, state: Path, secret: Path) -> None:
 )
 @event_owners_option
 @refusals_option
+@rebind_option
 @once_option
 @with_router
 def parquet(
-    server: Server, files: Path, every: float, ids: str | None, owners: tuple[str, ...], refusals: bool, once: bool
+    server: Server,
+    files: Path,
+    every: float,
+    ids: str | None,
+    owners: tuple[str, ...],
+    refusals: bool,
+    rebind: bool,
+    once: bool,
 ) -> None:
     """Export transfers and accounts to Parquet files.
 
@@ -423,6 +475,8 @@ def parquet(
     DuckDB reads 'FOLDER/transfers/**/*.parquet' and pandas reads FOLDER/transfers. Spark requires a folder that was
     started with --ids text.
 
+    With --owner, an account that gets its owner later is exported from that update on.
+
     Amounts are in minor units of `ledger_code`, with `scale` decimal places. An amount of 39 digits appears only in
     `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name`, `owner` and limits that
     they had when the file was written.
@@ -432,7 +486,14 @@ def parquet(
 
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
         _run_relay(
-            server, client, ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals, owners=owners
+            server,
+            client,
+            ParquetSink(files, every * 60, ids, client),
+            0,
+            once=once,
+            refusals=refusals,
+            owners=owners,
+            rebind=rebind,
         )
 
 
@@ -455,6 +516,7 @@ def parquet(
 )
 @subscription_option("kafka")
 @event_filter_options
+@rebind_option
 @once_option
 @with_router
 def kafka(
@@ -465,6 +527,7 @@ def kafka(
     properties: Path | None,
     subscription: str,
     chosen: EventFilterOptions,
+    rebind: bool,
     once: bool,
 ) -> None:
     """Publish events to Kafka.
@@ -481,7 +544,7 @@ def kafka(
     from apps.relay.kafka import KafkaSink
 
     sink = KafkaSink(servers, topic, properties, by_reference=order_by == "reference")
-    _relay_selected_events(server, sink, subscription, chosen, once=once)
+    _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once)
 
 
 @relay.command()
@@ -495,6 +558,7 @@ def kafka(
 @click.option("--credentials", type=click.Path(dir_okay=False, path_type=Path), help="NATS credentials file.")
 @subscription_option("nats")
 @event_filter_options
+@rebind_option
 @once_option
 @with_router
 def nats(
@@ -504,6 +568,7 @@ def nats(
     credentials: Path | None,
     subscription: str,
     chosen: EventFilterOptions,
+    rebind: bool,
     once: bool,
 ) -> None:
     """Publish events to NATS JetStream.
@@ -519,11 +584,11 @@ def nats(
     from apps.relay.nats import NatsSink
 
     sink = NatsSink(servers, subject, credentials)
-    _relay_selected_events(server, sink, subscription, chosen, once=once)
+    _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once)
 
 
 def _relay_selected_events(
-    server: Server, sink: Sink, subscription: str | None, chosen: EventFilterOptions, *, once: bool
+    server: Server, sink: Sink, subscription: str | None, chosen: EventFilterOptions, *, rebind: bool, once: bool
 ) -> None:
     """Relay the selected events to a sink. If `subscription` is set, the engine stores the cursor under that name."""
     event_filter = _resolve_event_filter(server, chosen, subscription, once=once)
@@ -534,7 +599,7 @@ def _relay_selected_events(
             raise
         # The engine is unreachable, and the relay will wait for it.
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(server, client, sink, chosen["begin"], once=once, **event_filter)
+        _run_relay(server, client, sink, chosen["begin"], once=once, **event_filter | Wanted(rebind=rebind))
 
 
 def _resolve_event_filter(
@@ -563,27 +628,31 @@ def _run_relay(
 ) -> None:
     relay = Relay(
         client,
-        partial(_fetch_cluster_id, server, sink, event_filter.get("subscription")),
+        partial(_fetch_cluster_id, server, sink, event_filter.get("subscription"), begin is not None),
         sink,
-        begin,
+        None if begin == NOW else begin,
         print_relay_status,
         **event_filter,
     )
     relay.run(once=once, timeout_s=server.deadline_s)
 
 
-def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
-    """Return the cluster's id, and warn if the relay will start at a point in the event stream that the user may not
-    expect.
+def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, has_start: bool, begins_now: bool) -> str:
+    """Return the cluster's id, and check that the relay knows where to start. Raises `EngineStopped`.
 
-    One warning appears if the subscription already exists, because it may have served another target. Another appears
-    if there is no cursor and the relay starts with new events (`begins_now`). Raises `EngineStopped`.
+    `has_start` says whether `--from` was given. `begins_now` says whether the relay would start with new events, should
+    the engine have no cursor. That needs `--from now`, because a relay that has lost its cursor would skip events.
     """
     description = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     if any(cursor.subscription == subscription for group in description.groups for cursor in group.subscriptions):
         sink.may_be_ahead_of_cursor = True
-        message = f"resuming the existing subscription {subscription}"
-        print_relay_status(f"{message}: if it served another target, use a different --subscription")
+        print_relay_status(f"resuming the existing subscription {subscription}")
+    elif begins_now and not has_start:
+        if subscription is not None and description.unreachable:
+            message = f"subscription {subscription} cannot be found while a group is unavailable"
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: check the cluster with `posting-engine describe`")
+        advice = "pass --from with the time at which to start, or `--from now` to skip all earlier events"
+        raise EngineStopped(ExitCode.USAGE, f"no cursor is stored for this relay: {advice}")
     elif begins_now:
         print_relay_status("no cursor is stored yet: starting with new events")
     return str(description.cluster_id)

@@ -72,6 +72,7 @@ class KafkaSink(BrokerSink[int]):
         self._settings: dict[str, Any] = {
             # Messages never time out, because later messages would overtake an expired one.
             "message.timeout.ms": 0,
+            "allow.auto.create.topics": False,
             "topic.metadata.propagation.max.ms": TOPIC_PROPAGATION_MS_MAX,
             **(read_properties(properties) if properties else {}),
             "bootstrap.servers": servers,
@@ -133,8 +134,11 @@ class KafkaSink(BrokerSink[int]):
         deadline_s = monotonic() + BROKER_TIMEOUT_S
         while True:
             try:
-                topic = producer.list_topics(self._topic, timeout=POLL_TIMEOUT_S).topics.get(self._topic)
+                metadata = producer.list_topics(self._topic, timeout=POLL_TIMEOUT_S)
+                topic = metadata.topics.get(self._topic)
                 if topic is None or topic.error is None:
+                    # The cluster's id stays the same while its brokers change.
+                    self.target = f"kafka {metadata.cluster_id or self._servers} {self._topic}"
                     return
                 reason = f"topic {self._topic}: {topic.error.str()}"  # The topic may still be being created.
             except KafkaException as error:
@@ -143,7 +147,7 @@ class KafkaSink(BrokerSink[int]):
             if monotonic() >= deadline_s:
                 raise SinkUnavailable(
                     f"cannot publish to Kafka at {self._servers}: {self._last_broker_error or reason}; check the "
-                    "brokers and the relay's access to the topic"
+                    "brokers, that the topic exists, and the relay's access to the topic"
                 )
 
     def _fetch_message_ranges(self) -> dict[int, range]:

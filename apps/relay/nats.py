@@ -48,6 +48,8 @@ class NatsSink(BrokerSink[str]):
         `credentials` is the path of a NATS credentials file.
         """
         self._servers, self._subject = servers, require_subject(subject)
+        hosts = {server.rpartition("://")[2].rpartition("@")[2].strip() for server in servers.split(",")}
+        self.target = f"nats {','.join(sorted(hosts))} {subject}"
         self._has_warned_no_stream = False
         """Whether the operator has been warned that no stream captures the subject."""
         self._options: dict[str, Any] = {**NO_RECONNECT_OPTIONS, "name": "posting-engine relay"}
@@ -130,7 +132,7 @@ class NatsSink(BrokerSink[str]):
             # The message id includes the subject, because one stream may capture the subjects of several relays that
             # each publish all events.
             headers = {
-                "Nats-Msg-Id": f"{self._subject}:{format_event_id(event, self.cluster)}",
+                "Nats-Msg-Id": f"{self._subject}:{format_event_id(event, self.source.cluster_id)}",
                 "content-type": CONTENT_TYPE,
             }
             await stream.publish(subject, body, headers=headers)

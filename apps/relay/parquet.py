@@ -38,6 +38,7 @@ from apps.relay.state import acquire_file_lock
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import sync_file
 from engine.host.paths import exists
+from operations.common.cursor_binding import REBIND_ADVICE, CursorBinding
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject, is_redaction
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
@@ -170,6 +171,8 @@ class ParquetState(msgspec.Struct):
     """Whether the files have the `event_id` column."""
     has_owners: bool = False
     """Whether account files have the `owner` column."""
+    binding: str = ""
+    """The filter that the cursor belongs to."""
 
 
 class ParquetSink(Sink):
@@ -237,6 +240,11 @@ class ParquetSink(Sink):
             ) from error
         self._reset_buffers()
         return self._state.cursor
+
+    def bind(self, binding: CursorBinding) -> None:
+        """Check the folder's filter. The binding is saved with the next cursor."""
+        binding.require_match(self._state.binding, f"the folder {self._folder}", f"use a new folder, {REBIND_ADVICE}")
+        self._state.binding = binding.text
 
     def write(self, batch: EventBatch) -> None:
         """Buffer the batch, and write files if the buffer is full or old enough."""

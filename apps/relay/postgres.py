@@ -20,6 +20,7 @@ from psycopg.pq import Format
 from psycopg.types.json import Jsonb, set_json_dumps
 
 from apps.relay.entry_order import EntryReorderer, backfill_booking_times
+from apps.relay.joined_accounts import SELECT_INCOMPLETE_ACCOUNTS_SQL, omit_stored, read_history
 from apps.relay.postgres_tables import (
     ACCOUNT_COLUMNS,
     ENTRY_COLUMNS,
@@ -41,9 +42,10 @@ from apps.relay.rows import (
     list_flag_names,
     to_datetime,
 )
-from apps.relay.runner import EventMerger, Sink, SinkUnavailable
+from apps.relay.runner import EventMerger, Sink, SinkUnavailable, StreamOutdated
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.redaction import HIDDEN
+from operations.common.cursor_binding import REBIND_ADVICE, CursorBinding
 from postingengine import (
     AccountFlag,
     Client,
@@ -56,6 +58,7 @@ from postingengine import (
     IdBytes,
 )
 from postingengine.account_settings import CONTROLS, list_changed_controls
+from postingengine.following import Wanted
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
@@ -136,6 +139,8 @@ NAME_LOOKUP_BUDGET_S: Final = 0.5
 """Time spent on account name lookups per batch. It is limited because events wait during the lookups."""
 NAME_LOOKUP_TIMEOUT_S: Final = 15.0
 """Timeout for one account lookup in the engine. A database transaction stays open during the lookup."""
+CLOCK_SKEW_NS_MAX: Final = 600 * 10**9
+"""How far the relay's clock may be ahead of a group's time."""
 GROUP_INDEX: Final = TRANSFER_COLUMNS.index("group")
 TIME_COLUMNS_SLICE: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
 UPDATABLE_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
@@ -196,6 +201,15 @@ class AccountRow:
         """Apply the controls that an account event sets. A redaction arrives as empty texts and lifted blocks."""
         self.controls = self.controls | list_changed_controls(controls)
         self.flags |= controls.added_balance_limit
+
+
+class ReservationMissing(SinkUnavailable):
+    """An event ends a reservation that has no row."""
+
+    def __init__(self, event: Event, id: IdBytes) -> None:
+        message = f"reservation {id} is missing from table transfers"
+        super().__init__(f"{message}: restore the row, or drop the schema to rebuild all tables")
+        self.accounts: set[bytes] = {event.debit, event.credit}
 
 
 class ReservationKey(NamedTuple):
@@ -305,8 +319,7 @@ class TableChanges:
         for group, payer in payers.items():
             if payer == event.debit:
                 return ReservationKey(id, group)
-        message = f"reservation {id} is missing from table transfers"
-        raise SinkUnavailable(f"{message}: restore the row, or drop the schema to rebuild all tables")
+        raise ReservationMissing(event, id)
 
     def _adjust_reservation(self, event: Event, reservation: ReservationKey, amount: int) -> None:
         """Add `amount`, which may be negative, to a reservation and to the reserved totals of both accounts."""
@@ -369,6 +382,13 @@ class PostgresSink(Sink):
         self._merger = EventMerger()
         self._cursor: str | None = None
         self._ledgers: Set[int] = frozenset()
+        self._filter = Wanted()
+        self._begun_ns = 0
+        """A time before this relay began the mirror, or 0. An account that got its owner earlier misses no event."""
+        self._joined_accounts: set[bytes] | None = None
+        """The accounts whose earlier history is copied, but whose new owner is not yet. It is None until `bind`."""
+        self._counterparties = set[bytes]()
+        """The accounts of other owners in the buffered events."""
 
     def open(self) -> str | None:
         """Connect, take the lock, create or migrate the tables, and return the saved cursor."""
@@ -396,6 +416,51 @@ class PostgresSink(Sink):
             raise self._translate_error(error) from error
         return self._cursor
 
+    def bind(self, binding: CursorBinding) -> None:
+        """Check and store the mirror's filter. Its owners can never change, because its balances would be wrong."""
+        self._filter, holder = binding.event_filter, f"schema {self._schema}"
+        binding = binding._replace(target=json.dumps(sorted({*self._filter.get("owners", ())})))
+        with self._locked_transaction() as connection:
+            (stored,) = connection.execute("SELECT binding FROM relay").fetchone() or ("",)
+            if self._cursor is None:
+                self._begun_ns = time.time_ns() - CLOCK_SKEW_NS_MAX
+            elif binding.has_other_target(stored):
+                raise EngineStopped(ExitCode.REFUSED, f"{holder} mirrors other owners: use a new --schema")
+            else:
+                binding.require_match(stored, holder, f"use a new --schema, {REBIND_ADVICE}")
+            connection.execute("UPDATE relay SET binding = %s", [binding.text])
+        if self._joined_accounts is None and self._filter.get("owners"):
+            with self._locked_transaction() as connection:
+                incomplete_accounts = [id.bytes for (id,) in connection.execute(SELECT_INCOMPLETE_ACCOUNTS_SQL)]
+            self._copy_history(incomplete_accounts)
+            self._joined_accounts = set()
+
+    def _complete_accounts(self, accounts: Set[bytes]) -> None:
+        """Copy the history of accounts that have joined the mirror's owners, as `apps.relay.joined_accounts` describes.
+
+        Raises `StreamOutdated` unless that history was already copied.
+        """
+        if self._joined_accounts is not None and (new_accounts := accounts - self._joined_accounts):
+            self._copy_history(sorted(new_accounts))
+            self._joined_accounts |= new_accounts
+            raise StreamOutdated(f"copied the earlier history of {len(new_accounts)} accounts that got an owner")
+
+    def _copy_history(self, accounts: Sequence[bytes]) -> None:
+        if self._cursor is None or self._reorderer is None:
+            return
+        for events in read_history(self._client, accounts, self._cursor, refusals=self._filter.get("refusals", False)):
+            with self._locked_transaction() as connection:
+                self._move_cursor(connection, self._cursor)
+                self._reorderer.reorder(self._write_events(connection, omit_stored(connection, events)))
+
+    def _move_cursor(self, connection: "psycopg.Connection[Any]", cursor: str | None) -> None:
+        """Store a cursor. Raises `SinkUnavailable` if another relay has moved it."""
+        advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
+        if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
+            self._was_overtaken = True
+            message = f"another writer changed table {self._schema}.relay"
+            raise SinkUnavailable(f"{message}: check that only relays write to this schema")
+
     @contextmanager
     def _locked_transaction(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
         """Yield the connection inside a transaction that holds the relay's lock.
@@ -418,6 +483,7 @@ class PostgresSink(Sink):
         """Buffer a batch of events, and write to PostgreSQL those that can already be put in booking order."""
         # Names are looked up one batch later, because the engine logs a name just after its account.
         self._write_names()
+        self._counterparties = batch.list_other_owners_accounts() | (self._counterparties if self._merger else set())
         if self._merger.add(batch):
             self._write_buffered(flush_all=False)
         self.has_buffered_events = bool(self._merger)
@@ -439,14 +505,19 @@ class PostgresSink(Sink):
             raise SinkUnavailable("the relay is not connected to PostgreSQL, and will reconnect")
         events, cursor = self._merger.take(flush_all=flush_all)
         cursor = cursor or self._cursor
-        with self._locked_transaction() as connection:
-            advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
-            if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
-                self._was_overtaken = True
-                message = f"another writer changed table {self._schema}.relay"
-                raise SinkUnavailable(f"{message}: check that only relays write to this schema")
-            self._reorderer.reorder(self._write_events(connection, events) if events else {}, immediately=flush_all)
+        updates = (event for event in events if event.kind is EventKind.UPDATE_ACCOUNT and event.owner)
+        joined_accounts: set[bytes] = {event.account for event in updates if event.journal_time > self._begun_ns}
+        self._complete_accounts(joined_accounts)
+        try:
+            with self._locked_transaction() as connection:
+                self._move_cursor(connection, cursor)
+                self._reorderer.reorder(self._write_events(connection, events) if events else {}, immediately=flush_all)
+        except ReservationMissing as missing:  # The account's new owner may still be on its way from another group.
+            self._complete_accounts(missing.accounts - self._counterparties)
+            raise
         self._cursor = cursor
+        if self._joined_accounts:
+            self._joined_accounts -= joined_accounts
         is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s
         if is_changed or not {event.ledger for event in events} <= self._ledgers:
             self._write_settings()

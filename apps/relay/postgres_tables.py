@@ -256,6 +256,10 @@ MIGRATIONS: Final = (
     CREATE INDEX IF NOT EXISTS accounts_owner ON accounts (owner) WHERE owner IS NOT NULL;
     UPDATE accounts SET name = NULL WHERE name IS NOT NULL; -- accounts that were mirrored before may have an owner
     """,
+    """
+    ALTER TABLE relay ADD IF NOT EXISTS binding text NOT NULL DEFAULT '';
+    COMMENT ON COLUMN relay.binding IS 'a digest of the owners and the filter that the cursor belongs to';
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -324,7 +328,13 @@ ENTRY_COLUMNS: Final = {
     "timestamp_ns": "bigint",
 }
 COLUMNS_BY_TABLE: Final = {
-    "relay": {"version": "integer", "cursor": "text", "updated_at": "timestamptz", "untimed_until": "text"},
+    "relay": {
+        "version": "integer",
+        "cursor": "text",
+        "updated_at": "timestamptz",
+        "untimed_until": "text",
+        "binding": "text",
+    },
     "ledgers": LEDGER_COLUMNS,
     "accounts": ACCOUNT_COLUMNS | LOOKED_UP_COLUMNS,
     "transfers": {**TRANSFER_COLUMN_TYPES, "expired_at": "timestamptz"},

@@ -17,16 +17,19 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.redaction import redact_urls
+from operations.common.cursor_binding import CursorBinding
+from operations.common.envelope import encode_envelope
 from operations.common.event_stream import (
     ANNOTATION_EVENT_KINDS,
+    build_binding_error,
     is_from_lost_history,
     read_batches_until,
     select_scope,
 )
-from postingengine import Client, Event, EventBatch, EventKind, Fault
+from postingengine import Client, Event, EventBatch, EventKind, Fault, Ledger, Outcome
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
-from postingengine.subscriptions import TAKEN
+from postingengine.subscriptions import DIFFERS, TAKEN
 
 BACKOFF_S_MIN: Final = 0.25
 BACKOFF_S_MAX: Final = 15.0
@@ -54,11 +57,40 @@ class EventRejected(SinkUnavailable):
     """The sink is reachable but rejected an event. The sink itself decides when to stop retrying that event."""
 
 
+class StreamOutdated(Exception):
+    """The sink needs the events after its stored cursor again, so the relay must open the sink and the stream again."""
+
+
+class EventSource:
+    """The cluster that a relay reads, as far as its messages describe that cluster."""
+
+    def __init__(self, cluster_id: str = "", fetch_ledgers: Callable[[], Mapping[int, Ledger]] = dict) -> None:
+        self.cluster_id, self._fetch_ledgers = cluster_id, fetch_ledgers
+        self._ledgers: Mapping[int, Ledger] = {}
+
+    def encode(self, event: Event) -> bytes:
+        """Return the message for an event. Raises `Fault`, or `SinkUnavailable` if its ledger is not listed yet."""
+        has_ledger = event.ledger and event.kind is not EventKind.SETTINGS
+        if not has_ledger or event.outcome is Outcome.LEDGER_UNKNOWN:
+            return encode_envelope(event, self.cluster_id, None)
+        if event.ledger not in self._ledgers:
+            self._ledgers = self._fetch_ledgers()
+        if event.ledger not in self._ledgers and event.posted:
+            raise SinkUnavailable(f"the engine does not list the new ledger {event.ledger} yet")
+        return encode_envelope(event, self.cluster_id, self._ledgers.get(event.ledger))
+
+
 class Sink(Protocol):
     """A destination for events, which may also store the relay's cursor."""
 
-    cluster: str = ""
-    """The id of the source cluster. The relay sets it before the first write."""
+    source: EventSource = EventSource()
+    """The source cluster. The relay sets it before the first write."""
+
+    target: str = ""
+    """Tells this destination from all others that could be given the same cursor. It is valid after `open`."""
+
+    limits_attempts: bool = False
+    """Whether the sink gives up on a rejected event so soon that a run with `once` should wait for that."""
 
     delivered_count: int = 0
     """Number of events that the destination has handled and that will not be sent again.
@@ -81,6 +113,13 @@ class Sink(Protocol):
 
         Return None if there is no cursor yet, or if the engine stores it.
         """
+
+    def bind(self, binding: CursorBinding) -> None:
+        """Check that the cursor which `open` returned belongs to `binding`, and store that binding with the cursor.
+
+        Raises `EngineStopped` if it belongs to another, or `SinkUnavailable`. The engine checks a subscription itself.
+        """
+        return
 
     def write(self, batch: EventBatch) -> None:
         """Write a batch of events, which may be empty, and record its cursor. Raises `SinkUnavailable`.
@@ -112,9 +151,9 @@ class Relay:
 
         `fetch_cluster_id` returns the cluster's id, or raises `EngineStopped`. Its argument says whether the relay
         would start with new events only, should the engine have no stored cursor. `report` prints a status line for the
-        operator.
+        operator. With the option `rebind`, the relay takes over a cursor of another target or filter.
         """
-        self._fetch_cluster_id = fetch_cluster_id
+        self._fetch_cluster_id, self._rebinds = fetch_cluster_id, options.pop("rebind", False)
         self._client, self._sink, self._begin, self._report, self._event_options = client, sink, begin, report, options
         self._failures = 0
         self._reported_reason = ""
@@ -144,16 +183,20 @@ class Relay:
                 with closing(self._sink):
                     if self._relay_events(once=once):
                         return
-            except EventRejected as rejection:
+            except StreamOutdated as notice:
+                self._report(str(notice))
                 self._last_progress_s = monotonic()
-                self._back_off(str(rejection), delay_s_min=min(rejection.retry_after_s, self._timeout_s))
             except SinkUnavailable as error:
+                if isinstance(error, EventRejected) and self._sink.limits_attempts:
+                    self._last_progress_s = monotonic()
                 self._back_off(str(error), self._check_retry_deadline(str(error)), error.retry_after_s)
             except Fault as fault:
                 if fault.reason == TAKEN:
                     raise EngineStopped(
                         ExitCode.UNREACHABLE, f"{INCOMPLETE_RUN_MESSAGE}: {fault.told.message}"
                     ) from fault
+                if fault.reason == DIFFERS:
+                    raise build_binding_error(fault) from fault
                 if fault.field == "kinds" and self._adds_redactions and not self._is_engine_older:
                     self._is_engine_older = True
                     sleep(BACKOFF_S_MIN)
@@ -166,13 +209,17 @@ class Relay:
     def _relay_events(self, *, once: bool) -> bool:
         """Relay one stream of events. Return False if the stream must be opened again, with the kind REDACT."""
         cursor = self._open_sink()
-        self._sink.cluster = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
+        if not self._sink.source.cluster_id:
+            cluster_id = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
+            self._sink.source = EventSource(cluster_id, self._client.ledgers)
+        binding = CursorBinding.resolve(self._client, self._sink.target, self._event_options, rebinds=self._rebinds)
+        self._sink.bind(binding)
         scope = select_scope(self._event_options)
         end_places = _fetch_end_places(self._client, self._timeout_s, "no events were relayed", **scope) if once else {}
         _require_cursor_within_journal(cursor, end_places)
         end = {group: place.position for group, place in end_places.items()}
         last_write_s = -math.inf if cursor is None else monotonic()
-        options = self._event_options.copy()
+        options = self._event_options | binding.subscription_options
         if once:
             options["wait_s"] = max(self._timeout_s, SUBSCRIPTION_RELEASE_S)
         if self._adds_redactions and not self._is_engine_older:
@@ -229,7 +276,7 @@ class Relay:
 
     def _resolve_cluster_id(self, *, begins_now: bool) -> str:
         try:
-            return self._sink.cluster or self._fetch_cluster_id(begins_now)
+            return self._fetch_cluster_id(begins_now)
         except EngineStopped as error:
             if error.code is not ExitCode.UNREACHABLE:
                 raise

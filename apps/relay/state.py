@@ -10,12 +10,15 @@ from typing import Final, NamedTuple, TextIO
 
 from apps.relay.runner import SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import make_private
 from engine.host.paths import exists
 from engine.redaction import redact_urls
+from operations.common.cursor_binding import REBIND_ADVICE, CursorBinding
 
 BUSY_TIMEOUT_S: Final = 10.0
 CREATE_TABLES_SQL: Final = """
     CREATE TABLE IF NOT EXISTS place (cursor TEXT NOT NULL);
+    CREATE TABLE IF NOT EXISTS binding (number INTEGER PRIMARY KEY, text TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS dead (
         number INTEGER PRIMARY KEY, id TEXT NOT NULL, body BLOB NOT NULL, why TEXT NOT NULL, at INTEGER NOT NULL
     );
@@ -56,6 +59,17 @@ class RelayStateFile:
                 self._is_redacted = True
             row = self._database.execute("SELECT cursor FROM place").fetchone()
         return row[0] if row else None
+
+    def bind(self, binding: CursorBinding) -> None:
+        """Check and store the target and filter of the cursor. Raises `EngineStopped` or `SinkUnavailable`."""
+        database = self._require_open()
+        with _translate_sqlite_errors(self._path), database:
+            if (stored := read_binding(database)) == binding.text:
+                return
+            if database.execute("SELECT 1 FROM place").fetchone():
+                advice = f"give each relay its own --state and --secret, {REBIND_ADVICE}"
+                binding.require_match(stored, f"the state file {self._path}", advice)
+            database.execute("INSERT OR REPLACE INTO binding VALUES (1, ?)", [binding.text])
 
     def save(self, cursor: str, dead_letter: DeadLetter | None = None) -> None:
         """Save the cursor and an optional dead letter in one transaction. Raises `SinkUnavailable`."""
@@ -131,7 +145,15 @@ def connect(path: Path) -> sqlite3.Connection:
     database.execute("PRAGMA journal_mode = WAL")
     database.execute("PRAGMA synchronous = NORMAL")
     database.executescript(CREATE_TABLES_SQL)
+    for suffix in ("", "-wal", "-shm"):
+        make_private(path.with_name(path.name + suffix))
     return database
+
+
+def read_binding(database: sqlite3.Connection) -> str:
+    """Return the binding of a state file's cursor and dead letters, or "" if an earlier release wrote the file."""
+    row = database.execute("SELECT text FROM binding").fetchone()
+    return str(row[0]) if row else ""
 
 
 def _redact_reasons(database: sqlite3.Connection) -> None:

@@ -22,10 +22,11 @@ from apps.relay.state import RelayStateFile, build_dead_letter
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.redaction import HIDDEN, redact_address
-from operations.common.envelope import CONTENT_TYPE, encode_envelope, format_event_id, hide_envelope_texts
+from operations.common.cursor_binding import CursorBinding
+from operations.common.envelope import CONTENT_TYPE, format_event_id, hide_envelope_texts
 from operations.common.event_stream import get_event_subject, is_redaction
 from operations.common.values import id_text
-from postingengine import EventBatch
+from postingengine import Event, EventBatch
 
 RESPONSE_TIMEOUT_S: Final = 15.0
 BODY_DRAIN_TIMEOUT_S: Final = 2.0
@@ -41,6 +42,8 @@ HTTP_GONE: Final = 410
 HTTP_CONTENT_TOO_LARGE: Final = 413
 RETRY_AFTER_S_MAX: Final = 3600.0
 """Upper limit for the delay that a receiver can request with Retry-After."""
+RETRY_S_MAX: Final = 3 * 24 * 3600.0
+"""How long a rejected event is retried by default. Standard Webhooks advises several days."""
 UNAVAILABLE_STATUSES: Final = frozenset({408, 429, 502, 503, 504})
 """HTTP statuses that mean the receiver is unavailable, not that it rejects the event.
 
@@ -68,6 +71,7 @@ class WebhookEndpoint:
             )
             raise EngineStopped(ExitCode.USAGE, message) from error
         self._url, self._request_uri = url, parsed_url.request_uri
+        self.target = f"webhook {parsed_url.url}"
         self.name = redact_address(url)
         """The URL without its secrets, for messages and the state file."""
         self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=RESPONSE_TIMEOUT_S))
@@ -153,20 +157,24 @@ def _drain_body(response: urllib3.BaseHTTPResponse) -> bool:
 class WebhookSink(Sink):
     """Sends events to a webhook and saves the cursor in a state file.
 
-    An event that is rejected `attempts` times becomes a dead letter.
+    An event that is rejected `attempts` times, or by default for `RETRY_S_MAX`, becomes a dead letter. An entry never
+    does, because its consumer drops an entry that arrives after a later one.
     """
 
-    def __init__(self, receiver: WebhookEndpoint, state: Path, attempts: int, *, ignore_saved_cursor: bool) -> None:
+    def __init__(
+        self, receiver: WebhookEndpoint, state: Path, attempts: int | None, *, ignore_saved_cursor: bool
+    ) -> None:
         """Store the webhook's settings without opening the state file.
 
         With `ignore_saved_cursor`, the cursor in the state file does not decide where the relay starts.
         """
         self._receiver, self._state, self._attempts = receiver, RelayStateFile(state), attempts
-        self._ignore_saved_cursor = ignore_saved_cursor
+        self._ignore_saved_cursor, self.target = ignore_saved_cursor, receiver.target
+        self.dead_letter_count = 0
         self._last_ids = dict[int, str]()
         """The last handled id of each group, because a retry of an event's second entry repeats its first entry."""
-        self._rejection_counts = dict[str, int]()
-        """How often the webhook has rejected each undelivered event, by event id.
+        self._rejections = dict[str, tuple[int, float]]()
+        """How often the webhook has rejected each undelivered event, and the monotonic time of the first rejection.
 
         There is at most one such event per group, and any of them may be redelivered first.
         """
@@ -176,10 +184,15 @@ class WebhookSink(Sink):
         cursor = self._state.open()
         return None if self._ignore_saved_cursor else cursor
 
+    def bind(self, binding: CursorBinding) -> None:
+        """Check and store the URL and the filter of the state file."""
+        self._state.bind(binding)
+        self.limits_attempts = self._attempts is not None and not binding.event_filter.get("entries")
+
     def write(self, batch: EventBatch) -> None:
         """Send each event of the batch, and save the cursor after each one."""
         for event in batch:
-            id, body, letter = format_event_id(event, self.cluster), encode_envelope(event, self.cluster), None
+            id, body, letter = format_event_id(event, self.source.cluster_id), self.source.encode(event), None
             if id == self._last_ids.get(event.group):
                 continue
             if is_redaction(event):  # Otherwise `relay retry` would deliver the texts after their redaction.
@@ -188,20 +201,28 @@ class WebhookSink(Sink):
             try:
                 self._receiver.send(id, body)
             except EventRejected as rejection:
-                self._rejection_counts[id] = self._rejection_counts.get(id, 0) + 1
-                if self._rejection_counts[id] < self._attempts:
+                if self._count_rejection(id, event):
                     raise EventRejected(f"{rejection} to event {id}", rejection.retry_after_s) from rejection
                 letter = build_dead_letter(id, body, str(rejection))
+                self.dead_letter_count += 1
                 print_relay_status(
                     f"event {id} is now a dead letter: `relay dead` lists it, and `relay retry` sends it again"
                 )
             self._state.save(event.cursor, letter)
             self._last_ids[event.group] = id
-            self._rejection_counts.pop(id, None)
+            self._rejections.pop(id, None)
             self.delivered_count += 1
             if batch.worked_on is not None:
                 batch.worked_on(event)
         self._state.save(batch.cursor)
+
+    def _count_rejection(self, id: str, event: Event) -> bool:
+        """Record that the receiver has rejected an event, and return whether the event must be retried."""
+        count, since_s = self._rejections.get(id, (0, monotonic()))
+        self._rejections[id] = count + 1, since_s
+        if event.entry is not None:
+            return True
+        return monotonic() - since_s < RETRY_S_MAX if self._attempts is None else count + 1 < self._attempts
 
     def close(self) -> None:
         """Close the connections and the state file."""

@@ -24,6 +24,7 @@ from operations.common.connection import (
     unreachable_group_json,
     warn_truncated,
 )
+from operations.common.cursor_binding import CursorBinding
 from operations.common.envelope import (
     get_annotation_fields,
     get_changed_controls,
@@ -45,7 +46,7 @@ from operations.common.signals import stop_on_sigterm
 from operations.common.transfer_display import list_overrides
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text
 from operations.options.common import with_cluster, with_server
-from operations.options.events import EventFilterOptions, build_event_filter, with_event_filter
+from operations.options.events import NOW, EventFilterOptions, build_event_filter, rebind_option, with_event_filter
 from operations.options.texts import format_metadata
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
 from postingengine.account_settings import CONTROL_AMOUNTS
@@ -77,6 +78,7 @@ LIMIT_DEFAULT: Final = 1000
     "--subscription",
     help="With --follow, resume from the cursor stored under this name. Only one consumer at a time receives events.",
 )
+@rebind_option
 @click.option(
     "--forget",
     metavar="NAME",
@@ -92,6 +94,7 @@ def events(
     codes: tuple[int, ...],
     as_json: bool,
     subscription: str | None,
+    rebind: bool,
     forget: str | None,
 ) -> None:
     """Show past events or follow new ones.
@@ -112,10 +115,12 @@ def events(
         return
     if subscription is not None and not follow:
         raise click.UsageError("--subscription requires --follow")
+    if rebind and subscription is None:
+        raise click.UsageError("--rebind requires --subscription")
     event_filter = build_event_filter(server, chosen, subscription)
     event_filter["codes"] = codes
     require_accounts_exist(server, chosen["accounts"])
-    begin = 0 if chosen["begin"] is None and not follow else chosen["begin"]
+    begin = 0 if chosen["begin"] is None and not follow else None if chosen["begin"] == NOW else chosen["begin"]
     cluster = build_cluster_reader(server) if follow else build_cluster_reader(server).wait_for_slow_groups()
     unreachable_groups, names = cluster.unknown_groups, None if as_json else _AccountNameCache(server)
     for unreachable in unreachable_groups if follow else ():
@@ -125,7 +130,7 @@ def events(
         translate_stream_faults(server),
         server.build_client() as client,
         closing(
-            _follow_events(client, begin, event_filter, limit, names)
+            _follow_events(client, begin, event_filter, limit, names, rebinds=rebind)
             if follow
             else events_until_now(client, cluster, begin, event_filter, unreachable_groups)
         ) as stream,
@@ -167,13 +172,22 @@ def _get_account_ids(event: Event) -> tuple[bytes, ...]:
 
 
 def _follow_events(
-    client: Client, begin: Begin, event_filter: Wanted, limit: int | None, names: _AccountNameCache | None
+    client: Client,
+    begin: Begin,
+    event_filter: Wanted,
+    limit: int | None,
+    names: _AccountNameCache | None,
+    *,
+    rebinds: bool,
 ) -> Generator[Event, None, None]:
     """Yield live events, up to `limit`.
 
     Mark each event as processed after the caller has printed it, including the final event.
     """
     numbers = itertools.count(1)
+    if "subscription" in event_filter:
+        binding = CursorBinding.resolve(client, "events", event_filter, rebinds=rebinds)
+        event_filter = event_filter | binding.subscription_options
     with closing(client.event_batches(begin, **event_filter)) as batches:
         for batch in batches:
             if names is not None:

@@ -116,6 +116,13 @@ class Wanted(TypedDict, total=False):
     """
     subscription: str
     """A name under which the engine stores the cursor, so that the next subscriber with this name resumes there."""
+    binding: str
+    """A text of up to 64 characters that identifies the target and the filter of a subscription's consumer.
+
+    The engine stores it with the cursor, and refuses a later consumer that has another binding.
+    """
+    rebind: bool
+    """Whether to take over a subscription that has another binding, and so to miss the events before its cursor."""
     wait_s: float
     """How long to wait for a server, or for another instance to release the subscription, before raising `Fault`.
 
@@ -181,6 +188,8 @@ class EventStreams:
             is_closed=lambda: self._coalescer.is_closed,
             was_answered=was_answered,
             timeout_s=self._timeout_s,
+            binding=wanted.get("binding", ""),
+            rebinds=wanted.get("rebind", False),
         ) as subscription:
             self._subscriptions.add(subscription)
             try:

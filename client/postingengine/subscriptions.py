@@ -35,6 +35,7 @@ It applies if the client's own timeout was raised for slow groups. Attempts stay
 ACQUIRE_INTERVAL_S: Final = 1.0
 """Interval between attempts to acquire a subscription that another instance holds."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
+DIFFERS: Final = "SUBSCRIPTION_DIFFERS"
 STALL_WARNING: Final = "no events are arriving, still retrying: %s"
 _STANDBY_WARNING: Final = "another instance holds the subscription %s: waiting until it is released"
 _TAKE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
@@ -58,13 +59,16 @@ class Subscription:
         is_closed: Callable[[], bool] = lambda: False,
         was_answered: bool = False,
         timeout_s: float = 0.0,
+        binding: str = "",
+        rebinds: bool = False,
     ) -> None:
         """Prepare the subscription's lease. No request is sent before `__aenter__`.
 
         `wait_s` limits the wait for another subscriber to release the lease. It also limits the wait for an unavailable
         server, if a server has responded before. Waiting ends early when `is_closed` returns True. `timeout_s` is the
-        client's timeout for one call.
+        client's timeout for one call. `binding` and `rebinds` are those of `KeepPlaceRequest`.
         """
+        self._binding, self._rebinds = binding, rebinds
         self._call_s = max(CALL_S, min(timeout_s, CALL_S_MAX))
         self._is_closed, self._was_answered = is_closed, was_answered
         self._endpoints, self._name, self._ledgers, self._wait_s = endpoints, name, tuple(ledgers), wait_s
@@ -184,6 +188,8 @@ class Subscription:
                 GroupPosition(group=group, position=position, time=time) for group, (position, time) in places.items()
             ],
             ledgers=self._ledgers,
+            binding=self._binding,
+            rebinds=self._rebinds and action == _TAKE,
         ).SerializeToString()
         call_s = CALL_S if action == _LEAVE else self._call_s
         attempts = Attempts(self._endpoints, asyncio.get_running_loop().time() + call_s, changes=False)

@@ -57,6 +57,8 @@ class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """The booking time of the journal row before `position`, used to verify that the cursor belongs to this journal."""
     caller: str = ""
     """The caller's name without the cluster's id. It needs log record version 22, and is empty without roles."""
+    binding: str = ""
+    """The consumer's target and filter (`engine.core.cursor_bindings`). It needs log record version 23."""
 
     @property
     def sort_key(self) -> tuple[bool, str]:

@@ -83,6 +83,8 @@ class Reason(StrEnum):
     """The cluster has no group with that number."""
     SUBSCRIPTION_TAKEN = "SUBSCRIPTION_TAKEN"
     """Another subscriber is using this subscription name. Wait until it stops, or choose another name."""
+    SUBSCRIPTION_DIFFERS = "SUBSCRIPTION_DIFFERS"
+    """The subscription's cursor belongs to another target or filter. Choose another name."""
     PLACED_ELSEWHERE = "PLACED_ELSEWHERE"
     """The account belongs to another group. Refresh the placement, or send the request to a router."""
     ACCOUNT_NOT_FOUND = "ACCOUNT_NOT_FOUND"

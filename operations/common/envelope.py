@@ -6,8 +6,9 @@ from typing import Any, Final
 
 from engine.rpc.messages.redacted_texts import REDACTED_TEXT
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject
+from operations.common.values import format_amount as format_decimal
 from operations.common.values import format_timestamp, id_text
-from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag
+from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag, Ledger
 from postingengine.account_settings import CONTROLS, list_changed_controls
 from postingengine.events import CLUSTER_ID_PREFIX_LENGTH
 from postingengine.ids import NO_ID
@@ -26,10 +27,10 @@ def format_event_id(event: Event, cluster: str) -> str:
     return f"{(event.cluster_id or cluster)[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{number}"
 
 
-def encode_envelope(event: Event, cluster: str) -> bytes:
+def encode_envelope(event: Event, cluster: str, ledger: Ledger | None) -> bytes:
     """Return the event's JSON envelope, which is the same bytes for every delivery until a redaction.
 
-    Its `subject` is the transfer or account id.
+    Its `subject` is the transfer or account id. `ledger` is None if the event has no ledger or an unknown one.
     """
     fields: dict[str, Any] = {
         "specversion": "1.0",
@@ -39,13 +40,28 @@ def encode_envelope(event: Event, cluster: str) -> bytes:
         "subject": id_text(get_event_subject(event)),
         "time": f"{event.booked_at:%Y-%m-%dT%H:%M:%S.%fZ}",
         "datacontenttype": "application/json",
-        "data": build_event_data(event),
+        "data": _add_units(build_event_data(event), event, ledger),
     }
     if event.kind is EventKind.SETTINGS:
         del fields["subject"]
     if event.entry is not None:
         fields |= {"type": f"postingengine.v1.entry.{event.kind.name.lower()}", "subject": id_text(event.entry.account)}
     return _encode_json(fields)
+
+
+def _add_units(data: dict[str, Any], event: Event, ledger: Ledger | None) -> dict[str, Any]:
+    """Add the ledger's code and scale to an event's `data`, and its amounts in major units."""
+
+    def format_major(units: int) -> str | None:
+        return None if ledger is None or units == AMOUNT_ALL else format_decimal(units, ledger.scale)
+
+    if "ledger" in data:
+        data |= {"ledger_code": ledger and ledger.code, "scale": ledger and ledger.scale}
+    if "amount" in data:
+        data["amount_decimal"] = format_major(event.amount)
+    if event.entry is not None:
+        data["entry"]["change_decimal"] = format_major(event.entry.change)
+    return data
 
 
 def _encode_json(fields: dict[str, Any]) -> bytes:

@@ -9,11 +9,12 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import Server, underlying_fault
+from operations.common.cursor_binding import REBIND_ADVICE
 from postingengine import Client, Event, EventBatch, EventKind, Fault, IdBytes, NotAllowed
 from postingengine.events import Place, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import new_id
-from postingengine.subscriptions import TAKEN
+from postingengine.subscriptions import DIFFERS, TAKEN
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
@@ -186,12 +187,19 @@ def read_batches_until(
         requested_s = monotonic()
 
 
+def build_binding_error(fault: Fault) -> EngineStopped:
+    """Return the error for a subscription whose cursor belongs to another target or filter."""
+    return EngineStopped(ExitCode.REFUSED, f"{fault.told.message} with --subscription, {REBIND_ADVICE}")
+
+
 @contextmanager
 def translate_stream_faults(server: Server) -> Iterator[None]:
     """Convert a client `Fault` that is raised while reading events into `EngineStopped`."""
     try:
         yield
     except Fault as fault:
+        if fault.reason == DIFFERS:
+            raise build_binding_error(fault) from fault
         code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
         advice = "" if isinstance(fault, NotAllowed) else "; check the cluster with `posting-engine describe`"
         raise EngineStopped(code, f"cannot read events from {server.address}: {fault}{advice}") from fault

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypedDict
+from typing import Any, Final, TypedDict
 
 import click
 
@@ -15,9 +15,21 @@ from postingengine import EventKind
 from postingengine.events import places_of
 from postingengine.following import TRANSFER_EVENT_KINDS, Wanted
 
+NOW: Final = "now"
+"""The value of `--from` that starts with new events."""
+
+rebind_option = click.option(
+    "--rebind",
+    is_flag=True,
+    help="Continue at a stored cursor although it belongs to another target or filter, such as after a change of "
+    "address. The events before that cursor are not sent again.",
+)
+
 
 def _parse_start(text: str) -> str | int:
-    """Parse a `--from` value, which is either a time or a cursor printed by `--json`."""
+    """Parse a `--from` value, which is a time, `NOW` or a cursor printed by `--json`."""
+    if text == NOW:
+        return text
     with suppress(ValueError):
         places_of(text)
         return text

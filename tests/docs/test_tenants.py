@@ -260,7 +260,9 @@ def test_a_tenants_brokers_receive_its_events_and_no_others(cluster: TenantClust
         cluster.require(f"relay nats {nats.url} --subject bolt {options}", "BOLT")
         assert sorted(event["subject"] for _, event in nats.told("bolt")) == expected
         mock = Producer({"bootstrap.servers": "none", "test.mock.num.brokers": 1})
-        (broker,) = (f"{item.host}:{item.port}" for item in mock.list_topics(timeout=COMMAND_S_MAX).brokers.values())
+        (broker,) = (
+            f"{item.host}:{item.port}" for item in mock.list_topics("bolt", timeout=COMMAND_S_MAX).brokers.values()
+        )
         cluster.require(f"relay kafka {broker} --topic bolt {options}", "BOLT")
         consumer = stack.enter_context(closing(Consumer({"bootstrap.servers": broker, "group.id": "test"})))
         numbers = consumer.list_topics("bolt", timeout=COMMAND_S_MAX).topics["bolt"].partitions

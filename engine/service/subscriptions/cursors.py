@@ -3,6 +3,8 @@
 One subscriber instance at a time holds a subscription's lease. The leader of the lowest-numbered group tracks the
 leases in memory, and a lease expires after `LEASE_S` without renewal. A new leader knows no leases, so it gives the
 previous holder time to return first. If two instances briefly overlap, events are delivered twice but none is missed.
+
+The same group stores and checks the binding of each subscription (`engine.core.cursor_bindings`).
 """
 
 import asyncio
@@ -10,8 +12,9 @@ import math
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
+from engine.core.cursor_bindings import BINDING_CHARACTERS_MAX, describe_mismatch
 from engine.core.format_pin import is_pin
-from engine.core.formats.log_record import FORMAT_VERSION, TENANT_RULES
+from engine.core.formats.log_record import FORMAT_VERSION, PAYMENT_RULES, TENANT_RULES
 from engine.core.roles import Policy
 from engine.core.settings_change import (
     NAME_CHARACTERS_MAX,
@@ -36,6 +39,7 @@ from engine.rpc.faults import (
     overloaded,
 )
 from engine.rpc.messages.message_codec import ID_BYTES
+from engine.rpc.upgrade_gate.levels import LEVEL_12
 from engine.service.replica import Replica
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 from postingengine.v1.types_pb2 import Consistency
@@ -100,9 +104,14 @@ class SubscriptionCursors:
             await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged a cursor.
             request.subscription = stored_name = self._choose_name(request, caller)
         name = request.subscription
-        if request.action != FORGET and replica.identity.group == min(
+        uses_lease = request.action != FORGET and replica.identity.group == min(
             slot_range.group for slot_range in replica.settings().slots
-        ):
+        )
+        binding = request.binding if uses_lease else ""
+        if uses_lease:
+            if binding and request.action == TAKE:
+                await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged one.
+            self._require_binding(request)
             self._update_lease(request, caller)
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -113,8 +122,11 @@ class SubscriptionCursors:
                         await self._log_change(DeleteCursor(name), identity)
                 elif request.places:
                     await self._require_reached(request.places[0], deadline_s)
-                    cursor = self._build_cursor(name, request.places[0], caller)
+                    cursor = self._build_cursor(name, request.places[0], caller, binding)
                     await self._log_cursor(cursor, identity, immediately=request.action == LEAVE)
+                elif (stored := self._stored_cursor(name)) and stored.binding != self._choose_binding(stored, binding):
+                    place = GroupPosition(position=stored.position, time=stored.before_ns)
+                    await self._log_cursor(self._build_cursor(name, place, caller, binding), identity, immediately=True)
                 elif request.action == TAKE:
                     await replica.read(Consistency(), deadline_s, lambda: None)
         except TimeoutError:
@@ -146,11 +158,30 @@ class SubscriptionCursors:
             request.subscription if is_kept and not self._stored_cursor(request.private_name) else request.private_name
         )
 
-    def _build_cursor(self, name: str, target: GroupPosition, caller: str) -> SubscriptionCursor:
+    def _build_cursor(self, name: str, target: GroupPosition, caller: str, binding: str) -> SubscriptionCursor:
         """Return the cursor to store. A private subscription keeps its caller if an operator moves it."""
-        if caller and (stored := self._stored_cursor(name)) is not None and stored.sort_key[0]:
+        stored = self._stored_cursor(name)
+        if caller and stored is not None and stored.sort_key[0]:
             caller = stored.caller
-        return SubscriptionCursor(name, target.position, target.time, caller)
+        return SubscriptionCursor(name, target.position, target.time, caller, self._choose_binding(stored, binding))
+
+    def _choose_binding(self, stored: SubscriptionCursor | None, binding: str) -> str:
+        """Return the binding to store. A cursor gets its first binding only after every replica can read bindings."""
+        if stored is not None and stored.binding:
+            return binding or stored.binding
+        return binding if binding and self._replica.gate.allows(LEVEL_12) else ""
+
+    def _require_binding(self, request: KeepPlaceRequest) -> None:
+        """Raise `CallFailed` if the binding is invalid, or if the cursor belongs to another target or filter."""
+        if len(request.binding) > BINDING_CHARACTERS_MAX or not request.binding.isprintable():
+            message = (
+                f"a binding has at most {BINDING_CHARACTERS_MAX} printable characters; got {request.binding[:80]!r}"
+            )
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="binding"))
+        stored = self._stored_cursor(request.subscription)
+        if stored and not request.rebinds and (mismatch := describe_mismatch(stored.binding, request.binding)):
+            message = f"subscription {PRIVATE_SUFFIX.sub('', stored.subscription)} {mismatch}: choose another name"
+            raise CallFailed(invalid(Reason.SUBSCRIPTION_DIFFERS, message, field="binding"))
 
     def _require_room(self, name: str, caller: str, leased_names: Collection[str] = ()) -> None:
         """Raise `CallFailed` unless a new subscription fits next to the stored subscriptions and `leased_names`."""
@@ -245,7 +276,9 @@ class SubscriptionCursors:
         return self._updates[name]
 
     async def _log_change(self, change: SettingsChange, identity: str) -> None:
-        version = TENANT_RULES if isinstance(change, SaveCursor) and change.place.caller else FORMAT_VERSION
+        version = FORMAT_VERSION
+        if isinstance(change, SaveCursor):
+            version = PAYMENT_RULES if change.place.binding else TENANT_RULES if change.place.caller else version
         await self._replica.batcher.log_change(encode_change(change), identity, version=version)
 
     def _stored_cursor(self, name: str) -> SubscriptionCursor | None:

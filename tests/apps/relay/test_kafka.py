@@ -19,6 +19,7 @@ from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped
 from postingengine import Account, Client, Event, EventKind, Transfer, new_id
 from postingengine.testing import Engine
+from tests.support.apps.relay_targets import create_topic
 from tests.support.ports import free_address
 
 WAIT_S_MAX = 60.0
@@ -41,7 +42,9 @@ def client(posting_engine: Engine) -> Iterator[Client]:
         yield one
 
 
-def relay(engine: Engine, brokers: str, topic: str, *options: str) -> Result:
+def relay(engine: Engine, brokers: str, topic: str, *options: str, has_topic: bool = True) -> Result:
+    if has_topic:
+        create_topic(brokers, topic)
     asked = ["relay", "kafka", brokers, "--topic", topic, "--subscription", topic, "--server", engine.address]
     return CliRunner().invoke(command, [*asked, "--from", "2020-01-01", "--once", *options])
 
@@ -160,7 +163,7 @@ def test_relay_stops_promptly_when_no_broker_responds(
 
         def list_topics(self, topic: str, timeout: float) -> Any:
             waited.append(timeout)
-            return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+            return SimpleNamespace(cluster_id="mock", topics={topic: SimpleNamespace(error=None)})
 
         def flush(self, timeout_s: float) -> int:
             waited.append(timeout_s)
@@ -168,7 +171,7 @@ def test_relay_stops_promptly_when_no_broker_responds(
 
     monkeypatch.setattr(kafka, "Producer", Away)
     monkeypatch.setattr(kafka, "ACK_TIMEOUT_S", 1.0)
-    done = relay(posting_engine, free_address(), "away", "--deadline", "1")
+    done = relay(posting_engine, free_address(), "away", "--deadline", "1", has_topic=False)
     assert "cannot publish all events to Kafka topic away" in str(done.exception), done.output
     assert len(waited) > 2
     assert max(waited) == kafka.POLL_TIMEOUT_S
@@ -190,7 +193,7 @@ class Slow:
         self._waiting.append((value, on_delivery))
 
     def list_topics(self, topic: str, timeout: float) -> Any:
-        return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+        return SimpleNamespace(cluster_id="mock", topics={topic: SimpleNamespace(error=None)})
 
     def poll(self, timeout_s: float) -> None:
         pass
@@ -225,6 +228,7 @@ def test_slow_broker_receives_events_in_order_and_a_stalled_batch_is_resent(
     monkeypatch.setattr(kafka, "Producer", producer)
     monkeypatch.setattr(kafka, "ACK_TIMEOUT_S", 0.0)
     sink = kafka.KafkaSink("slow", "topic", None, by_reference=False)
+    sink.source = runner.EventSource("cluster", client.ledgers)
     with closing(client.event_batches(0, accounts=[payer], kinds=[EventKind.POST])) as batches:
         batch = next(one for one in batches if len(one) == 7)
     sink.open()
@@ -244,15 +248,15 @@ def test_oversized_message_is_reported_and_retried_until_accepted(
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     for amount in (5, 6):
         client.post(alice, shop, amount, ledger=1)
-    properties, whole = tmp_path / "kafka.properties", broker.encode_envelope
+    properties, whole = tmp_path / "kafka.properties", runner.encode_envelope
     properties.write_text("message.max.bytes=1000")
 
-    def large(event: Event, cluster: str) -> bytes:
+    def large(event: Event, *source: Any) -> bytes:
         """The first one, too large at first."""
-        return whole(event, cluster) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
+        return whole(event, *source) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
 
     slept = list[float]()
-    monkeypatch.setattr(broker, "encode_envelope", large)
+    monkeypatch.setattr(runner, "encode_envelope", large)
     monkeypatch.setattr(runner, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output
@@ -264,14 +268,13 @@ def test_oversized_message_is_reported_and_retried_until_accepted(
 
 @pytest.mark.long
 def test_unknown_topic_is_named_in_the_error(
-    posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    account, properties = new_id(), tmp_path / "kafka.properties"
+    account = new_id()
     client.create_account(Account(account, 1))
-    properties.write_text("allow.auto.create.topics=false")
     monkeypatch.setattr(kafka, "BROKER_TIMEOUT_S", 1.0)
-    asked = ["--account", str(account), "--properties", str(properties), "--deadline", "3"]
-    done = relay(posting_engine, brokers, "nowhere", *asked)
+    asked = ["--account", str(account), "--deadline", "3"]
+    done = relay(posting_engine, brokers, "nowhere", *asked, has_topic=False)
     assert "topic nowhere: Broker: Unknown topic or partition" in str(done.exception), done.output
 
 
@@ -279,6 +282,6 @@ def test_invalid_kafka_properties_fail_with_a_clear_error(posting_engine: Engine
     properties = tmp_path / "kafka.properties"
     for written, said in (("no.such=1", 'No such configuration property: "no.such"'), ("word", "is not NAME=VALUE")):
         properties.write_text(f"# of a test\n\n{written}\n")
-        done = relay(posting_engine, "127.0.0.1:1", "none", "--properties", str(properties))
+        done = relay(posting_engine, free_address(), "none", "--properties", str(properties), has_topic=False)
         assert isinstance(done.exception, EngineStopped)
         assert said in str(done.exception)

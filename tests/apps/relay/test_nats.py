@@ -67,10 +67,10 @@ def test_restarted_relay_sends_no_duplicates_after_the_dedup_window_expires(
     monkeypatch.setattr(broker, "SCAN_PAGE_MESSAGES", 2)
     with monkeypatch.context() as killed:  # before it kept its place
         killed.setattr(Subscription, "worked_on", lambda *_: None)
-        relay(posting_engine, server, "late", alice, "late")
+        relay(posting_engine, server, "late", alice, "late-nats")
     client.post(alice, shop, 6, ledger=1)
     time.sleep(3 * WINDOW_S)
-    relay(posting_engine, server, "late", alice, "late")
+    relay(posting_engine, server, "late", alice, "late-nats")
     assert [event["data"].get("amount") for _, event in server.told("late")] == [None, *"123456"]
 
 

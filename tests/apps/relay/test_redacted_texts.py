@@ -116,10 +116,10 @@ def test_dead_letters_become_the_events_that_a_later_relay_delivers(
         receiver.answer = lambda _: 500
         files = "--state", state, "--secret", receiver.secret
         arguments = "webhook", receiver.url, *files, *FROM_START, "--attempts=1", *customer.filters, *kinds
-        relay(server, *arguments)
+        relay(server, *arguments, exit_code=ExitCode.INCOMPLETE)
         assert b"Dana's note" in state.read_bytes()
         customer.redact()
-        relay(server, *arguments)
+        relay(server, *arguments, exit_code=ExitCode.INCOMPLETE)
     assert b"Dana's note" not in state.read_bytes()
     with open_dead_letters(state) as database:
         letters = {letter.id: json.loads(letter.body) for letter in read_dead_letters(database)}
@@ -147,8 +147,8 @@ def test_relay_reads_an_older_engine_and_misses_no_redaction_after_its_upgrade(m
             sink.has_redactions = EventKind.REDACT in kinds
             yield EventBatch(SubscribeResponse(next=[GroupPosition(position=position, time=1)], as_of=1), b"", {})
 
-    sink = Mock(cluster="c", delivered_count=0, may_be_ahead_of_cursor=False)
+    sink = Mock(target="", delivered_count=0, may_be_ahead_of_cursor=False)
     sink.open = lambda: written[-1][0] if written else "0:0:0"
     sink.write = lambda batch: written.append((batch.cursor, sink.has_redactions))
-    Relay(Mock(event_batches=event_batches), Mock(), sink, 0, Mock()).run()
+    Relay(Mock(event_batches=event_batches, granted_owners=list), Mock(), sink, 0, Mock()).run()
     assert written == [("0:1:1", False), ("0:2:1", False), ("0:3:1", True), ("0:4:1", True)]

@@ -24,7 +24,7 @@ from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
 from operations.options.events import EventFilterOptions
-from postingengine import Account, Client, EventBatch, EventKind, new_id
+from postingengine import Account, Client, EventBatch, EventKind, Ledger, new_id
 from postingengine.testing import Engine, executable
 from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
@@ -101,12 +101,17 @@ def test_webhook_events_arrive_once_in_order_with_all_api_fields(hook: Hook, rec
     assert of_cluster
 
 
-def test_relay_without_a_stored_cursor_warns_that_it_starts_with_new_events(
-    hook: Hook, receiver: Receiver, tmp_path: Path
-) -> None:
+def test_relay_without_a_stored_cursor_needs_a_start(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
     asked = [*hook.command[:5], "--secret", str(receiver.secret), "--state", str(tmp_path / "new"), "--once"]
-    said = ["no cursor is stored yet: starting with new events" in run(*asked).output for _ in range(2)]
-    assert (said, receiver.taken) == ([True, False], [])
+    hook.pay(1)
+    with pytest.raises(EngineStopped, match="no cursor is stored for this relay: pass --from"):
+        run(*asked)
+    assert "starting with new events" in run(*asked, "--from", "now").output
+    hook.pay(2)
+    run(*asked)
+    hook.pay(3)
+    run(*asked, "--from", "now")
+    assert amounts(receiver.taken) == [2, 3]
 
 
 def test_rejected_event_is_dead_lettered_and_resent_by_relay_retry(hook: Hook, receiver: Receiver) -> None:
@@ -118,7 +123,8 @@ def test_rejected_event_is_dead_lettered_and_resent_by_relay_retry(hook: Hook, r
 
     receiver.answer = refuse_two
     hook.pay(1, 2, 3)
-    assert "answered 302" in hook.once()
+    with pytest.raises(EngineStopped, match="refused 1 events, which are now dead letters"):
+        hook.once()
     assert asked == [0, 1, 2, 2, 3], "two attempts, then it goes on"
     assert set(receiver.paths) == {"/events"}, "no redirect is followed"
     (letter,) = json.loads(run("relay", "dead", *hook.files[:2], "--json").output)
@@ -136,6 +142,8 @@ def test_rejected_event_is_dead_lettered_and_resent_by_relay_retry(hook: Hook, r
 
 def test_rejected_events_from_two_groups_are_both_dead_lettered(tmp_path: Path) -> None:
     class Refuses:
+        target = ""
+
         def send(self, id: str, body: bytes) -> None:
             raise EventRejected("no")
 
@@ -151,6 +159,7 @@ def test_rejected_events_from_two_groups_are_both_dead_lettered(tmp_path: Path) 
 
     sink = WebhookSink(cast(Any, Refuses()), tmp_path / "state", 3, ignore_saved_cursor=False)
     sink.open()
+    sink.source = runner.EventSource("cluster", lambda: {1: Ledger(1, "EUR", 2)})
     for _ in range(2):
         for group in (0, 1):
             with pytest.raises(EventRejected):
@@ -312,15 +321,13 @@ def test_relay_with_a_new_state_file_resumes_from_its_subscription(
 def test_adding_a_subscription_to_an_existing_relay_loses_no_events(hook: Hook, receiver: Receiver) -> None:
     asked = [one for one in hook.command if one not in ("--from", "2020-01-01")]
     name = f"later {hook.account}"
-    assert "starting with new events" in run(*asked, "--once").output
+    assert "starting with new events" in run(*asked, "--once", "--from", "now").output
     for amount, options in enumerate(([], ["--subscription", name], ["--subscription", name]), 1):
         hook.pay(amount)
         assert "new events" not in run(*asked, "--once", *options).output
     assert amounts(receiver.taken) == [1, 2, 3]
-    assert (
-        "starting with new events"
-        in run(*asked, "--once", "--subscription", f"{name}, too", "--state", f"{hook.files[1]}-2").output
-    )
+    with pytest.raises(EngineStopped, match="no cursor is stored"):
+        run(*asked, "--once", "--subscription", f"{name}, too", "--state", f"{hook.files[1]}-2")
 
 
 def test_relay_with_a_ledger_filter_retries_until_the_engine_is_reachable(
@@ -441,3 +448,41 @@ def test_retry_of_a_second_entry_does_not_resend_the_first(hook: Hook, receiver:
     assert len({event["id"] for event in receiver.taken}) == 2
     printed = run("events", "--entries", "--json", "--account", str(hook.shop), *hook.command[3:5]).output
     assert json.loads(printed)["entry"]["change"] == 5
+
+
+@pytest.mark.parametrize("entries", [False, True])
+def test_rejected_event_is_retried_for_three_days_and_an_entry_is_never_skipped(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, entries: bool
+) -> None:
+    rejected_hours = list[int]()
+
+    def reject_first_payment(event: dict[str, Any]) -> int:
+        if event["data"]["amount"] != "1" or len(rejected_hours) == 10:
+            return 204
+        rejected_hours.append(12 * len(rejected_hours))
+        return 500
+
+    monkeypatch.setattr(runner, "sleep", lambda _: None)
+    monkeypatch.setattr(webhook, "monotonic", lambda: 3600.0 * max(rejected_hours, default=0))
+    receiver.answer = reject_first_payment
+    hook.pay(1, 2)
+    options = ["--attempts", "2", "--entries"] if entries else []
+    result = CliRunner().invoke(command, [*hook.command[:-2], *options, "--kind=post", "--once", "--deadline=600"])
+    delivered = [event["data"]["amount"] for event in receiver.taken]
+    if entries:
+        assert (result.exit_code, delivered) == (0, ["1", "2"])
+        assert receiver.taken[0]["data"]["entry"]["change_decimal"] == "-0.01"
+    else:
+        assert (cast(Any, result.exception).code, delivered, rejected_hours[-1]) == (ExitCode.INCOMPLETE, ["2"], 72)
+
+
+def test_one_shot_relay_gives_up_at_its_deadline_without_skipping_a_rejected_event(
+    hook: Hook, receiver: Receiver
+) -> None:
+    receiver.answer = lambda _: 500
+    hook.pay(1)
+    with pytest.raises(EngineStopped, match="not all events were relayed"):
+        run(*hook.command[:-2], "--once", "--deadline", "2")
+    receiver.answer = lambda _: 204
+    hook.once()
+    assert amounts(receiver.taken) == [1]

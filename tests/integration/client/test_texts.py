@@ -160,4 +160,4 @@ def test_metadata_comes_back_in_reads_searches_and_events(client: Client) -> Non
         {"metadata": owner | {"tier": "gold"}},
         {"metadata": {}, "new_description": ""},
     ]
-    assert json.loads(encode_envelope(events[1], "cluster"))["data"]["metadata"] == order
+    assert json.loads(encode_envelope(events[1], "cluster", None))["data"]["metadata"] == order

@@ -26,9 +26,14 @@ FROM_START = "--from", "2020-01-01"
 Records = list[dict[str, Any]]
 
 
-def relay(server: str, *arguments: object) -> None:
+def relay(server: str, *arguments: object, exit_code: int = 0) -> None:
     result = run("relay", *map(str, arguments), "--once", "--server", server, "--deadline", "60")
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == exit_code, result.stderr
+
+
+def create_topic(brokers: str, topic: str) -> None:
+    """Create a topic on mock brokers, which do so for a producer that looks the topic up."""
+    Producer({"bootstrap.servers": brokers}, logger=SILENT).list_topics(topic, timeout=START_S_MAX)
 
 
 class RelayTargets:
@@ -36,7 +41,7 @@ class RelayTargets:
 
     def __init__(self, folder: Path, database: PostgresServer, nats_server: NatsServer, brokers: str) -> None:
         self.database, self._folder, self._nats, self._brokers = database, folder, nats_server, brokers
-        self._numbers = count()
+        self._numbers, self._ports = count(), dict[str, int]()
 
     def relay_anew(self, server: str, *options: str) -> dict[str, Records]:
         """Relay the complete history to a new target of each kind, and return the records by relay command."""
@@ -63,7 +68,8 @@ class RelayTargets:
         ]
 
     def webhook(self, server: str, name: str, *options: str) -> Records:
-        with receiving(self._folder / "webhook.secret") as receiver:
+        with receiving(self._folder / "webhook.secret", self._ports.get(name)) as receiver:
+            self._ports[name] = receiver.port
             files = "--state", self._folder / f"{name}.state", "--secret", receiver.secret
             relay(server, "webhook", receiver.url, *files, *FROM_START, *options)
         return receiver.taken
@@ -74,6 +80,7 @@ class RelayTargets:
         return [envelope for _, envelope in self._nats.told(name)]
 
     def kafka(self, server: str, name: str, *options: str) -> Records:
+        create_topic(self._brokers, name)
         relay(server, "kafka", self._brokers, "--topic", name, "--subscription", f"k-{name}", *FROM_START, *options)
         with closing(Consumer({"bootstrap.servers": self._brokers, "group.id": name}, logger=SILENT)) as consumer:
             numbers = consumer.list_topics(name, timeout=START_S_MAX).topics[name].partitions

@@ -17,8 +17,8 @@ from tests.support.ports import free_port
 class Receiver:
     """An HTTP server for webhooks that keeps the same port across restarts."""
 
-    def __init__(self, secret: Path) -> None:
-        self.secret, self.port = secret, free_port()
+    def __init__(self, secret: Path, port: int | None = None) -> None:
+        self.secret, self.port = secret, port or free_port()
         self.url = urlunsplit(("http", f"127.0.0.1:{self.port}", "/events", "", ""))
         self.taken: list[dict[str, Any]] = []
         self.paths: list[str] = []
@@ -62,9 +62,9 @@ class Receiver:
 
 
 @contextmanager
-def receiving(secret: Path) -> Iterator[Receiver]:
+def receiving(secret: Path, port: int | None = None) -> Iterator[Receiver]:
     """Run a webhook receiver until the block exits."""
-    receiver = Receiver(secret)
+    receiver = Receiver(secret, port)
     receiver.start()
     try:
         yield receiver
