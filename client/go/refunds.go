@@ -102,10 +102,7 @@ func buildRefund(
 	if refund.Sign() == 0 || refund.Cmp(rest) > 0 {
 		return nil, invalid("amount", "amount must be above zero and at most %v; got %v", Money{rest, scale}, Money{refund, scale})
 	}
-	parts := original.repeatAttempt(refund, sent)
-	if parts == nil {
-		parts = original.divideRefund(remaining, refund, before, sent != nil, isBackward)
-	}
+	parts := original.divideRefund(remaining, refund, before, sent, isBackward)
 	for index := len(legs) - 1; index >= 0; index-- { // An account gets its fee back before it returns the sale.
 		leg, part := legs[index], parts[index]
 		if part.Sign() > 0 {
@@ -259,28 +256,32 @@ func (f flow) repeatAttempt(refund *big.Int, sent map[ID]*big.Int) []*big.Int {
 }
 
 // divideRefund returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them.
-func (f flow) divideRefund(remaining []*big.Int, refund, before *big.Int, isFirstAttempt, isBackward bool) []*big.Int {
+func (f flow) divideRefund(remaining []*big.Int, refund, before *big.Int, sent map[ID]*big.Int, isBackward bool) []*big.Int {
+	parts, fits := f.distributeFurther(before, refund, isBackward), true
+	for index, part := range parts {
+		fits = fits && part.Cmp(remaining[index]) <= 0
+	}
+	if fits && before.Sign() > 0 {
+		return parts
+	}
+	if repeated := f.repeatAttempt(refund, sent); repeated != nil {
+		return repeated
+	}
 	remainingFlow := traceFlow(f.legs, remaining, f.fromOutside)
 	refundable := sum(remainingFlow.fromOutside)
 	refunded := new(big.Int).Sub(sum(f.fromOutside), refundable)
-	mayFollowRemaining := (isFirstAttempt || refunded.Cmp(before) == 0) && refund.Cmp(refundable) <= 0
-	if mayFollowRemaining && (before.Sign() == 0 || before.Cmp(refunded) == 0) {
-		if isBackward {
-			return remainingFlow.distribute(refund, isBackward)
-		}
-		wereInProportion := true
-		for index, part := range f.distributeFurther(refunded, refundable, isBackward) {
-			wereInProportion = wereInProportion && part.Cmp(remaining[index]) == 0
-		}
-		if wereInProportion {
-			before = refunded
-		}
+	if isFirstAttempt := sent != nil || refunded.Cmp(before) == 0; !isFirstAttempt || refund.Cmp(refundable) > 0 {
+		return parts
 	}
-	parts := f.distributeFurther(before, refund, isBackward)
-	for index, part := range parts {
-		if mayFollowRemaining && part.Cmp(remaining[index]) > 0 {
-			return remainingFlow.distribute(refund, isBackward)
-		}
+	wereInProportion := !isBackward && before.Sign() == 0
+	for index, part := range f.distributeFurther(refunded, refundable, false) {
+		wereInProportion = wereInProportion && part.Cmp(remaining[index]) == 0
+	}
+	switch {
+	case wereInProportion:
+		return f.distributeFurther(refunded, refund, false)
+	case isBackward || !fits:
+		return remainingFlow.distribute(refund, isBackward)
 	}
 	return parts
 }

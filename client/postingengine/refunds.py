@@ -21,7 +21,8 @@ If the caller does not state the earlier total, it is read from the legs' revers
 on its own may have too little left for its share, and the refund then follows the legs' remaining amounts. The refund
 itself changes those amounts, so a retry must not compute its legs from them:
 
-1. If the caller passes the stored legs of an earlier attempt, they are repeated.
+1. If the caller passes the stored legs of an earlier attempt, they are repeated. Legs that follow from a stated total
+   take precedence, so that a further refund under a used id is a conflict.
 2. If the caller has not looked the attempt up, the remaining amounts count only while they match `refunded_before`.
    After the refund they no longer match, so the retry has the legs that `refunded_before` gives.
 3. A backward refund with neither argument follows the remaining amounts, because the legs of a first refund would
@@ -135,9 +136,16 @@ def _build_refund(
             raise invalid(f"{problem}: read them with `chain`, or pass refunded_before", "legs")
     remaining = [units - (reversed_by_id.get(as_id(original.id)) or 0) for original, units in originals]
     is_first_attempt = earlier_attempt is not None or (is_backward and refunded_before is None)
-    parts = _repeat_attempt(flow, refund, earlier_attempt or ()) or _divide_refund(
-        flow, remaining, refund, before, is_first_attempt=is_first_attempt, is_backward=is_backward
-    )
+    parts = flow.distribute_further(before, refund, is_backward)
+    fits = min(units - part for units, part in zip(remaining, parts, strict=True)) >= 0
+    if not (before and fits):
+        parts = (
+            _repeat_attempt(flow, refund, earlier_attempt or ())
+            or _follow_ledger(
+                flow, remaining, refund, before, is_first_attempt=is_first_attempt, fits=fits, is_backward=is_backward
+            )
+            or parts
+        )
     reversals = [
         replace(
             original.reverse(part, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
@@ -263,6 +271,11 @@ class _Flow:
             shares.append(share)
         return shares
 
+    def distribute_further(self, before: int, refund: int, is_backward: bool) -> list[int]:
+        """Return how much of each leg a refund reverses after earlier refunds with the sum `before`."""
+        totals = zip(self.distribute(before + refund, is_backward), self.distribute(before, is_backward), strict=True)
+        return [new - old for new, old in totals]
+
 
 def _repeat_attempt(flow: _Flow, refund: int, earlier_attempt: Sequence[StoredTransfer]) -> list[int] | None:
     """Return each leg's part in an earlier attempt, or None if no attempt was for this amount."""
@@ -271,23 +284,24 @@ def _repeat_attempt(flow: _Flow, refund: int, earlier_attempt: Sequence[StoredTr
     return parts if _Flow(flow.legs, parts, parts).total == refund else None
 
 
-def _divide_refund(
-    flow: _Flow, remaining: Sequence[int], refund: int, before: int, *, is_first_attempt: bool, is_backward: bool
-) -> list[int]:
-    """Return each leg's part of a refund. If too little remains, the parts are such that the engine refuses them."""
+def _follow_ledger(
+    flow: _Flow,
+    remaining: list[int],
+    refund: int,
+    before: int,
+    *,
+    is_first_attempt: bool,
+    fits: bool,
+    is_backward: bool,
+) -> list[int] | None:
+    """Return each leg's part by the remaining amounts, or None to keep the parts that `before` gives.
+
+    `fits` says whether those parts fit in the remaining amounts. If they do not, the engine refuses them.
+    """
     remaining_flow = _Flow(flow.legs, remaining, flow.from_outside)
     refunded = flow.total - remaining_flow.total
-    may_follow_remaining = (is_first_attempt or refunded == before) and refund <= remaining_flow.total
-    if may_follow_remaining and before in (0, refunded):
-        if is_backward:
-            return remaining_flow.distribute(refund, is_backward)
-        if _subtract(flow.distribute(flow.total, is_backward), flow.distribute(refunded, is_backward)) == remaining:
-            before = refunded  # All earlier reversals were in proportion.
-    parts = _subtract(flow.distribute(before + refund, is_backward), flow.distribute(before, is_backward))
-    if may_follow_remaining and min(_subtract(remaining, parts)) < 0:
-        return remaining_flow.distribute(refund, is_backward)
-    return parts
-
-
-def _subtract(amounts: Sequence[int], parts: Sequence[int]) -> list[int]:
-    return [amount - part for amount, part in zip(amounts, parts, strict=True)]
+    if not (is_first_attempt or refunded == before) or refund > remaining_flow.total:
+        return None
+    if not is_backward and not before and flow.distribute_further(refunded, remaining_flow.total, False) == remaining:
+        return flow.distribute_further(refunded, refund, False)  # All earlier reversals were in proportion.
+    return remaining_flow.distribute(refund, is_backward) if is_backward or not fits else None

@@ -94,7 +94,12 @@ function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, i
   }
   const remaining = legs.map(({ moved, reversed = 0n }) => moved - reversed);
   const isFirstAttempt = earlierAttempt !== undefined || (isBackward && options.refundedBefore === undefined);
-  const parts = repeatAttempt(flow, amount, earlierAttempt ?? []) ?? divideRefund(flow, remaining, amount, refundedBefore, isFirstAttempt, isBackward);
+  let parts = distributeFurther(flow, refundedBefore, amount, isBackward);
+  const fits = parts.every((part, index) => part <= remaining[index]!);
+  if (refundedBefore === 0n || !fits) {
+    const history = { remaining, before: refundedBefore, isFirstAttempt, fits };
+    parts = repeatAttempt(flow, amount, earlierAttempt ?? []) ?? followLedger(flow, amount, history, isBackward) ?? parts;
+  }
   const reversals = legs.map((leg, index) => {
     // If there is a reference text, the stored `reference` is only its digest.
     const reference = leg.referenceText ? { referenceText: leg.referenceText } : leg.reference ? { reference: leg.reference } : {};
@@ -152,30 +157,27 @@ function repeatAttempt(flow: Flow, refund: bigint, earlierAttempt: readonly Foun
   return traceFlow(flow.legs, parts).total === refund ? parts : undefined;
 }
 
-/** Returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them. */
-function divideRefund(
+/** Returns each leg's part by the remaining amounts, or undefined to keep the parts that `before` gives. */
+function followLedger(
   flow: Flow,
-  remaining: readonly bigint[],
   refund: bigint,
-  before: bigint,
-  isFirstAttempt: boolean,
+  { remaining, before, isFirstAttempt, fits }: { remaining: readonly bigint[]; before: bigint; isFirstAttempt: boolean; fits: boolean },
   isBackward: boolean,
-): bigint[] {
-  const partsBetween = (from: bigint, to: bigint): bigint[] => {
-    const earlierTotals = distribute(flow, from, isBackward);
-    return distribute(flow, to, isBackward).map((total, index) => total - earlierTotals[index]!);
-  };
+): bigint[] | undefined {
   const remainingFlow = traceFlow(flow.legs, remaining, flow.fromOutside);
   const refunded = flow.total - remainingFlow.total;
-  const mayFollowRemaining = (isFirstAttempt || refunded === before) && refund <= remainingFlow.total;
-  if (mayFollowRemaining && (before === 0n || before === refunded)) {
-    if (isBackward) return distribute(remainingFlow, refund, isBackward);
-    const wereInProportion = partsBetween(refunded, flow.total).every((part, index) => part === remaining[index]);
-    if (wereInProportion) return partsBetween(refunded, refunded + refund);
+  if (!(isFirstAttempt || refunded === before) || refund > remainingFlow.total) return undefined;
+  if (!isBackward && before === 0n) {
+    const wereInProportion = distributeFurther(flow, refunded, remainingFlow.total, false).every((part, index) => part === remaining[index]);
+    if (wereInProportion) return distributeFurther(flow, refunded, refund, false);
   }
-  const parts = partsBetween(before, before + refund);
-  const exceedsRemaining = parts.some((part, index) => part > remaining[index]!);
-  return mayFollowRemaining && exceedsRemaining ? distribute(remainingFlow, refund, isBackward) : parts;
+  return isBackward || !fits ? distribute(remainingFlow, refund, isBackward) : undefined;
+}
+
+/** Returns how much of each leg a refund reverses after earlier refunds with the sum `before`. */
+function distributeFurther(flow: Flow, before: bigint, refund: bigint, isBackward: boolean): bigint[] {
+  const earlierTotals = distribute(flow, before, isBackward);
+  return distribute(flow, before + refund, isBackward).map((total, index) => total - earlierTotals[index]!);
 }
 
 /** Traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside. */

@@ -100,9 +100,7 @@ public final class Refunds {
     }
     List<BigInteger> remaining = subtract(moved,
         legs.stream().map(leg -> leg.reversed() == null ? BigInteger.ZERO : leg.reversed().unscaledValue()).toList());
-    boolean isFirstAttempt = earlierAttempt != null || isBackward && before.signum() == 0;
-    List<BigInteger> parts = repeatAttempt(flow, refund, earlierAttempt == null ? List.of() : earlierAttempt)
-        .orElseGet(() -> divideRefund(flow, remaining, refund, before, isFirstAttempt, isBackward));
+    List<BigInteger> parts = divideRefund(flow, remaining, refund, before, earlierAttempt, isBackward);
     List<Transfer> reversals = new ArrayList<>();
     for (int index = legs.size() - 1; index >= 0; index--) { // An account gets its fee back before it returns the sale.
       Transfer original = originals.get(index);
@@ -194,22 +192,26 @@ public final class Refunds {
 
   /** Returns each leg's part of a refund. If too little remains, the parts are such that the engine refuses them. */
   private static List<BigInteger> divideRefund(Flow flow, List<BigInteger> remaining, BigInteger refund,
-      BigInteger before, boolean isFirstAttempt, boolean isBackward) {
+      BigInteger before, List<StoredTransfer> earlierAttempt, boolean isBackward) {
+    List<BigInteger> parts = flow.distributeFurther(before, refund, isBackward);
+    boolean fits = subtract(remaining, parts).stream().allMatch(left -> left.signum() >= 0);
+    if (fits && before.signum() > 0) {
+      return parts;
+    }
+    Optional<List<BigInteger>> repeated = repeatAttempt(flow, refund, earlierAttempt == null ? List.of() : earlierAttempt);
+    if (repeated.isPresent()) {
+      return repeated.get();
+    }
     Flow remainingFlow = Flow.trace(flow.legs(), remaining, flow.fromOutside());
     BigInteger refunded = flow.total().subtract(remainingFlow.total());
-    boolean mayFollowRemaining = (isFirstAttempt || refunded.equals(before)) && refund.compareTo(remainingFlow.total()) <= 0;
-    if (mayFollowRemaining && (before.signum() == 0 || before.equals(refunded))) {
-      if (isBackward) {
-        return remainingFlow.distribute(refund, isBackward);
-      }
-      boolean wereInProportion = flow.distributeFurther(refunded, remainingFlow.total(), isBackward).equals(remaining);
-      if (wereInProportion) {
-        return flow.distributeFurther(refunded, refund, isBackward);
-      }
+    boolean isFirstAttempt = earlierAttempt != null || refunded.equals(before) || isBackward && before.signum() == 0;
+    if (!isFirstAttempt || refund.compareTo(remainingFlow.total()) > 0) {
+      return parts;
     }
-    List<BigInteger> parts = flow.distributeFurther(before, refund, isBackward);
-    boolean exceedsRemaining = subtract(remaining, parts).stream().anyMatch(left -> left.signum() < 0);
-    return mayFollowRemaining && exceedsRemaining ? remainingFlow.distribute(refund, isBackward) : parts;
+    if (!isBackward && before.signum() == 0 && flow.distributeFurther(refunded, remainingFlow.total(), false).equals(remaining)) {
+      return flow.distributeFurther(refunded, refund, false); // All earlier reversals were in proportion.
+    }
+    return isBackward || !fits ? remainingFlow.distribute(refund, isBackward) : parts;
   }
 
   private static List<BigInteger> subtract(List<BigInteger> amounts, List<BigInteger> parts) {
