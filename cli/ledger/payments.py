@@ -60,10 +60,12 @@ from postingengine import (
     split_by_shares,
     with_conditions,
 )
+from postingengine.amounts import unsigned
+from postingengine.debts import build_debt_fault, is_filled_beyond_zero
 from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
 from postingengine.shared import run_without_loop
-from postingengine.v1.posting_service_pb2 import GetChainRequest
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetChainRequest
 
 _PERCENT: Final = "%"
 
@@ -284,6 +286,7 @@ def pay(
         Destination(account, None if cap is None else parse_amount_argument(cap, ledger.scale, "--fill"))
         for account, cap in fills
     ]
+    _check_debts(submission, [account for account, cap in fills if cap is None])
 
     def build_legs(id: bytes) -> list[Transfer]:
         payment = Transfer(
@@ -300,6 +303,26 @@ def pay(
         return legs
 
     submission.post(sources[0], build_legs, flags=Flag.LATE if late else 0, effective_at_ns=effective_at_ns)
+
+
+def _check_debts(submission: _Submission, debts: Sequence[bytes]) -> None:
+    """Reject a new payment that would overpay a debt, as far as the caller may read the accounts."""
+    server, request = submission.server, GetAccountsRequest(ids=debts, hidden_as_missing=True)
+    try:
+        answers = server.call(server.posting.GetAccounts, request).accounts if debts else ()
+    except EngineStopped as error:
+        if (
+            isinstance(cause := error.__cause__, grpc.RpcError)
+            and status_code(cause) is grpc.StatusCode.PERMISSION_DENIED
+        ):
+            return
+        raise
+    for account in (answer.state.account for answer in answers):
+        overdraft, has_max = unsigned(account.overdraft_limit), account.HasField("balance_max")
+        if is_filled_beyond_zero(sum(account.flags), overdraft, has_balance_max=has_max):
+            if submission.given_id is not None and _fetch_chain(server, submission.given_id, is_required=False):
+                return
+            raise click.BadParameter(build_debt_fault(account.id).message, param_hint="--fill")
 
 
 def _split(total: int, recipients: Sequence[_Recipient]) -> dict[int, int]:

@@ -2,6 +2,7 @@ package postingengine
 
 import (
 	"context"
+	"errors"
 	"math/big"
 	"strconv"
 )
@@ -18,8 +19,8 @@ type Destination struct {
 
 // PostTo pays to up to 100 accounts in order, all or nothing, and returns one result per leg.
 //
-// Each destination receives at most its debt or its Cap, and the last one receives the rest. The debt of an account
-// with a maximum balance is its room below that maximum. Without caps, there is one leg per destination. With caps, a
+// Each destination receives at most its debt or its Cap, and the last one receives the rest. An account with a maximum
+// balance, or with an overdraft limit on credits, needs a Cap. Without caps, there is one leg per destination. With caps, a
 // destination may have no leg or several legs. The payment's Credit is ignored. The first leg has the payment's ID.
 func (c *Client) PostTo(ctx context.Context, destinations []Destination, payment Transfer) ([]Result, error) {
 	ctx, cancel := c.withDeadline(ctx)
@@ -32,7 +33,39 @@ func (c *Client) PostTo(ctx context.Context, destinations []Destination, payment
 	if err != nil {
 		return nil, err
 	}
+	if err := c.checkDebts(ctx, destinations, legs[0].ID); err != nil && !errors.Is(err, ErrNotAllowed) {
+		return nil, err
+	}
 	return c.PostChain(ctx, legs...)
+}
+
+// checkDebts returns an error if a new payment would give a destination more than its debt.
+func (c *Client) checkDebts(ctx context.Context, destinations []Destination, payment ID) error {
+	var debts []ID
+	for _, destination := range destinations[:len(destinations)-1] {
+		if destination.Cap == nil {
+			debts = append(debts, destination.Account)
+		}
+	}
+	if len(debts) == 0 {
+		return nil
+	}
+	states, err := c.GetAccounts(ctx, debts)
+	for _, state := range states {
+		if state == nil {
+			continue
+		}
+		overdraft, _ := state.OverdraftLimit.(Money)
+		if state.BalanceMax != nil || state.Flags&CreditsMustNotExceedDebits != 0 && overdraft.units().Sign() > 0 {
+			// A retry must be replayed, even if the account has got its maximum since the first attempt.
+			if _, err := c.GetTransfer(ctx, payment); !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrNotAllowed) {
+				return err
+			}
+			return invalid("destinations", "the destination %v would receive more than its debt, because it has a "+
+				"maximum balance or an overdraft limit on credits: give it a cap", state.ID)
+		}
+	}
+	return err
 }
 
 // LegsToDestinations builds the legs of PostTo for a ledger with scale decimal places, but posts nothing. The Python

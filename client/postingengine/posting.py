@@ -7,15 +7,17 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
+from postingengine.debts import check_debts
 from postingengine.destinations import Destination, legs_to_destinations, parse_destinations
 from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
+from postingengine.queries import Queries
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
 from postingengine.sending.routes import Routes
@@ -308,8 +310,8 @@ class Posting(ABC):
         """Pay `amount` from `debit` to up to 100 `destinations`, in order, and return one `Result` per leg.
 
         An account receives at most its debt, a `Destination` with a cap at most that cap, and the last account the
-        rest. The debt of an account with a maximum balance is its room below that maximum. If any leg is refused,
-        nothing moves. A retry with the same `id` returns the same parts.
+        rest. An account with a maximum balance, or with an overdraft limit on credits, needs a cap. If any leg is
+        refused, nothing moves. A retry with the same `id` returns the same parts.
 
         Without caps, there is one leg per destination, and its `Result.moved` may be 0. With caps, a destination may
         have no leg or several legs, so read their accounts from `chain(id)`. `keyed_legs` is as in `post_from`. The
@@ -324,6 +326,7 @@ class Posting(ABC):
         payment_id = new_chain_id([as_id(debit, "debit")], keyed_legs=keyed_legs) if id is None else id
         fields = (debit, NO_ID, minor, ledger_number, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
         legs = legs_to_destinations(resolved, TransferDraft(*fields, 0, effective_at, description, metadata).freeze())
+        await check_debts(cast("Queries", self), resolved, payment_id, timeout_s)  # Each subclass has both bases.
         return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
 
     async def reserve_from(

@@ -30,6 +30,7 @@ from postingengine import (
     read_hold,
     release_legs,
 )
+from postingengine.debts import check_debts
 
 
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
@@ -52,10 +53,10 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
 async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.ChainReceipt:
     """Pay to several accounts in order.
 
-    Each destination receives at most its debt or its cap, and the last one receives the rest. The debt of an account
-    with a maximum balance is its room below that maximum. Without caps, the response has one transfer per destination,
-    whose amount may be zero. With caps, a destination may have no transfer or several. The first transfer gets the
-    request's id.
+    Each destination receives at most its debt or its cap, and the last one receives the rest. An account with a
+    maximum balance, or with an overdraft limit on credits, needs a cap. Without caps, the response has one transfer per
+    destination, whose amount may be zero. With caps, a destination may have no transfer or several. The first transfer
+    gets the request's id.
     """
     id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
     ledger, destinations = await call.session.ledger_by_code(body.ledger), []
@@ -63,7 +64,9 @@ async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.C
         cap = None if item.cap is UNSET else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
         destinations.append(Destination(parse_id(item.credit, f"destinations[{index}].credit"), cap))
     payment = prepare_posting(id, Kind.POST, Parties(debit, debit, ledger), body, body.amount)
-    return await _post_legs(call, legs_to_destinations(destinations, payment.to_transfer()), ledger, body)
+    legs = legs_to_destinations(destinations, payment.to_transfer())
+    await check_debts(call.session.client, destinations, id)
+    return await _post_legs(call, legs, ledger, body)
 
 
 async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:

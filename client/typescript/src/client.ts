@@ -34,7 +34,7 @@ import type { CallSettings } from "./call-settings.js";
 import { oneOf, refuse, whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
 import { type BusinessDays, type DayReport, type DaysMessage, daysOf, type ReportMessage, reportOf } from "./days.js";
-import { type Allocation, type Destination, legsToDestinations } from "./destinations.js";
+import { type Allocation, checkDebts, type Destination, legsToDestinations } from "./destinations.js";
 import { type AccountEntry, entriesOf } from "./entries.js";
 import type { AnnotationEventKind, Event, EventKind, Following } from "./events.js";
 import { clientStatus, Fault, isOutage, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
@@ -324,12 +324,14 @@ export class PostingClient {
   /**
    * Pays to up to 100 accounts in order, all or nothing, and returns one `Result` per leg. Throws as `postChain`.
    *
-   * Each destination receives at most its debt or its `cap`, and the last one receives the rest. The debt of an account
-   * with a maximum balance is its room below that maximum. Without caps, there is one leg per destination. With caps, a
-   * destination may have no leg or several legs. The first leg has the payment's `id`.
+   * Each destination receives at most its debt or its `cap`, and the last one receives the rest. An account with a
+   * maximum balance, or with an overdraft limit on credits, needs a cap. Without caps, there is one leg per destination.
+   * With caps, a destination may have no leg or several legs. The first leg has the payment's `id`.
    */
   async postTo(destinations: readonly (string | Destination)[], payment: Allocation & LegOptions): Promise<Result[]> {
-    return this.postChain(legsToDestinations(destinations, payment));
+    const legs = legsToDestinations(destinations, payment);
+    await checkDebts(this, destinations, legs[0]!.id!);
+    return this.postChain(legs);
   }
 
   /** Like `postFrom`, but makes one reservation per source. End the hold with `commitFrom` or `releaseFrom`. */

@@ -1,8 +1,12 @@
 // Builds the chain that pays an amount to several accounts in order. client/postingengine/destinations.py explains the
 // method.
 
+import { status } from "@grpc/grpc-js";
+
+import type { AccountState } from "./accounts.js";
 import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
+import { Fault } from "./faults.js";
 import { bytesOf, keyLegs, legId, newId, newIdWithoutPlacement } from "./ids.js";
 import type { LegOptions } from "./sources.js";
 import { type Transfer, withFlag } from "./transfers.js";
@@ -48,6 +52,28 @@ export function legsToDestinations(destinations: readonly (string | Destination)
   const id = payment.id ?? (keyedLegs ? newIdWithoutPlacement(payment.debit) : newId());
   const legs = [...plainLegs, ...balancingLegs].map((leg, index) => ({ ...leg, id: index > 0 ? legId(id, String(index)) : id }));
   return keyedLegs ? keyLegs(legs) : legs;
+}
+
+/** Throws a TypeError if a new payment would overpay a debt, as far as the caller may read the accounts. */
+export async function checkDebts(
+  client: { account(id: string): Promise<AccountState>; transfers(ids: readonly string[]): Promise<unknown[]> },
+  destinations: readonly (string | Destination)[],
+  payment: string,
+): Promise<void> {
+  const skipHidden = (error: unknown): undefined => {
+    if (error instanceof Fault && [status.NOT_FOUND, status.PERMISSION_DENIED].includes(error.code)) return undefined;
+    throw error;
+  };
+  const debts = destinations.slice(0, -1).flatMap((item) => (typeof item === "string" ? [item] : item.cap === undefined ? [item.account] : []));
+  const states = await Promise.all(debts.map((id) => client.account(id).catch(skipHidden)));
+  const overpaid = states.find(
+    (state) => state && (state.balanceMax !== undefined || (state.flags.includes("CREDITS_MUST_NOT_EXCEED_DEBITS") && state.overdraftLimit > 0n)),
+  );
+  // A retry must be replayed, even if the account has got its maximum since the first attempt.
+  if (overpaid && !(await client.transfers([payment]).catch(skipHidden))?.[0]) {
+    const reason = "because it has a maximum balance or an overdraft limit on credits";
+    throw new TypeError(`the destination ${overpaid.id} would receive more than its debt, ${reason}: give it a cap`);
+  }
 }
 
 function parseDestinations(destinations: readonly (string | Destination)[], debit: string): Destination[] {

@@ -37,6 +37,17 @@
     - {refund: {<<: *back, finds_attempt: true}, cause: POSTED, replayed: true, by: reference}
     - balances: {$fees: $a2, $promo: $b2, $savings: $c2, $empty: -4.00, $shop: 0.00}
 
+- name: an account with a maximum balance needs a cap, but a retry is replayed
+  steps:
+    - *debts
+    - {post_to: *first, expect: *parts}
+    - {update_account: {account: $promo, balance_max: 50.00}, by: reference}
+    - {post_to: *first, expect: *parts, replayed: true}
+    - {post_to: {destinations: *loan, transfer: [$new, $alice, $shop, 6.00]}, expect: {error: invalid}}
+    - post_to: {destinations: [{credit: $promo, cap: 1.00}, {credit: $shop}], transfer: [$new, $alice, $shop, 6.00]}
+      cause: POSTED
+    - balances: {$promo: 1.00, $shop: 5.00}
+
 - name: invalid destinations are rejected
   cases:
     - {destinations: []}

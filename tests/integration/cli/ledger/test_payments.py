@@ -234,6 +234,9 @@ def test_pay_fills_debts_and_caps_in_order_and_refund_runs_backwards(shell: Shel
     assert shell.client.balance(shell.id("loan")).posted == -50
     assert isinstance(shell.run("refund 11.01 @order --backwards").exception, EngineStopped)
     assert shell.run("pay 1 --from @cash --fill @loan --to @ben --reserve").exit_code == ExitCode.USAGE
+    shell.client.update_account(shell.client.account(shell.id("loan")).changed(balance_max=5000))
+    shell.json(payment)  # A retry is still replayed.
+    assert "more than its debt" in shell.run("pay 1 --from @cash --fill @loan --to @ben").output
 
 
 def test_pay_gives_every_leg_the_value_date(shell: Shell) -> None:

@@ -3,7 +3,9 @@ package postingengine;
 import java.math.BigDecimal;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Optional;
 import java.util.UUID;
+import postingengine.v1.AccountFlag;
 import postingengine.v1.TransferFlag;
 
 /**
@@ -20,6 +22,33 @@ public record Destination(UUID account, BigDecimal cap) {
   /** Creates a destination without a cap. */
   public Destination(UUID account) {
     this(account, null);
+  }
+
+  /** Rejects a new payment that would overpay a debt, as far as the caller may read the accounts. */
+  static void checkDebts(PostingClient client, List<Destination> destinations, UUID payment) {
+    List<UUID> debts = destinations.subList(0, destinations.size() - 1).stream()
+        .filter(destination -> destination.cap == null).map(Destination::account).toList();
+    Optional<Account> overpaid = Optional.empty();
+    try {
+      if (!debts.isEmpty()) {
+        overpaid = client.getAccounts(debts).stream().flatMap(Optional::stream).map(AccountState::account)
+            .filter(Destination::isFilledBeyondZero).findFirst();
+      }
+      if (overpaid.isEmpty() || client.getTransfer(payment).isPresent()) {
+        return; // A retry must be replayed, even if the account has got its maximum since the first attempt.
+      }
+    } catch (NotAllowedException error) {
+      if (overpaid.isEmpty()) {
+        return;
+      }
+    }
+    throw Fields.invalid("destinations", "must give a cap to an account with a maximum balance or an overdraft limit on "
+        + "credits, because it would receive more than its debt", overpaid.get().id());
+  }
+
+  private static boolean isFilledBeyondZero(Account account) {
+    boolean limitsCredits = account.flags().contains(AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS);
+    return account.balanceMax().isPresent() || limitsCredits && account.overdraftLimit().signum() > 0;
   }
 
   /** Returns the legs of a payment. The Python client's destinations.py explains the method. */

@@ -216,13 +216,15 @@ public class PostingClient implements AutoCloseable {
   /**
    * Pays to up to 100 accounts in order, all or nothing, and returns one result per leg.
    *
-   * <p>Each destination receives at most its debt or its cap, and the last one receives the rest. The debt of an account
-   * with a maximum balance is its room below that maximum. Without caps, there is one leg per destination. With caps, a
-   * destination may have no leg or several legs. The destinations replace the payment's credit account. The first leg
-   * has the payment's id.
+   * <p>Each destination receives at most its debt or its cap, and the last one receives the rest. An account with a
+   * maximum balance, or with an overdraft limit on credits, needs a cap. Without caps, there is one leg per destination.
+   * With caps, a destination may have no leg or several legs. The destinations replace the payment's credit account. The
+   * first leg has the payment's id.
    */
   public List<Result> postTo(List<Destination> destinations, Transfer payment) {
-    return postChain(Destination.buildLegs(destinations, payment));
+    List<Transfer> legs = Destination.buildLegs(destinations, payment);
+    Destination.checkDebts(this, destinations, payment.id());
+    return postChain(legs);
   }
 
   /** Builds the legs of {@link #postTo}, but posts nothing. */
