@@ -219,10 +219,7 @@ class GroupFanOut:
         An "outcome unknown" fault is replaced, because it does not apply to a read.
         """
         if wait_policy is WAIT_UNTIL_DEADLINE:
-            if fault.reason != Reason.FATE_UNKNOWN:
-                return fault
-            message = f"group {client.group} did not answer within the deadline; retry when it is back"
-            return unreachable_fault(client.group, message)
+            return client.build_timeout_fault() if fault.reason == Reason.FATE_UNKNOWN else fault
         if fault.reason == Reason.DEADLINE_PASSED and fault.group is not None and fault.group != client.group:
             return unreachable_fault(fault.group, fault.message)
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):

@@ -14,7 +14,7 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.reads.queue import SCANS, QueueLimits, Read, ReadQueue, ReadResult, await_read, serve_each
 from engine.rpc.tcp_transport.frames import Metadata
 from router.directory import ClusterDirectory, Placement
-from router.reading.fan_out import POSTING_METHOD_PREFIX, CallerContext, unreachable_fault
+from router.reading.fan_out import POSTING_METHOD_PREFIX, CallerContext
 from router.request_context import Handler, caller_metadata
 
 Request = TypeVar("Request", bound=Message)
@@ -94,7 +94,7 @@ class BatchRouter:
         Returns the calls, so that the handler can cancel those that it no longer needs.
         """
         metadata = epoch_metadata(self._directory.placement.epoch) if metadata is None else metadata
-        metadata, reply = (*requests[0][0].metadata, *metadata), partial(_deliver, group, on_result)
+        metadata, reply = (*requests[0][0].metadata, *metadata), partial(_deliver, self._directory, group, on_result)
         calls = [request[0].add_subread(request[1], metadata, reply, request) for request in requests]
         try:
             self._directory.client(group).reads.submit(POSTING_METHOD_PREFIX + rpc, calls)
@@ -125,12 +125,12 @@ class BatchRouter:
         read.continue_with(run())
 
 
-def _deliver(group: int, on_result: OnResult, call: Read, result: ReadResult) -> None:
+def _deliver(directory: ClusterDirectory, group: int, on_result: OnResult, call: Read, result: ReadResult) -> None:
     read, _, state = call.tag
     if not read.is_pending:
         return
     if isinstance(result, Fault) and result.reason == Reason.FATE_UNKNOWN:  # A read has no outcome to be unknown.
-        result = unreachable_fault(group, f"group {group} did not answer within the deadline; retry when it is back")
+        result = directory.client(group).build_timeout_fault()
     try:
         on_result(read, state, result)
     except Exception as error:

@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -50,6 +51,7 @@ from postingengine.sending.link import (
 )
 from postingengine.sending.read_batcher import ReadResult, Redirect
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
+from postingengine.sending.round_trips import LeaderRoundTrips, create_leader_round_trips
 from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
 from postingengine.sending.stream import BATCH_TIMED_OUT, PostingStream
 from postingengine.texts import texts_of
@@ -127,6 +129,7 @@ class DirectSender:
         # A strong reference would form a cycle, and delay `__del__` of a client that was never closed.
         this = weakref.proxy(self)
         self._leaders = create_leader_links(lambda path: this._router_access(path))  # noqa: PLW0108
+        self._round_trips = defaultdict[int, LeaderRoundTrips](create_leader_round_trips)
         self._targets, self._target_index, self._traces = places, 0, traces
         self._lock, self._thread = threading.Lock(), 0
         """The lock that lets one thread post at a time, and the id of the thread that holds it, or 0."""
@@ -277,11 +280,15 @@ class DirectSender:
             now_s = real_time.monotonic()
             if now_s >= until_s or (link := self._ready_leader_link(group, now_s, is_for_read=True)) is None:
                 return None
+            round_trips = self._round_trips[group].reads
+            silence_s_max = round_trips.extend(LEADER_RESPONSE_S_MAX, now_s)
             try:
-                result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), LEADER_RESPONSE_S_MAX)
+                result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), silence_s_max)
             except (OSError, CallEnded, ValueError):
                 self._leaders.drop(group, real_time.monotonic(), has_failed=True)
                 return None
+            finally:
+                round_trips.record(now_s, real_time.monotonic())
             if isinstance(result, bytes):
                 return result
             if not isinstance(result, Redirect):
@@ -320,7 +327,8 @@ class DirectSender:
         if (route := self._find_leader(routes, records, started_s)) is None:
             return 0.0
         group, link = route
-        address, until_s = self._targets[self._target_index].address, started_s + min(timeout_s, LEADER_RESPONSE_S_MAX)
+        address, round_trips = self._targets[self._target_index].address, self._round_trips[group].posts
+        until_s = started_s + min(timeout_s, round_trips.extend(LEADER_RESPONSE_S_MAX, started_s))
         try:
             response = self._send_and_receive(link, records, until_s)
         except (OSError, CallEnded, DecodeError) as error:
@@ -330,6 +338,8 @@ class DirectSender:
         except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
             self.disconnect()
             raise
+        finally:
+            round_trips.record(started_s, real_time.monotonic())
         if isinstance(response, tuple):
             return self._single_result(records[0][:ID_BYTES], response)
         return self._read_leader_response(records, group, response) or real_time.monotonic() - started_s

@@ -16,7 +16,7 @@ from postingengine.sending.routes import Routes, list_read_accounts
 LEADERS_CONNECT_S_MAX: Final = 0.5
 """Timeout for connecting to one replica. It is short, because the router is the fallback."""
 LEADER_RESPONSE_S_MAX: Final = 0.15
-"""A leader that does not respond for this long may have been replaced, so its requests go through a router."""
+"""An idle leader that does not respond for this long may have been replaced, so its requests go through a router."""
 LEADERS_PAUSE_FIRST_S: Final = 1.0
 LEADERS_PAUSE_S_MAX: Final = 600.0
 """Longest pause before looking for a leader again. The pause doubles after each failure."""

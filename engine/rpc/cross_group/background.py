@@ -22,6 +22,8 @@ ROWS_MAX: Final = 1 << 19
 TIMEOUT_S: Final = 5.0
 """How long a final step is retried. By then a recovery worker has taken over."""
 DELAY_S: Final = 0.05
+DELAY_ROUNDS: Final = 2
+"""Under load, the first delay is this many rounds longer, because a round may skip the group."""
 DELAYS_MAX: Final = 4
 STREAM_CALLS_MIN: Final = 3
 STREAM_ROWS_MAX: Final = 96
@@ -48,8 +50,9 @@ class _DelayedItems:
 class BackgroundCommits:
     """Holds and counts the final steps for all groups. Use it only on the event loop."""
 
-    def __init__(self, send: Callable[[int, list[Item]], None]) -> None:
-        """`send` puts items whose delay has ended into a group's lane."""
+    def __init__(self, send: Callable[[int, list[Item]], None], compute_round_s: Callable[[], float]) -> None:
+        """`send` puts items whose delay has ended into a group's lane. `compute_round_s` is that of `Lanes`."""
+        self._compute_round_s = compute_round_s
         self.rows = 0
         """The number of transfers whose final steps are pending."""
         self.left_to_recovery = 0
@@ -71,7 +74,8 @@ class BackgroundCommits:
         loop, key = asyncio.get_running_loop(), (group, type(item), item.origin.is_bulk)
         item.final_rows, item.deadline_s = rows, loop.time() + TIMEOUT_S
         if (delayed := self._delayed.get(key)) is None:
-            timer, self._delayed_since_s[key] = loop.call_later(DELAY_S, self._end_delay, key, 1, 0), loop.time()
+            timer = loop.call_later(DELAY_S + DELAY_ROUNDS * self._compute_round_s(), self._end_delay, key, 1, 0)
+            self._delayed_since_s[key] = loop.time()
             delayed = self._delayed[key] = _DelayedItems(timer, key in self._timely_keys)
             self._timely_keys.discard(key)
         delayed.items.append(item)

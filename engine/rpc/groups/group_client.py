@@ -30,6 +30,7 @@ from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.reads.near_replicas import NearReplicas, accepts_follower, is_linearizable
 from engine.rpc.reads.queue import Read
 from engine.rpc.reads.sender import ReadSender
+from engine.rpc.round_time import STALL_ROUNDS, RoundTime, create_load_time
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall, TransportCallFailed
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, STEP, Metadata, encode_greeting
@@ -83,6 +84,7 @@ class LeaderWatch:
         query_leader: Callable[[str], Awaitable[LeaderClaim | None]],
         addresses: Iterable[str],
         on_new_leader: Callable[[str], None],
+        round_time: RoundTime,
     ) -> None:
         """Create a watch over the replicas at `addresses`.
 
@@ -90,6 +92,7 @@ class LeaderWatch:
         is called with the new leader's address, which is always in `addresses`.
         """
         self._query_leader, self.addresses, self._on_new_leader = query_leader, tuple(addresses), on_new_leader
+        self._round_time = round_time
         self.on_unresponsive_leader: Callable[[str], None] = lambda _: None
         """Called with the address of an unresponsive replica that the other replicas still follow."""
         self.on_silence: Callable[[], None] = lambda: None
@@ -127,7 +130,8 @@ class LeaderWatch:
     def _check_replicas(self) -> None:
         loop = asyncio.get_running_loop()
         self._check_timer = loop.call_later(LEADER_CHECK_INTERVAL_S, self._check_replicas) if self._waiting else None
-        unresponsive_addresses = self._find_unresponsive(loop.time() - REPLICA_UNRESPONSIVE_S)
+        silence_s_max = REPLICA_UNRESPONSIVE_S + STALL_ROUNDS * self._round_time.usual_s
+        unresponsive_addresses = self._find_unresponsive(loop.time() - silence_s_max)
         if unresponsive_addresses:
             self.on_silence()
         if unresponsive_addresses and (self._query_task is None or self._query_task.done()):
@@ -231,6 +235,11 @@ class ResponsivenessTracker:
     def is_suspected(self) -> bool:
         """Whether a request went unanswered and no response has arrived since."""
         return self._since_s is not None
+
+    @property
+    def silence_s(self) -> float:
+        """The time since the first of the latest unanswered requests was sent, or 0."""
+        return 0.0 if self._since_s is None else time.monotonic() - self._since_s
 
     def record_timeout(self, since_s: float, *, is_call: bool = True) -> None:
         """Record that a request sent at `since_s` got no response. `is_call` is False for a status probe."""
@@ -339,7 +348,9 @@ class GroupClient:
         self._channels = ReplicaChannels(self.addresses, credentials)
         self._stream_channels = ReplicaChannels((), credentials, for_streams=True)
         self._leader = self.addresses[0]
-        self._watch = LeaderWatch(self._query_leader, self.addresses, self._set_leader)
+        self.round_time = create_load_time(time.monotonic)
+        """The time that the requests of a round spend at the leader, as the leader reports it while it is loaded."""
+        self._watch = LeaderWatch(self._query_leader, self.addresses, self._set_leader, self.round_time)
         self._foreign_addresses: set[str] = set()
         """Addresses at which a server of another cluster has responded."""
         self._endpoints: dict[str, ServedAt] = {}
@@ -413,8 +424,20 @@ class GroupClient:
     @property
     def is_unresponsive(self) -> bool:
         """Whether the group is down, or has answered none of its normally fast requests for `GROUP_UNRESPONSIVE_S`."""
-        is_silent = self._pending_count > 0 and time.monotonic() - self._served_s >= GROUP_UNRESPONSIVE_S
+        silence_s_max = GROUP_UNRESPONSIVE_S + STALL_ROUNDS * self.round_time.usual_s
+        is_silent = self._pending_count > 0 and time.monotonic() - self._served_s >= silence_s_max
         return is_silent or self.outage.is_down
+
+    def build_timeout_fault(self) -> Fault:
+        """Return the fault of a request that has run out of time and has logged no transfer.
+
+        A short deadline also passes in a healthy cluster, so the fault blames the group only if it is suspected.
+        """
+        if self.outage.is_suspected or self.is_unresponsive or self.responsiveness.silence_s >= REPLICA_UNRESPONSIVE_S:
+            message = f"group {self.group} did not answer within the deadline; retry when it is back"
+            return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
+        message = f"the deadline passed, but group {self.group} is not known to be down; retry with a longer deadline"
+        return faults.unavailable(Reason.DEADLINE_PASSED, message)
 
     @contextmanager
     def expect_prompt_response(self) -> Iterator[None]:
@@ -891,8 +914,7 @@ class GroupClient:
     def _record_no_response(self, started_s: float, deadline_s: float, may_be_logged: bool) -> Fault:
         """Return the fault for a request that ran out of time, and suspect the group unless it was never called."""
         if started_s >= deadline_s and not may_be_logged:
-            message = f"the deadline passed before the request could be sent to group {self.group}; try again"
-            return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
+            return self.build_timeout_fault()
         self.responsiveness.record_timeout(started_s)
         if may_be_logged:
             message = (

@@ -323,10 +323,10 @@ class GroupTexts:
         try:
             await self._get_client(group).call(KEEP_TEXTS, request, deadline_s)
         except CallFailed as error:  # None of the rows that refer to these texts has been logged yet.
-            fault = error.fault._replace(logged=Logged.NO)
-            if fault.reason == Reason.FATE_UNKNOWN:
-                message = f"group {group} did not answer within the deadline; try again shortly"
-                fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
+            is_timeout = error.fault.reason == Reason.FATE_UNKNOWN
+            fault = (
+                self._get_client(group).build_timeout_fault() if is_timeout else error.fault._replace(logged=Logged.NO)
+            )
             raise CallFailed(fault) from error
         stored_keys = self._stored_keys.setdefault(group, OrderedDict())
         stored_keys.update(dict.fromkeys(texts))

@@ -40,6 +40,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, outcom
 from engine.rpc.groups.group_client import LeaderResponse
 from engine.rpc.messages.message_parts import join_parts
 from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
+from engine.rpc.round_time import create_load_time
 from router.post_handlers import FAILPOINTS
 from router.posting.network import GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.split.split_map import SplitEntry, SplitMap
@@ -112,6 +113,8 @@ class FakeNetwork:
             request=partial(self._request, group),
             start_request=lambda *_: None,
             expect_prompt_response=nullcontext,
+            round_time=create_load_time(asyncio.get_running_loop().time),
+            build_timeout_fault=lambda: unavailable(Reason.GROUP_UNREACHABLE, "no response")._replace(group=group),
             outage=SimpleNamespace(is_suspected=False, is_down=False),
         )
 

@@ -15,9 +15,10 @@ from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting, Settings, SlotRange
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.cross_group.sender import DEADLINE_MARGIN_S
-from engine.rpc.faults import CallFailed, Reason, fault_from_status, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_from_status, stale_placement, unavailable
 from engine.rpc.groups.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.messages.message_parts import join_parts
+from engine.rpc.round_time import RoundTime
 from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tcp_transport.frames import STEP
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -25,6 +26,7 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 from router.directory import Placement
 from router.post_handlers import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX, PostHandlers
 from router.posting.network import SMALL_CALL_ROWS_MAX
+from router.reading.fan_out import unreachable_fault
 from router.split.buckets import BucketManager
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import HASH_SEED, names_in
@@ -50,6 +52,11 @@ class Client:
         self.is_free, self.is_unresponsive = asyncio.Event(), False
         self.is_free.set()
         self.outage = SimpleNamespace(is_suspected=False, is_down=False)
+
+    round_time = RoundTime(0)
+
+    def build_timeout_fault(self) -> Fault:
+        return unreachable_fault(self.group)
 
     def expect_prompt_response(self) -> nullcontext[None]:
         return nullcontext()

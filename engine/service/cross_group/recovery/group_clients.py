@@ -9,7 +9,7 @@ from engine.core.cross_group.step_record import decode_steps
 from engine.core.cross_group.step_responses import encode_step_responses
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
-from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, unavailable
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.groups.outages import OutageDetector
 from engine.rpc.messages.message_parts import MessageParts, join_parts
@@ -33,6 +33,11 @@ class _OwnGroupClient:
 
     def __init__(self, replica: Replica) -> None:
         self.group, self._replica = replica.identity.group, replica
+        self.round_time = replica.batcher.turns.round_time
+
+    def build_timeout_fault(self) -> Fault:
+        """Return the fault of a step that has waited in the lane until its deadline."""
+        return deadline_passed("the deadline passed before the step was sent; the recovery worker repeats it")
 
     def start_request(self, *_: object) -> None:
         """Decline, so that the lane calls `request`."""

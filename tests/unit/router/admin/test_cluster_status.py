@@ -22,7 +22,7 @@ from postingengine.v1.types_pb2 import Uint128
 from router.admin.cluster_status import ClusterStatusReader
 from router.admin.replicas import PlacementSummary, ReplicaStatusCache, now_s
 from router.admin.settings import ClusterSettingsHandlers
-from router.reading.fan_out import CallerContext
+from router.reading.fan_out import CallerContext, unreachable_fault
 from tests.equality.cluster import Layout, config_of
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually
@@ -43,6 +43,9 @@ class Group:
         self.chains: list[messages.OpenChain] = []
         self.outcomes: dict[bytes, int] = {}
         self.linked: set[bytes] = set()
+
+    def build_timeout_fault(self) -> faults.Fault:
+        return unreachable_fault(self.group)
 
     def probe_timeout_s(self, _: str, minimum_s: float) -> float:
         return minimum_s

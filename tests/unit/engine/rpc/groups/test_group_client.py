@@ -223,8 +223,8 @@ async def test_request_that_expires_before_it_is_sent_does_not_mark_the_group_as
     with pytest.raises(CallFailed) as failed:
         await client.call(METHOD, b"", soon(-1.0))
     await client.close()
-    assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, "no")
-    assert failed.value.fault.message.startswith("the deadline passed before the request could be sent to group 0")
+    assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.DEADLINE_PASSED, "no")
+    assert "group 0 is not known to be down" in failed.value.fault.message
     assert not client.responsiveness.is_suspected
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from engine.rpc.groups import group_client
 from engine.rpc.groups.group_client import GroupClient, LeaderClaim, LeaderWatch, extract_leader_claim
+from engine.rpc.round_time import RoundTime
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
 from tests.simulation.virtual_loop import virtually
 
@@ -134,7 +135,7 @@ class Watched:
 
     def __init__(self, claims: dict[str, LeaderClaim]) -> None:
         self.claims, self.asked, self.moved = claims, list[tuple[float, str]](), list[str]()
-        self.watch = LeaderWatch(self.ask, "abc", self.moved.append)
+        self.watch = LeaderWatch(self.ask, "abc", self.moved.append, RoundTime(0))
 
     async def ask(self, address: str) -> LeaderClaim | None:
         self.asked.append((round(asyncio.get_running_loop().time(), 3), address))

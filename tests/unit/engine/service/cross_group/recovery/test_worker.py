@@ -22,8 +22,18 @@ from engine.core.cross_group.step_responses import (
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from engine.peer.v1.peer_service_pb2 import StepResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Reason,
+    deadline_passed,
+    invalid,
+    overloaded,
+    stale_placement,
+    unavailable,
+)
 from engine.rpc.messages.message_parts import join_parts
+from engine.rpc.round_time import RoundTime
 from engine.service.cross_group.recovery import worker
 from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.cross_group.recovery.worker import RecoverableTransaction, RecoveryWorker
@@ -52,7 +62,12 @@ def create_sender(get_handler: Callable[[int], Any], own_group: int = 0) -> Reco
             return StepResponse(answers=encode_step_responses(responses)).SerializeToString(), False
 
         return SimpleNamespace(
-            group=group, request=request, start_request=lambda *_: None, expect_prompt_response=contextlib.nullcontext
+            group=group,
+            request=request,
+            start_request=lambda *_: None,
+            expect_prompt_response=contextlib.nullcontext,
+            round_time=RoundTime(0),
+            build_timeout_fault=lambda: deadline_passed("too late"),
         )
 
     return RecoveryStepSender(own_group, "", connect, lambda _: asyncio.sleep(0, {}))

@@ -18,6 +18,7 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed
+from engine.rpc.round_time import RoundTime
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.cross_group.writing.transaction_waiters import RecoveryBackoff, TransactionWaiter
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
@@ -117,7 +118,10 @@ def test_in_flight_cross_group_transactions_are_found_by_the_accounts_they_touch
 async def test_waiter_checks_after_a_log_record_arrives_and_not_in_between(monkeypatch):
     monkeypatch.setattr(transaction_waiters, "RECOVERY_CHECK_INTERVAL_S", 3600)
     here = _Here(looks=2)
-    waiter, deadline_s = TransactionWaiter(here, here, time.time_ns), asyncio.get_running_loop().time() + 5
+    waiter, deadline_s = (
+        TransactionWaiter(here, here, time.time_ns, RoundTime(0)),
+        asyncio.get_running_loop().time() + 5,
+    )
     wait = asyncio.create_task(waiter.wait_until_finished(np.array([[0, 20, 3, 21]]), deadline_s))
     while here.looks == 2:
         await asyncio.sleep(0.02)
@@ -128,7 +132,7 @@ async def test_waiter_checks_after_a_log_record_arrives_and_not_in_between(monke
 
 async def test_waiter_returns_after_its_transactions_finish() -> None:
     here = _Here(looks=3)
-    ended = TransactionWaiter(here, here, time.time_ns)
+    ended = TransactionWaiter(here, here, time.time_ns, RoundTime(0))
     deadline_s = asyncio.get_running_loop().time() + 30
     left = await ended.wait_until_finished(np.array([[0, 20, 3, 21], [1, 30, 0, 31], [2, 39, 5, 40]]), deadline_s)
     assert not len(left)
@@ -150,7 +154,7 @@ def test_recovery_of_a_long_open_transaction_backs_off() -> None:
 
 async def test_waiter_returns_the_still_open_transactions_at_its_deadline() -> None:
     here = _Here(looks=-1)
-    ended = TransactionWaiter(here, here, time.time_ns)
+    ended = TransactionWaiter(here, here, time.time_ns, RoundTime(0))
     loop = asyncio.get_running_loop()
     chains = np.array([[0, 20, 3, 21], [1, 30, 0, 31], [2, 40, 5, 41]])
     waits = [
@@ -172,7 +176,7 @@ class _Noting(TransactionWaiter):
 
 async def test_wait_for_open_transactions_fails_before_the_deadline_and_names_the_blocking_groups() -> None:
     here = _Here(looks=-1)
-    ended, deadline_s = _Noting(here, here, time.time_ns), asyncio.get_running_loop().time() + 0.2
+    ended, deadline_s = _Noting(here, here, time.time_ns, RoundTime(0)), asyncio.get_running_loop().time() + 0.2
     with pytest.raises(CallFailed) as raised:
         await ended.require_finished(np.array([[0, 20, 3, 21], [2, 40, 5, 41]]), deadline_s)
     assert 0 < ended.until_s < deadline_s
