@@ -85,9 +85,7 @@ Endpoint = Callable[[IncomingRequest], Awaitable[Reply]]
 class Gateway:
     """The gateway as an ASGI application. Use it only on one event loop."""
 
-    def __init__(
-        self, sessions: SessionPool, readiness: Readiness, host_names: Collection[str], *, rejects_nulls: bool = False
-    ) -> None:
+    def __init__(self, sessions: SessionPool, readiness: Readiness, host_names: Collection[str]) -> None:
         """Build the routes. `host_names` are accepted in the Host header of a gateway that requires no tokens."""
         self.stopping = asyncio.Event()
         """Set this event to end all event streams before a shutdown."""
