@@ -2,7 +2,8 @@
 # The initial settings (cluster_id, hash_seed, ledgers, slots) are written to each group's log at its first start.
 # If you change them here later, the engine reports the difference and keeps using the logged values.
 
-# Choose 32 lower-case hexadecimal digits. Processes reject data folders and peers that have another cluster id.
+# Processes reject data folders and peers that have another cluster id. This id is public, so a cluster with `security`
+# refuses to begin with it. `posting-engine init` writes a file with a random id.
 cluster_id: 6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90
 
 # Choose a random number below 2^64. It seeds account placement and all id tables, so nobody can craft colliding ids.
@@ -64,6 +65,6 @@ hot_accounts:
 # did not generate costs one more round trip. The setting cannot be turned off after the first start.
 unique_ids: true
 
-# Without this section, ports use no TLS and do not authenticate callers, so keep them all on a private network.
+# Without this section, ports use no TLS and do not authenticate callers, so they must all be on loopback.
 # With it, each process loads its certificate from this folder, which `posting-engine certs` fills.
 # security: {folder: certificates}

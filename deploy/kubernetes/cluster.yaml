@@ -1,6 +1,7 @@
-# The configuration that all processes share. Choose your own cluster_id and hash_seed. They can never change, and neither
-# can a ledger's scale. Each replica's id is the name of its pod.
-# With `security: {}`, mount a Secret with each pod's certificates at /etc/posting-engine/certificates.
+# The configuration that all processes share. Each replica's id is the name of its pod.
+#
+# Replace cluster_id and hash_seed with the values of a file that `posting-engine init` has written, and then run
+# certificates.sh. These two values can never change, and neither can a ledger's scale.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,11 +9,12 @@ metadata:
   namespace: posting-engine
 data:
   cluster.yml: |
-    cluster_id: "6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90"
-    hash_seed: 11400714819323198485
+    cluster_id: "YOUR_CLUSTER_ID"
+    hash_seed: YOUR_HASH_SEED
     unique_ids: true
-    # If a group has a single replica, add `begun: true` after all groups are serving. That replica cannot write its
-    # marker into a ConfigMap, so it would start again with no data on a new volume.
+    security:
+      folder: /etc/posting-engine-certificates
+      token_issuer: "https://issuer.invalid" # To accept tokens, write the `iss` claim of your identity provider.
     ledgers:
       - {ledger: 1, code: EUR, scale: 2}
     groups:
@@ -37,7 +39,7 @@ data:
             metrics: "group-0-2.nodes.posting-engine.svc.cluster.local:7401"
             folder: /var/lib/posting-engine/group-0-2
     routers:
-      - {grpc: "0.0.0.0:7000", link: "0.0.0.0:7001", metrics: "0.0.0.0:7400"}
+      - {grpc: "0.0.0.0:7000", link: "0.0.0.0:7001", tokens: "0.0.0.0:7443", metrics: "0.0.0.0:7400"}
 ---
 # Gives each replica a DNS name even before it is ready, because replicas must reach each other to become ready.
 apiVersion: v1

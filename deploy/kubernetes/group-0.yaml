@@ -8,8 +8,8 @@
 #
 # `kubectl apply` restarts no replica. After a change, run rollout.sh.
 #
-# If cluster.yml has `security`, replace each `grpc` probe with the `# secure:` line below it, because Kubernetes cannot
-# present a certificate. Never use `tcpSocket` for readiness: a replica that is far behind would count as available.
+# No probe uses `grpc`, because Kubernetes cannot present a certificate.
+# Never use `tcpSocket` for readiness: a replica that is far behind would count as available.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -60,18 +60,15 @@ spec:
             - {name: link, containerPort: 7301}
             - {name: metrics, containerPort: 7401}
           startupProbe: # Allows 30 minutes, because a replica replays its log before it serves.
-            grpc: {port: 7201}
-            # secure: tcpSocket: {port: 7201}
+            tcpSocket: {port: 7201}
             periodSeconds: 5
             failureThreshold: 360
           livenessProbe:
-            grpc: {port: 7201}
-            # secure: tcpSocket: {port: 7201}
+            tcpSocket: {port: 7201}
             periodSeconds: 10
             failureThreshold: 6
           readinessProbe: # Another replica may be evicted only after this one has caught up with its leader.
-            grpc: {port: 7201, service: caught-up}
-            # secure: exec: {command: [sh, -c, 'exec posting-engine probe --config /etc/posting-engine/cluster.yml --group 0 --replica "$POD"']}
+            exec: {command: [sh, -c, 'exec posting-engine probe --config /etc/posting-engine/cluster.yml --group 0 --replica "$POD"']}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 1 # The disruption budget must learn quickly that a replica is unavailable.
@@ -83,9 +80,12 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/posting-engine}
             - {name: cluster, mountPath: /etc/posting-engine}
+            - {name: certificates, mountPath: /etc/posting-engine-certificates}
       volumes:
         - name: cluster
           configMap: {name: cluster}
+        - name: certificates
+          secret: {secretName: group-0}
   volumeClaimTemplates:
     - metadata:
         name: data

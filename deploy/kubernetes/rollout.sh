@@ -6,8 +6,7 @@
 #   rollout.sh --reversible    first pins the running release's formats, so that the old image can be rolled out again
 #   rollout.sh --finalize      ends a reversible upgrade, and restarts nothing
 #
-# The last two run `posting-engine upgrade` in a router's pod. A secure cluster needs an operator's certificate, so run
-# `posting-engine upgrade --reversible --no-restart` and `posting-engine upgrade --finalize` yourself there.
+# The last two run `posting-engine upgrade` in a router's pod, with the router's certificate.
 #
 # Pods are evicted and never deleted, so the API server checks the group's PodDisruptionBudget for each pod. It refuses
 # the eviction while another replica of the group is down or behind. The script stops at the first pod that cannot be
@@ -21,6 +20,7 @@ NAMESPACE=${NAMESPACE:-posting-engine}
 TIMEOUT_S=${TIMEOUT_S:-1800}
 POLL_INTERVAL_S=${POLL_INTERVAL_S:-2}
 DNS_CACHE_S=${DNS_CACHE_S:-30}
+CERTIFICATES=/etc/posting-engine-certificates
 READY='{.status.conditions[?(@.type=="Ready")].status}'
 
 # The routers must have the new image first, because the old one may not know the options. The newest pod is
@@ -29,6 +29,10 @@ upgrade() {
   kubectl --namespace "$NAMESPACE" rollout status deployment/routers --timeout "${TIMEOUT_S}s"
   pod=$(kubectl --namespace "$NAMESPACE" get pods --selector app=posting-engine-router \
     --sort-by .metadata.creationTimestamp --output 'jsonpath={.items[-1:].metadata.name}')
+  secret=$(kubectl --namespace "$NAMESPACE" get secret routers --ignore-not-found --output name)
+  if [ -n "$secret" ]; then # A cluster without TLS has no such Secret.
+    set -- "$@" --ca "$CERTIFICATES/ca.pem" --cert "$CERTIFICATES/router-0.pem" --key "$CERTIFICATES/router-0.key"
+  fi
   kubectl --namespace "$NAMESPACE" exec "$pod" -- posting-engine upgrade --server 127.0.0.1:7000 "$@"
 }
 

@@ -1,5 +1,4 @@
 # Routers are stateless, so you can run any number of them. Clients connect to the service `posting-engine` on port 7000.
-# If cluster.yml has `security`, replace the `grpc` probe with the `# secure:` line below it.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,10 +32,10 @@ spec:
           ports:
             - {name: grpc, containerPort: 7000}
             - {name: link, containerPort: 7001}
+            - {name: tokens, containerPort: 7443}
             - {name: metrics, containerPort: 7400}
           readinessProbe:
-            grpc: {port: 7000}
-            # secure: tcpSocket: {port: 7000}
+            tcpSocket: {port: 7000}
             periodSeconds: 2
           lifecycle: # New connections keep arriving until every machine has learned that this pod is stopping.
             preStop:
@@ -46,9 +45,12 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: cluster, mountPath: /etc/posting-engine}
+            - {name: certificates, mountPath: /etc/posting-engine-certificates}
       volumes:
         - name: cluster
           configMap: {name: cluster}
+        - name: certificates
+          secret: {secretName: routers}
 ---
 apiVersion: v1
 kind: Service
@@ -60,6 +62,7 @@ spec:
   ports:
     - {name: grpc, port: 7000}
     - {name: link, port: 7001}
+    - {name: tokens, port: 7443}
 ---
 # Lists every router's pod in DNS, so that Prometheus can scrape each of them (monitoring/kubernetes.yml).
 apiVersion: v1

@@ -1,10 +1,13 @@
 """Tests that the files under deploy/ are valid for their tools and agree with the manual and the code."""
 
 import asyncio
+import json
+import os
 import re
 import shlex
 import shutil
 import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,9 +22,12 @@ from click.testing import CliRunner
 from apps.gateway.command import gateway
 from cli.cluster.children import FATAL_EXIT_CODES
 from cli.main import posting_engine
-from engine.config import ClusterConfig, parse_config, replica_config, split_address
-from engine.exit_codes import ExitCode
+from engine.config import ClusterConfig, parse_config, replica_config, requires_tls, split_address
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.groups.group_client import create_group_client
+from engine.rpc.security.certificates import Security, node_name, router_name
+from engine.rpc.security.start_checks import find_start_problems
+from router.tokens import TokenVerifier
 from tests.support.paths import ROOT
 
 DEPLOY: Final = ROOT / "deploy"
@@ -38,9 +44,14 @@ def resources(kind: str | None = None) -> Iterator[dict[str, Any]]:
         yield from (one for one in yaml.safe_load_all(path.read_text()) if kind in (None, one["kind"]))
 
 
+def fill_in(text: str) -> str:
+    """Replace the placeholders of a shipped file, as its operator must."""
+    return text.replace("YOUR_CLUSTER_ID", "d" * 32).replace("YOUR_HASH_SEED", "7")
+
+
 def cluster() -> ClusterConfig:
     (shared,) = resources("ConfigMap")
-    return parse_config(shared["data"]["cluster.yml"].encode(), folder=Path("/etc/posting-engine"))
+    return parse_config(fill_in(shared["data"]["cluster.yml"]).encode(), folder=Path("/etc/posting-engine"))
 
 
 def validate_resource(resource: dict[str, Any]) -> None:
@@ -102,12 +113,12 @@ def test_each_replica_has_a_memory_limit_equal_to_its_request() -> None:
 
 
 def test_prometheus_discovers_the_kubernetes_routers_that_targets_leaves_out(tmp_path: Path) -> None:
-    (tmp_path / "cluster.yml").write_text(next(resources("ConfigMap"))["data"]["cluster.yml"])
+    (tmp_path / "cluster.yml").write_text(fill_in(next(resources("ConfigMap"))["data"]["cluster.yml"]))
     result = CliRunner().invoke(posting_engine, ["targets", "--config", str(tmp_path / "cluster.yml")])
     assert "0.0.0.0" not in result.stdout and result.stdout.count('"replica"') == 3
     assert "router 0 is left out" in result.stderr and "monitoring/kubernetes.yml" in result.stderr
 
-    (job,) = yaml.safe_load((DEPLOY.parent / "monitoring/kubernetes.yml").read_text())["scrape_configs"]
+    (job,) = yaml.safe_load(fill_in((DEPLOY.parent / "monitoring/kubernetes.yml").read_text()))["scrape_configs"]
     (discovery,) = job["dns_sd_configs"]
     service, routers = (
         next(found for found in resources(kind) if found["metadata"]["name"] == "routers")
@@ -148,9 +159,9 @@ def test_replicas_of_a_group_never_share_a_machine() -> None:
         ]
 
 
-def secure_variant(name: str) -> dict[str, Any]:
-    """Return the first resource of a manifest after replacing each plaintext line as its header instructs."""
-    text = re.sub(r"\w+: .*\n *# secure: ", "", (DEPLOY / "kubernetes" / name).read_text())
+def read_workload(name: str) -> dict[str, Any]:
+    """Return the first resource of a manifest."""
+    text = (DEPLOY / "kubernetes" / name).read_text()
     workload: dict[str, Any] = next(yaml.safe_load_all(text))
     return workload
 
@@ -158,7 +169,7 @@ def secure_variant(name: str) -> dict[str, Any]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml", "gateways.yaml"])
 def test_kubernetes_tls_manifests_have_no_plaintext_grpc_probe(name: str) -> None:
-    workload = secure_variant(name)
+    workload = read_workload(name)
     validate_resource(workload)
     (container,) = workload["spec"]["template"]["spec"]["containers"]
     probes = [value for key, value in container.items() if key.endswith("Probe")]
@@ -166,7 +177,7 @@ def test_kubernetes_tls_manifests_have_no_plaintext_grpc_probe(name: str) -> Non
 
 
 def test_kubernetes_tls_readiness_probe_waits_until_the_replica_has_caught_up() -> None:
-    (container,) = secure_variant("group-0.yaml")["spec"]["template"]["spec"]["containers"]
+    (container,) = read_workload("group-0.yaml")["spec"]["template"]["spec"]["containers"]
     _, _, name, *arguments = shlex.split(container["readinessProbe"]["exec"]["command"][-1])
     command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
     assert name == "probe" and command is not None
@@ -211,24 +222,25 @@ def test_systemd_and_kubernetes_both_define_a_continuous_backup_service() -> Non
     for name, *arguments in (started.split(), pod):
         command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
         assert name == "backup" and command is not None
-        taken = command.make_context(name, arguments).params
+        taken = command.make_context(name, [word for word in arguments if "certificates/" not in word]).params
         assert taken["follow"] and taken["archive"].is_absolute()
     assert "RestartSec=60" in unit, "it must leave time to make room"
 
 
-def test_kubernetes_gateway_targets_the_router_service_and_accepts_its_own_service_host_name() -> None:
+def test_kubernetes_gateway_targets_the_token_port_of_the_router_service() -> None:
     (container,) = next(item for item in resources("Deployment") if item["metadata"]["name"] == "gateways")["spec"][
         "template"
     ]["spec"]["containers"]
-    options = gateway.make_context("gateway", container["args"][1:]).params
+    options = dict(argument.removeprefix("--").split("=") for argument in container["args"][1:])
+    assert {f"--{name}" for name in options} <= {name for option in gateway.params for name in option.opts}
     services = {
-        item["spec"]["selector"]["app"]: (item["metadata"]["name"], item["spec"]["ports"][0]["port"])
+        item["spec"]["selector"]["app"]: (item["metadata"]["name"], item["spec"]["ports"][-1]["port"])
         for item in resources("Service")
         if item["spec"].get("clusterIP") != "None"
     }
     assert split_address(options["server"]) == services["posting-engine-router"]
-    name, port = services["posting-engine-gateway"]
-    assert name in options["host_names"]
+    assert split_address(options["server"])[1] == split_address(str(cluster().routers[0].tokens))[1]
+    _, port = services["posting-engine-gateway"]
     assert split_address(options["listen"])[1] == container["readinessProbe"]["httpGet"]["port"] == port
 
 
@@ -252,6 +264,7 @@ def test_replace_job_mounts_the_same_volume_as_its_replica() -> None:
 def test_compose_services_use_real_options_and_publish_their_ports_only_on_loopback() -> None:
     services = yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())["services"]
     config = parse_config((DEPLOY / "compose/cluster.yml").read_bytes(), folder=Path("/var/lib/posting-engine"))
+    assert not list(find_start_problems(config))
     addresses = [router.grpc for router in config.routers]
     for service in services.values():
         name, *arguments = service["command"]
@@ -269,8 +282,56 @@ def test_compose_services_use_real_options_and_publish_their_ports_only_on_loopb
     assert services["gateway"]["command"][-2:] == ["--host", "cluster"]
 
 
-def test_kubernetes_gateways_accept_every_dns_name_of_their_service() -> None:
-    deployment, service, *_ = yaml.safe_load_all((DEPLOY / "kubernetes/gateways.yaml").read_text())
-    labels = [service["metadata"]["name"], service["metadata"]["namespace"], "svc", "cluster.local"]
-    names = {".".join(labels[:count]) for count in range(1, 5)}
-    assert names <= set(deployment["spec"]["template"]["spec"]["containers"][0]["args"])
+def test_kubernetes_configuration_requires_tls_and_has_no_working_cluster_id() -> None:
+    with pytest.raises(EngineStopped, match="hash_seed"):
+        parse_config(next(resources("ConfigMap"))["data"]["cluster.yml"].encode(), folder=Path())
+    assert requires_tls(cluster()) and not list(find_start_problems(cluster()))
+
+
+def test_network_policies_admit_other_namespaces_only_by_label_and_never_to_a_replicas_api() -> None:
+    policies = [policy["spec"] for policy in resources("NetworkPolicy")]
+    assert any(policy["podSelector"] == {} and policy["policyTypes"] == ["Ingress"] for policy in policies)
+    open_ports: dict[str, set[int]] = {}
+    for rule in (rule for policy in policies for rule in policy["ingress"]):
+        (source,) = rule["from"]
+        if "namespaceSelector" in source:
+            (label,) = source["namespaceSelector"]["matchLabels"]
+            open_ports.setdefault(label, set()).update(port["port"] for port in rule["ports"])
+        else:
+            assert source["podSelector"]["matchExpressions"]
+    assert open_ports == {
+        "posting-engine/callers": {7000, 7001, 7443, 8080},
+        "posting-engine/monitoring": {7400, 7401, 8080},
+    }
+
+
+@pytest.mark.long
+def test_certificates_script_gives_each_pod_its_own_keys_and_none_the_authoritys(tmp_path: Path) -> None:
+    folder = shutil.copytree(DEPLOY / "kubernetes", tmp_path / "kubernetes")
+    (folder / "cluster.yaml").write_text(fill_in((folder / "cluster.yaml").read_text()))
+    (tmp_path / "kubectl").write_text(f'#!/bin/sh\ncase "$*" in *secret*) echo "$*" >>{tmp_path}/calls ;; esac\n')
+    (tmp_path / "kubectl").chmod(0o755)
+    environment = os.environ | {"PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    subprocess.run([folder / "certificates.sh", tmp_path / "keys"], env=environment, check=True, timeout=120)
+    for call in (tmp_path / "calls").read_text().splitlines():
+        (secret := tmp_path / re.findall(r"generic (\S+)", call)[0]).mkdir()
+        for name in re.findall(r"--from-file=(\S+)", call):
+            shutil.copy(tmp_path / "keys/certificates" / name, secret)
+    config, keys = cluster(), {}
+    for workload in (*resources("StatefulSet"), *resources("Deployment")):
+        pod, name = workload["spec"]["template"]["spec"], workload["metadata"]["name"]
+        assert {"name": "certificates", "secret": {"secretName": name}} in pod["volumes"]
+        assert {"name": "certificates", "mountPath": config.security.folder} in pod["containers"][0]["volumeMounts"]
+        for file in re.findall(rf"{config.security.folder}/([\w.-]+)", json.dumps(pod)):
+            assert (tmp_path / name / file).exists()
+        keys[name] = {path.stem for path in (tmp_path / name).glob("*.key")}
+    replicas = [replica.id for replica in config.groups[0].replicas]
+    assert keys == {
+        "group-0": {f"node-0-{replica}" for replica in replicas},
+        "routers": {"router-0"},
+        "gateways": {"console"},
+        "backup": {"client-backup"},
+    }
+    Security(config.cluster_id, tmp_path / "routers", router_name(0))
+    Security(config.cluster_id, tmp_path / "group-0", node_name(0, replicas[0]))
+    TokenVerifier(config.cluster_id, tmp_path / "routers", config.security.token_issuer)

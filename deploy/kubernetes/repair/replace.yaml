@@ -40,8 +40,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/posting-engine}
             - {name: cluster, mountPath: /etc/posting-engine}
+            - {name: certificates, mountPath: /etc/posting-engine-certificates}
       volumes:
         - name: data
           persistentVolumeClaim: {claimName: data-group-0-1}
         - name: cluster
           configMap: {name: cluster}
+        - name: certificates
+          secret: {secretName: group-0}

@@ -27,7 +27,9 @@ def run(arguments: list[str], pods: list[str], evicted: list[int | str]) -> str:
             return ""
         case ["--namespace", _, "rollout", "status", *_] | [_, _, "get", "pods", _, "app=posting-engine-router", *_]:
             return "router"
-        case ["--namespace", _, "exec", "router", "--", "posting-engine", "upgrade", "--server", _, *options]:
+        case ["--namespace", _, "get", "secret", "routers", *_]:
+            return "secret/routers"
+        case [_, _, "exec", "router", "--", "posting-engine", "upgrade", _, _, *options, "--ca", _, "--cert", _, _, _]:
             if not any(map(ready_condition, pods[1:])):
                 sys.exit("group 0 has no leader")
             evicted.append(" ".join(options))
