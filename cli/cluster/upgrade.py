@@ -16,6 +16,7 @@ from cli.admin.describe import get_voters
 from cli.admin.replicas import transfer_leadership
 from cli.cluster.preflight import find_omitted_members, find_restart_problems, wait_until_spare
 from cli.cluster.up import reload_cluster
+from cli.cluster.upgrade_steps import find_required_steps, list_advice, read_policy
 from engine.config import ClusterConfig, split_address
 from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import EngineStopped, ExitCode, require
@@ -37,7 +38,13 @@ from operations.common.reversible_upgrade import (
     pin_formats,
 )
 from operations.common.target import ClusterTarget
-from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid, loads_anew, read_running_cluster
+from operations.local_cluster.up_state import (
+    LOGS_FOLDER,
+    find_supervisor_pid,
+    knows_insecure,
+    loads_anew,
+    read_running_cluster,
+)
 from operations.options.common import server_options
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
@@ -176,6 +183,10 @@ def _require_restartable(
             with Server(address, target.deadline, target.credentials()) as router:
                 checks.refused.extend(filter(None, [find_router_problem(router)]))
         checks.refused.extend(find_omitted_members(config, cluster.description))
+        policy = read_policy(cluster)
+        is_old_up = supervisor is not None and not knows_insecure(target.folder / LOGS_FOLDER, supervisor)
+        checks.refused.extend(find_required_steps(config, policy, is_under_old_up=is_old_up))
+        checks.notes.extend(list_advice(config, policy, cluster.description))
         groups = () if checks.refused else cluster.description.groups
         checks.refused.extend(
             filter(
