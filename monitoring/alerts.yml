@@ -208,6 +208,14 @@ groups:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: "Run `posting-engine certs --renew` to issue new certificates. No restart is needed."
 
+      - alert: PostingEngineRolesNotEnforced
+        expr: min by (cluster) (posting_engine_roles_enforced) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Every authenticated caller may do everything
+          description: "Grant each caller its roles, test them with `posting-engine roles policy trial`, and then run `posting-engine roles policy enforced`."
+
       - alert: PostingEngineGatewaysDown
         expr: max by (cluster) (up{job="posting-engine", gateway!="", standby=""}) == 0
         for: 1m

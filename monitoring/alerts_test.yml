@@ -289,3 +289,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: posting-engine, cluster: c, gateway: a}
             exp_annotations: {summary: The gateway a uses nearly all of its core}
+
+  - name: a secure cluster does not enforce roles
+    interval: 1m
+    input_series:
+      - {series: 'posting_engine_roles_enforced{cluster="c", router="0"}', values: 0x15}
+      - {series: 'posting_engine_roles_enforced{cluster="d", router="0"}', values: 1x15}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: PostingEngineRolesNotEnforced
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: Every authenticated caller may do everything
+              description: "Grant each caller its roles, test them with `posting-engine roles policy trial`, and then run `posting-engine roles policy enforced`."

@@ -60,8 +60,8 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.option(
     "--plain",
     is_flag=True,
-    help="Listen on an address other than loopback without TLS. Anyone on the network can then read payments and "
-    "tokens, so use it only behind a proxy that terminates TLS.",
+    help="Listen on an address other than loopback without TLS, or for a cluster without tokens. Anyone on the "
+    "network can then read payments and tokens, or post, so use it only behind a proxy that protects the port.",
 )
 @click.option(
     "--host",
@@ -133,12 +133,14 @@ def gateway(
         raise EngineStopped(ExitCode.USAGE, f"{message}: pass --tls-cert and --tls-key, or --plain behind a proxy")
     ca = ca or cluster_ca
     engine = EngineAddress(routers, deadline, tokens or ca is not None, ca)
+    if not (engine.needs_tokens or plain or is_loopback(host) or (config is not None and config.insecure)):
+        message = f"the cluster requires no tokens, so anyone who reaches {listen} could read and post everything"
+        remedy = "secure the cluster, or pass --plain if the network admits only trusted callers"
+        raise EngineStopped(ExitCode.USAGE, f"{message}: {remedy}")
     if config is not None and not engine.needs_tokens:  # A token is valid in only one cluster.
         _reject_other_clusters(routers, config.cluster_id, deadline)
     set_up_logs({"gateway": listen})
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
-    if not engine.needs_tokens and not is_loopback(host):
-        LOG.warning("the gateway requires no tokens, so anyone who reaches %s can read and post everything", listen)
     run_process(_serve(engine, listen, certificate, host_names, tokens_max))
 
 

@@ -1,7 +1,6 @@
 """The `roles` commands, which control what each caller may do in a secure cluster."""
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from itertools import product
 from typing import Any, Final
 
@@ -34,6 +33,8 @@ POLICY_SETTING: Final = "roles"
 """Name of the setting that stores the role policy. The names of the per-caller role settings start with it."""
 _CALLER_SETTING_PREFIX: Final = f"{POLICY_SETTING} of "
 WARNING_NAMES_MAX: Final = 5
+STATEMENT_LEDGER_SUFFIX: Final = "-STATEMENTS"
+"""The end of the code of a ledger in which `match` stores a bank's lines. Such a ledger holds no money."""
 _OVERRIDING_ROLES: Final = {
     Role.ACCOUNTS: "lift the bank's blocks, freezes and limits, and create money with an overdraft: give a tenant the "
     "role manage instead",
@@ -132,6 +133,12 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
 @ledger_option
 @owner_option
 @credit_option
+@click.option(
+    "--as-bank",
+    is_flag=True,
+    help="Grant `accounts` or `force` with --owner. The caller can then override the bank's blocks and limits and "
+    "create money, so it must be one of the bank's own services.",
+)
 @json_option
 @with_cluster
 def grant(
@@ -141,6 +148,7 @@ def grant(
     ledgers: tuple[str, ...],
     owners: tuple[str, ...],
     credit_only: bool,
+    as_bank: bool,
     as_json: bool,
 ) -> None:
     """Grant roles to a caller.
@@ -157,15 +165,17 @@ def grant(
     if not (owner_grants := _limit_to_owners(grants, owners, credit_only=credit_only)):
         _change_roles(cluster, ChangeRolesRequest(grant=grants), as_json)
         return
+    if not as_bank:
+        _require_tenant_roles(name, owner_grants, cluster.description.ledgers)
     response = _change_roles(cluster, ChangeRolesRequest(grant_for_owners=owner_grants), as_json)
-    _warn_of_overrides({(name, str(item.role)) for item in owner_grants if not item.credit_only})
     for other in response.grants:
         if other.name == encode_granted_name(grants[0].name) and any(
             other.role == limited.role and other.ledger in (ALL_LEDGERS, limited.ledger) for limited in grants
         ):
             option = f" --ledger {other.ledger}" * bool(other.ledger)
             message = f"{name} also has the role {other.role} for all accounts, so the owner limits nothing"
-            click.echo(f"warning: {message}: run `posting-engine roles revoke {name} {other.role}{option}`", err=True)
+            remedy = f"run `posting-engine roles revoke {name} {other.role}{option}`"
+            raise EngineStopped(ExitCode.INCOMPLETE, f"the grant was made, but {message}: {remedy}")
 
 
 @roles.command()
@@ -214,15 +224,19 @@ def revoke(
             raise EngineStopped(
                 ExitCode.REFUSED, f"{name} still has the role {remaining_grant.role}, granted {scope}: {remedy}"
             )
-    if name != SELF_NAME and caller_names.isdisjoint(role_grant.name for role_grant in response.grants):
-        with suppress(EngineStopped):  # The revocation has already succeeded.
-            changed_settings = {change.name for change in cluster.call("ReadSettings", ReadSettingsRequest()).history}
-            if changed_settings.isdisjoint(_CALLER_SETTING_PREFIX + caller for caller in caller_names):
-                message = (
-                    f"nothing was revoked, because {name} was never granted a role: check the name with "
-                    "`posting-engine roles list`"
-                )
-                click.echo(f"warning: {message}", err=True)
+    if name != SELF_NAME and not response.revoked_roles and _was_never_granted(cluster, caller_names):
+        problem = f"nothing was revoked, because {name} was never granted a role"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: check the name with `posting-engine roles list`")
+
+
+def _was_never_granted(cluster: ClusterReader, callers: set[str]) -> bool:
+    """Return whether the settings and their history are readable, and mention none of these callers."""
+    try:
+        response = cluster.call("ReadSettings", ReadSettingsRequest())
+    except EngineStopped:
+        return False
+    names = {setting.name for setting in (*response.settings, *response.history)}
+    return names.isdisjoint(_CALLER_SETTING_PREFIX + caller for caller in callers)
 
 
 @roles.command()
@@ -238,6 +252,16 @@ def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
     _change_roles(cluster, ChangeRolesRequest(policy=policy), as_json)
     if policy == Policy.ENFORCED and not as_json:
         _print_policy_exceptions(cluster)
+
+
+def _require_tenant_roles(name: str, grants: Iterable[OwnerGrant], ledgers: Iterable[Ledger]) -> None:
+    """Raise `EngineStopped` if a grant for an owner would let its caller create money."""
+    statement_ledgers = {ledger.ledger for ledger in ledgers if ledger.code.endswith(STATEMENT_LEDGER_SUFFIX)}
+    for item in grants:
+        risk = _OVERRIDING_ROLES.get(Role(item.role))
+        if risk is not None and not item.credit_only and item.ledger not in statement_ledgers:
+            problem = f"nothing was granted, because with the role {item.role} for an owner, {name} could {risk}"
+            raise EngineStopped(ExitCode.REFUSED, f"{problem}. For one of the bank's own services, pass --as-bank")
 
 
 def _warn_of_overrides(owner_roles: set[tuple[str, str]]) -> None:

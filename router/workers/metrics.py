@@ -26,7 +26,7 @@ CPU_METRIC: Final = "process_cpu_seconds"
 START_TIME_METRIC: Final = "process_start_time_seconds"
 _CUMULATIVE_TYPES: Final = frozenset({"counter", "histogram"})
 _UNSUMMED_GAUGES: Final = frozenset(
-    PREFIX + name for name in ("router_split_accounts", "capacity_used", "capacity_limit")
+    PREFIX + name for name in ("router_split_accounts", "capacity_used", "capacity_limit", "roles_enforced")
 )
 """Gauges that describe the cluster, or a limit that each worker has by itself. The largest value is reported."""
 

@@ -221,7 +221,9 @@ async def test_real_prometheus_has_data_for_each_panel_and_fires_no_false_alert(
                 assert time.monotonic() < until_s, fired  # A scrape has timed out, so wait for the next one.
                 fired = {name for name, expression in alerts().items() if server.ask(expression)}
             fired -= {"PostingEngineDiskFilling", "PostingEngineSlowDisk"}
-            assert fired == {"PostingEngineCertificateExpires"}, "those of tests are made for two days"
+            assert fired == {"PostingEngineCertificateExpires", "PostingEngineRolesNotEnforced"}, (
+                "certificates of tests are made for two days, and their clusters begin without roles"
+            )
             server.wait_for('count(up{job="posting-engine", group!="", replica="a"} == 1) == 2')
             server.wait_for('count(up{job="posting-engine", router="0"} == 1) == 1')
 

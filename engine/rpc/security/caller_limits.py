@@ -13,8 +13,9 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
 from engine.core.formats.records import RECORD_BYTES
+from engine.core.roles import Policy
 from engine.rpc.faults import PUSHBACK_OVERLOADED_MS, RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
-from engine.rpc.process.metrics import PREFIX, counter
+from engine.rpc.process.metrics import PREFIX, counter, gauge
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.owner_directory import OwnerDirectory
 
@@ -95,6 +96,7 @@ class CallerLimits:
 # The roles and limits that a server applies to authenticated callers, and their metrics.
 
 _DENIED_HELP: Final = "Calls and batches whose caller was missing a role, by role and policy."
+_ENFORCED_HELP: Final = "1 if the policy of roles is `enforced`, and otherwise 0. Only a router with TLS reports it."
 _REFUSED_HELP: Final = "Calls and batches rejected because their caller exceeded a per-caller limit."
 
 
@@ -113,3 +115,8 @@ class CallerRules(NamedTuple):
             denied_metric.add_metric(labels, count)
         yield denied_metric
         yield counter("refused_by_share", _REFUSED_HELP, self.limits.refused)
+
+    def policy_metrics(self) -> Iterator[Metric]:
+        """Yield whether roles are enforced, after they have been loaded."""
+        if self.access.has_roles:
+            yield gauge("roles_enforced", _ENFORCED_HELP, int(self.access.policy is Policy.ENFORCED))

@@ -25,7 +25,7 @@ from engine.core.roles import Role
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, refused
 from engine.rpc.security.owner_scope import OwnerScope
 from postingengine.account_settings import CONTROLS, VELOCITY_LIMITS
-from postingengine.accounts import NO_LIMIT
+from postingengine.accounts import NO_LIMIT, OVERDRAFT_UNCHANGED
 from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate
 from postingengine.v1.history_pb2 import ListAccountChangesRequest, ListAccountChangesResponse
@@ -97,6 +97,13 @@ def read_controls(command: Account | AccountUpdate) -> dict[str, int]:
     else:
         is_frozen, blocks = command.frozen, [block for block in _BLOCKS if command.HasField(block)]
     controls = {_OVERDRAFT: unsigned(command.overdraft_limit), _FROZEN: 0 if is_frozen else NO_LIMIT}
+    if isinstance(command, AccountUpdate) and controls[_OVERDRAFT] == OVERDRAFT_UNCHANGED:
+        # Without this value, omitted fields count as resets, because a leader of release 0.4.0 would apply them so.
+        del controls[_OVERDRAFT]
+        if command.HasField("new_overdraft_limit"):
+            controls[_OVERDRAFT] = unsigned(command.new_overdraft_limit)
+        if not command.HasField("frozen"):
+            del controls[_FROZEN]
     controls |= {block: 0 if getattr(command, block) else NO_LIMIT for block in blocks}
     for name in _AMOUNTS:
         side, _, field = name.rpartition(".")

@@ -73,16 +73,16 @@ class MixedTlsPort:
             )
         unix_socket.setblocking(False)
         await loop.sock_connect(unix_socket, path)
-        grpc_end, caller_end = _ProxyEnd(), _ProxyEnd()
+        grpc_end, caller_end = ProxyEnd(), ProxyEnd()
         grpc_end.other, caller_end.other = caller_end, grpc_end
         await loop.create_unix_connection(lambda: grpc_end, sock=unix_socket)
         await loop.connect_accepted_socket(lambda: caller_end, connection)
 
 
-class _ProxyEnd(asyncio.Protocol):
+class ProxyEnd(asyncio.Protocol):
     """One end of a proxied connection, which writes the bytes that it receives to the other end."""
 
-    other: "_ProxyEnd"
+    other: "ProxyEnd"
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -92,25 +92,39 @@ class _ProxyEnd(asyncio.Protocol):
         This happens because the gRPC server sends first. The bytes are sent as soon as this end connects.
         """
 
+    @property
+    def is_open(self) -> bool:
+        """Whether this end has connected, and has not begun to close."""
+        return self._transport is not None and not self._transport.is_closing()
+
+    def close(self) -> None:
+        """Close this end if it has connected."""
+        if self._transport is not None:
+            self._transport.close()
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the bytes that the other end has already received."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=BUFFERED_BYTES_MAX)
         self._transport.write(self._pending_bytes)
 
     def data_received(self, data: bytes) -> None:
+        """Pass bytes to the other end."""
         if self.other._transport is None:
             self.other._pending_bytes += data
-        else:
+        elif self.other.is_open:
             self.other._transport.write(data)
 
     def connection_lost(self, _: Exception | None) -> None:
-        if self.other._transport is not None:
-            self.other._transport.close()
+        """Close the other end too."""
+        self.other.close()
 
     def pause_writing(self) -> None:
+        """Stop reading from the other end."""
         if self.other._transport is not None:
             self.other._transport.pause_reading()
 
     def resume_writing(self) -> None:
+        """Read from the other end again."""
         if self.other._transport is not None:
             self.other._transport.resume_reading()

@@ -8,7 +8,7 @@ import logging
 import ssl
 import time
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from google.rpc.status_pb2 import Status
 
@@ -175,6 +175,13 @@ class ReplicaConnectionPool:
         await asyncio.gather(*self._connect_tasks.values(), return_exceptions=True)
         for connection in list(self._links.values()):
             connection.close()
+
+    def drop_revoked(self, is_revoked: Callable[[Mapping[str, Any]], bool]) -> None:
+        """Close each connection whose replica has presented a certificate that is now revoked."""
+        for key, connection in list(self._links.items()):
+            if connection.transport is not None and is_revoked(connection.transport.get_extra_info("peercert") or {}):
+                self.unregister(key, connection)
+                connection.abort()
 
     def register(self, key: ConnectionKey, link: "_ReplicaConnection") -> None:
         """Register a connection after the replica's greeting has arrived."""

@@ -215,6 +215,12 @@ async def test_a_renewed_certificate_is_used_and_a_mismatched_key_is_ignored(tmp
             assert (await gateway.exchange(request, trust)).startswith(b"HTTP/1.1 200")
 
 
+def test_gateway_with_tls_does_not_offer_a_cluster_without_tokens_to_the_network(tmp_path: Path) -> None:
+    cert, key = certificate(tmp_path, "gateway")
+    options = ["--server", "127.0.0.1:1", "--listen", "192.0.2.1:8080", "--tls-cert", cert, "--tls-key", key]
+    assert "the cluster requires no tokens" in str(CliRunner().invoke(gateway_command, options).exception)
+
+
 def test_without_tls_the_gateway_listens_only_on_loopback() -> None:
     result = CliRunner().invoke(gateway_command, ["--server", "127.0.0.1:1", "--listen", "ledger.example:8080"])
     assert "listens only on loopback" in str(result.exception)

@@ -176,7 +176,7 @@ def test_id_conflict_hides_the_differing_field_from_a_caller_without_read_permis
 def test_a_caller_without_the_read_role_commits_a_hold_by_naming_its_accounts(callers: Callers) -> None:
     callers.post("till", "/v1/holds", id="name:hold", **PAYMENT).raise_for_status()
     assert callers.post("till", "/v1/holds/name:hold/commit", id="name:capture").status_code == 403
-    commit = callers.post("till", "/v1/holds/name:hold/commit", id="name:capture", **PAYMENT | {"amount": None})
+    commit = callers.post("till", "/v1/holds/name:hold/commit", id="name:capture", **PAYMENT | {"amount": "all"})
     assert (commit.status_code, commit.json()["amount"]) == (201, "1.00")
 
 

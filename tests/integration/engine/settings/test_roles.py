@@ -134,11 +134,11 @@ async def test_roles_commands_apply_exactly_the_requested_change_or_fail(config:
         await command("grant", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
         told = json.loads((await command("list", "--json")).output)
         assert told["roles"]["client/shop"] == "post in ledger 1, post in ledger 2"
-        assert "nothing was revoked" in (await command("revoke", "shop", "post")).output
+        assert "nothing was revoked" in str((await command("revoke", "shop", "post")).exception)
         left = await command("revoke", "client/shop", "post")
         assert "still has the role post, granted in ledger 1" in str(left.exception)
         done = await command("revoke", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
-        assert "nothing was revoked" not in done.output
+        assert (await command("revoke", "client/shop", "post")).exit_code == ExitCode.OK, "a repetition succeeds"
         assert done.exit_code == ExitCode.OK
         assert "name a caller" in str((await command("grant", "", "post")).exception)
 

@@ -294,7 +294,9 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
     assert "post for credits to owner fees in ledger 1" in await run("operator", "roles", "list")
     assert "--ledger 1 --credit-only" in await run("operator", "roles", "revoke", *grant, exit_code=1)
     await run("operator", "roles", "revoke", *grant, "--credit-only", "--ledger", "EUR")
-    assert "limits nothing" in await run("operator", "roles", "grant", "client/operator", "read", "--owner", "fees")
+    assert "limits nothing" in await run(
+        "operator", "roles", "grant", "client/operator", "read", "--owner", "fees", exit_code=1
+    )
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from postingengine import (
     NO_LIMIT,
     Account,
     AccountFlag,
+    AccountUpdate,
     AnnotationChange,
     AnnotationOutcome,
     AsyncClient,
@@ -239,10 +240,24 @@ async def test_a_reservation_that_either_side_may_have_placed_can_only_be_commit
     assert await end("RELEASE", 0)
 
 
-async def test_roles_warns_of_accounts_and_fails_if_a_revocation_misses_the_grant_for_an_owner(cluster):
+async def test_partial_update_of_a_tenant_keeps_the_banks_freeze_and_overdraft(bank, north):
+    wallet = await open_wallet(north)
+    assert await change(bank, wallet, frozen=True, overdraft_limit=50)
+    before = await north.account(wallet)
+    for relaxed in ({"overdraft_limit": 51}, {"frozen": False}):
+        with pytest.raises(NotAllowed):
+            await north.update_account(AccountUpdate(wallet, 1, before.version, **relaxed))
+    assert (await north.update_account(AccountUpdate(wallet, 1, before.version, name="renamed"))).posted
+    after = await north.account(wallet)
+    assert (after.name, after.flags, after.overdraft_limit) == ("renamed", before.flags, 50)
+
+
+async def test_roles_refuses_accounts_and_fails_if_a_revocation_misses_the_grant_for_an_owner(cluster):
     roles = partial(run_command, cluster, "operator", "roles")
     assert "warning" not in await roles("grant", "client/new", "post", "manage", "--owner", "east")
-    assert "role manage instead" in await roles("grant", "client/new", "accounts", "--owner", "east")
+    assert "role manage instead" in await roles("grant", "client/new", "accounts", "--owner", "east", exit_code=1)
+    assert "client/new can lift" not in await roles("list")
+    await roles("grant", "client/new", "accounts", "--owner", "east", "--as-bank")
     assert "client/cards, client/new can lift" in await roles("list")
     for options in ((), ("--owner", "west"), ("--ledger", "EUR")):
         assert "only --owner east" in await roles("revoke", "client/new", "post", *options, exit_code=1)
