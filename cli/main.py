@@ -16,6 +16,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.host.files import make_new_files_private
 from engine.host.unix import IS_UNIX, build_unix_error
+from operations.common.incomplete_results import require_no_incomplete_note
 from operations.files.errors import list_details
 from operations.options.paths import reject_urls_as_paths
 
@@ -222,6 +223,11 @@ def posting_engine() -> None:
 
     Add --help to any command to see its options.
     """
+
+
+@posting_engine.result_callback()
+def _check_result(_result: object) -> None:
+    require_no_incomplete_note()
 
 
 def main() -> None:

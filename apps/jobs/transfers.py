@@ -148,6 +148,18 @@ async def may_exempt(client: AsyncClient, rows: Words) -> bool:
     return not any(isinstance(fault, NotAllowed) for fault in response.faults.values())
 
 
+async def find_limited_account(client: AsyncClient, rows: Words) -> bytes | None:
+    """Return an account with a velocity limit that applies to one of a job's transfers, shape (n, 16), or None."""
+    for column, side in (DEBIT, "debit_limits"), (CREDIT, "credit_limits"):
+        ids = np.unique(np.ascontiguousarray(rows[:, column : column + 2]).view("V16").reshape(-1))
+        for start in range(0, len(ids), IDS_PER_READ_MAX):
+            part: list[bytes] = ids[start : start + IDS_PER_READ_MAX].tolist()
+            for id, account in zip(part, await client.accounts(part), strict=True):
+                if any(limit is not None for limit in getattr(account, side, None) or ()):
+                    return id
+    return None
+
+
 async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -> Words:
     """Return a job's transfer rows, shape (n, 16), with the LIMIT_EXEMPT flag set according to `is_exempt`.
 

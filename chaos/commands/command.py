@@ -5,6 +5,7 @@ import json
 import random
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
@@ -149,6 +150,12 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
     show_default=True,
     help="Mean number of seconds between faults.",
 )
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="Do not ask before using an existing cluster. The workload stays in its journal permanently, and --break "
+    "destroys data folders.",
+)
 @server_options
 @click.pass_context
 def chaos(
@@ -169,6 +176,7 @@ def chaos(
     seed: int | None,
     commands: tuple[str, ...],
     fault_every: float,
+    yes: bool,
 ) -> None:
     """Check a cluster's guarantees under injected faults.
 
@@ -209,6 +217,8 @@ def chaos(
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run
             with target._replace(server=address).connect(AllGroupsServer) as other_server:
                 _require_same_cluster(server, other_server)
+        if not (own or yes):
+            _confirm_existing_cluster(server, breaks=breaks)
         plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max, locks=own is not None)
         announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
         print_line(
@@ -221,6 +231,15 @@ def chaos(
             lambda clients, stop_event: run(clients, path, plan, stop_event, _print_progress, injector),
         )
     _check_and_report(path, as_json=False)
+
+
+def _confirm_existing_cluster(server: Server, *, breaks: bool) -> None:
+    """Ask whether a run may change a cluster that it did not start. Raises `EngineStopped` without a terminal."""
+    harm = f"this run adds permanent transfers to the cluster at {server.address}"
+    harm += ", and damages its data folders" if breaks else ""
+    if not sys.stdin.isatty():
+        raise EngineStopped(ExitCode.USAGE, f"{harm}: pass --yes if it is a test cluster, or use --start FOLDER")
+    click.confirm(f"Warning: {harm}. Is it a test cluster?", abort=True, err=True)
 
 
 @chaos.command("settle")

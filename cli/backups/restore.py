@@ -43,6 +43,12 @@ from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
     help="Write the cluster even if its books do not balance, and still exit with CHECK_FAILED. Such a cluster has "
     "created or lost money, so start it only if the archived cluster already had that difference.",
 )
+@click.option(
+    "--times-apart",
+    is_flag=True,
+    help="Use --at although the groups' journals end over a minute apart. A group whose time was ahead then loses "
+    "payments from before that time, and left-out.csv does not list them.",
+)
 def restore(
     archive: Path,
     folder: Path,
@@ -53,6 +59,7 @@ def restore(
     port: int | None,
     plain: bool,
     unbalanced: bool,
+    times_apart: bool,
 ) -> None:
     """Create a new cluster from a backup archive.
 
@@ -74,10 +81,13 @@ def restore(
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from operations.backups.new_cluster import read_archived_days, restore_cluster
+    from operations.backups.selection import require_common_time
 
     shape, report = ClusterShape(0, replicas, routers, port), partial(click.echo, err=True)
     dates, at_ns = DateOptions(calendar, partial(read_archived_days, archive)), None
     if at is not None:
+        if not times_apart:
+            require_common_time(archive)
         point = dates.resolve_point(at)
         # A UTC date includes its midnight, because commands print that time as the date.
         at_ns = point.last_ns if dates.used == "business" else max(point)

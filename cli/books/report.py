@@ -20,6 +20,7 @@ from operations.common.financial_report import (
     list_rows,
     render_financial_csv,
 )
+from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_note, print_table
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.target import ClusterTarget
@@ -97,9 +98,9 @@ def report(
     if not trial_balances:
         print_note("no account existed at that time; for backdated transfers, add --basis value")
     if has_unclassified(totals.statements) and set(names) != {TRIAL_BALANCE}:
-        print_note(UNCLASSIFIED_ADVICE)
+        note_incomplete(UNCLASSIFIED_ADVICE)
     if totals.is_unordered:
-        print_note(UNORDERED_WARNING)
+        note_incomplete(UNORDERED_WARNING)
     if not all(statements.is_balanced for statements in totals.statements):
         message = (
             "the balance sheet does not balance: check that your role covers all accounts, and run `posting-engine "

@@ -22,6 +22,7 @@ from operations.common.connection import (
     underlying_fault,
     unreachable_group_json,
 )
+from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.report_calendar import format_instant
 from operations.common.settings_changes import build_incomplete_error, get_operator_name
@@ -187,8 +188,8 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
         raise EngineStopped(
             ExitCode.CHECK_FAILED, f"debits and credits of the day differ{cause}: run `posting-engine reconcile`"
         )
-    if day_report.is_unordered and form == "csv":  # The other formats include the note.
-        click.echo(UNORDERED_NOTE, err=True)
+    if day_report.is_unordered:
+        note_incomplete(UNORDERED_NOTE)
 
 
 @day.command()

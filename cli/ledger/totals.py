@@ -12,6 +12,7 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, choose_chart, load_chart
 from operations.common.connection import UNORDERED_WARNING
+from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.target import ClusterTarget
@@ -141,7 +142,7 @@ def totals(
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
         click.echo(f"no such account existed at that time{advice}", err=True)
     if result.is_unordered:
-        click.echo(UNORDERED_WARNING, err=True)
+        note_incomplete(UNORDERED_WARNING)
     at_ns = at.written_ns if at and result.at == at.last_ns else result.at
     if as_csv:
         click.echo(render_totals_csv(reports, grouping, from_ns, result.at, basis, calendar), nl=False)

@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.writing.shared_time import FOLLOWED_NS_MAX
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans, stop_at_index
 from engine.storage.archive.rebuild import preview_tail
 from engine.storage.archive.restore_limits import GroupLimit, RestoreLimits, compute_restore_limits
@@ -146,3 +148,14 @@ def _format_rows(group: int, span: BlockSpan) -> Iterator[tuple[object, ...]]:
     for log_index, row in zip(log_indexes, unpack(span.rows.tobytes()), strict=True):
         head = group, log_index, format_timestamp(row.timestamp), id_text(row.id), Kind(row.kind).name
         yield *head, id_text(row.debit), id_text(row.credit), row.amount, row.ledger, Outcome(row.outcome).name
+
+
+def require_common_time(archive_root: Path) -> None:
+    """Raise `EngineStopped` if a restore to a point in time could lose payments from before that time."""
+    manifest = read_manifest(newest_archive(archive_root))
+    if any(group.last_ns - manifest.last_ns > FOLLOWED_NS_MAX for group in manifest.groups):
+        message = (
+            "the groups' journals end over a minute apart, so --at could drop earlier payments of a group whose time "
+            "was ahead: restore without --at, or pass --times-apart"
+        )
+        raise EngineStopped(ExitCode.REFUSED, message)

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
 import click
 import grpc
+from click.core import ParameterSource
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -32,6 +33,7 @@ from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from operations.common.account_names import add_name_reader, add_rename_hint, remove_name_reader
 from operations.common.credentials import speaks_tls
+from operations.common.incomplete_results import note_incomplete
 from operations.common.tenant_clients import TenantClient
 from postingengine import Client, NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
@@ -607,8 +609,15 @@ def _stale_ms(point: ReadPoint) -> int:
 
 
 def warn_truncated(limit: int) -> None:
-    """Print a notice on standard error that the list was truncated at `limit` entries."""
-    click.echo(f"the list was cut off at --limit {limit}: raise --limit to see more", err=True)
+    """Print a notice on standard error that the list was truncated at `limit` entries.
+
+    The result counts as incomplete unless the user has chosen that limit.
+    """
+    message = f"the list was cut off at --limit {limit}: raise --limit to see more"
+    if click.get_current_context().get_parameter_source("limit") is ParameterSource.DEFAULT:
+        note_incomplete(message)
+    else:
+        click.echo(message, err=True)
 
 
 def warn_if_range_empty(from_ns: int, to_ns: int, amount_min: int = 0, amount_max: int | None = None) -> None:

@@ -18,7 +18,18 @@ CLUSTER = {"routers": 2}
 def test_chaos_run_passes_validation_when_the_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     leader, history = cluster.leader(), tmp_path / "history.jsonl"
     routers = [one["grpc"] for one in cluster.config["routers"]]
-    command = ["chaos", "--server", routers[0], "--also", routers[1], "--history", str(history), "--rate", "100"]
+    command = [
+        "chaos",
+        "--yes",
+        "--server",
+        routers[0],
+        "--also",
+        routers[1],
+        "--history",
+        str(history),
+        "--rate",
+        "100",
+    ]
     command += ["--settle", str(SETTLE_S)]
     load = started(command, tmp_path / "said", {})
     try:

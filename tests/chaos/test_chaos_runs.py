@@ -31,7 +31,7 @@ def run_chaos(cluster: MixedCluster, history: Path, *victims: str) -> int:
     """Run `chaos` while the named processes are killed and restarted in turn, and return its exit code."""
     servers = ["--server", cluster.router, "--also", cluster.address_of("router1")]
     options = ["--history", str(history), "--settle", str(SETTLE_S), "--seed", "1"]
-    chaos = started(["chaos", *servers, *options], cluster.folder / "chaos.txt", {})
+    chaos = started(["chaos", "--yes", *servers, *options], cluster.folder / "chaos.txt", {})
     try:
         answered_count = until_answered(history, POSTS)
         for name in victims:

@@ -133,13 +133,17 @@ def _read_settings_history(server: Server) -> Any:
 def load_days_before_first_close(server: Server, business_days: BusinessDays) -> list[BusinessDay]:
     """Return the business days that ended before the first day that was ever closed, in ascending order.
 
-    They follow the calendar in force at that first close, so later calendar changes do not affect them.
+    They follow the calendar in force at that first close, so later calendar changes do not affect them. Raises
+    `EngineStopped` if the caller may not read that calendar, except for a tenant, which cannot be given that role.
     """
     if not business_days.closed:
         return []
     first_closed_day = business_days.closed[0]
     if (history := _read_settings_history(server)) is not None:
         calendar = find_first_calendar(history)
+    elif not server.is_tenant:
+        message = f"the calendar of the days before {first_closed_day.date} can be read only with the role audit"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: grant it for this month's run")
     else:
         message = (
             f"days before {first_closed_day.date} use the current calendar's cutoff time, because reading the earlier "

@@ -18,7 +18,7 @@ from apps.matching.statement_ledger import StatementLedger
 from engine.exit_codes import EngineStopped
 from operations.common.account_reads import LEDGER_SUFFIX
 from operations.common.connection import Server, is_permission_denied
-from operations.common.output import print_note
+from operations.common.incomplete_results import note_incomplete
 from postingengine import Client, Ledger, Side
 
 AGE_COLUMN_DAYS_MAX: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
@@ -61,7 +61,7 @@ def find_unmatched_at_cutoff(
     except EngineStopped as error:
         if not is_permission_denied(error):
             raise
-        print_note("unmatched bank statement items are left out, because they require the role read")
+        note_incomplete("unmatched bank statement items are left out, because they require the role read")
         return []
 
 

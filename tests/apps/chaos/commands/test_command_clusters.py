@@ -20,7 +20,7 @@ ACCOUNTS = {name: RunAccount(name * 32) for name in "ab"}
 
 
 async def ended(*arguments: str) -> tuple[ExitCode, str]:
-    done = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["chaos", *arguments])
+    done = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["chaos", "--yes", *arguments])
     assert isinstance(done.exception, EngineStopped), done.output
     return done.exception.code, str(done.exception)
 

@@ -13,7 +13,7 @@ from engine.core.roles import Grant, Policy, Role, Roles
 from engine.rpc.security.access import AccessControl
 from engine.service.api import ledgers
 from operations.common.values import id_text
-from postingengine import Account, AccountFlag, AsyncClient, Flag, Kind, Limits, Outcome, Transfer
+from postingengine import NO_LIMIT, Account, AccountFlag, AsyncClient, Flag, Kind, Limits, Outcome, Transfer
 from tests.support.apps.fee_job import charge
 from tests.support.clusters.running_cluster import Running, running, two_groups
 from tests.support.service.business_days import close_now
@@ -110,7 +110,7 @@ async def test_fee_job_started_without_velocity_exemption_resumes_without_id_con
 
 
 @pytest.mark.long
-async def test_fee_job_without_the_force_role_warns_and_posts_without_velocity_exemption(
+async def test_fee_job_without_the_force_role_posts_only_if_no_limit_would_count_its_fees(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     roles = Roles(1, Policy.ENFORCED, (Grant("clerk", Role.POST),))
@@ -118,6 +118,9 @@ async def test_fee_job_without_the_force_role_warns_and_posts_without_velocity_e
     monkeypatch.setattr(
         "router.post_handlers.denied_transfers", lambda _, words: access.denied_transfers("clerk", words)
     )
-    terms = ("--month", "2026-01", "--ledger", "EUR", "--code", "7", "--amount", "0.30", "--to", id_text(bank.income))
-    assert "you do not have the role force" in await bank.cluster.command("job", "run", "fees", *terms)
-    assert await bank.spent() == [(30, 0)] * 2
+    for customer in bank.customers:
+        _, error = await charge(bank.cluster, bank.income, "--amount", "2.50")
+        assert "grant the role force" in error and await bank.balances() == [BALANCE] * 2
+        update = (await bank.client.account(customer)).changed(debit_limits=Limits(NO_LIMIT, NO_LIMIT, NO_LIMIT))
+        assert (await bank.client.update_account(update)).posted
+    assert await bank.charge_fees() == (2, 0, 0, 0)

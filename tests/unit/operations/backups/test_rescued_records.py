@@ -29,7 +29,7 @@ from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
 from operations.backups.new_cluster import TIMES_APART_WARNING, restore_cluster
 from operations.common.cluster_file import ClusterShape
-from operations.common.values import id_text
+from operations.common.values import format_timestamp, id_text
 from tests.support.core.run_requests import Run, build_request, encode_run_record
 from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
 from tests.support.storage.histories import ROOMY, change_record, number_id, record_of
@@ -226,12 +226,18 @@ def test_recovery_of_a_complete_backup_keeps_the_records_of_a_group_that_is_ahea
 
 
 @pytest.mark.parametrize("is_ahead", [False, True])
-def test_restore_to_a_time_warns_if_a_group_is_ahead(tmp_path, is_ahead):
+def test_restore_to_a_time_needs_an_override_if_a_group_is_ahead(tmp_path, is_ahead):
     with ExitStack() as stack:
         payments = Payments(tmp_path / "primary", stack)
         if is_ahead:
             pay_a_year_ahead(payments)
         manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
+    if is_ahead:
+        at = format_timestamp(manifest.last_ns)
+        arguments = "restore", tmp_path / "archive", "--to", tmp_path / "refused", "--at", at
+        assert "pass --times-apart" in str(CliRunner().invoke(posting_engine, [*map(str, arguments)]).exception)
+        assert not (tmp_path / "refused").exists()
+        run(*arguments, "--times-apart")
     messages, shape = [], ClusterShape(0, 1, 1, None)
     restore_cluster(tmp_path / "archive", tmp_path / "restored", manifest.last_ns, shape, messages.append, plain=False)
     assert (TIMES_APART_WARNING in messages) == is_ahead
