@@ -11,6 +11,7 @@ import pytest
 
 from cli.main import posting_engine
 from engine.config import parse_config
+from tests.support.manual.placeholders import fill_in
 from tests.support.paths import ROOT
 
 OPERATING: Final = ROOT / "docs" / "operating"
@@ -87,5 +88,5 @@ def test_the_store_limit_of_the_sizing_example_is_valid_and_large_enough() -> No
     )
     example = (ROOT / "docs/reference/measurements.md").read_text()
     (needed_gb,) = re.findall(r"\| Store limit, if you set one \|.+\| (\d+) GB \|", example)
-    config = parse_config((cluster + limits).encode(), folder=Path("/base"))
+    config = parse_config(fill_in(cluster + limits).encode(), folder=Path("/base"))
     assert config.limits.store_map_bytes_max >= int(needed_gb) * 10**9

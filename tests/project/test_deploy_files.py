@@ -28,6 +28,7 @@ from engine.rpc.groups.group_client import create_group_client
 from engine.rpc.security.certificates import Security, node_name, router_name
 from engine.rpc.security.start_checks import find_start_problems
 from router.tokens import TokenVerifier
+from tests.support.manual.placeholders import fill_in
 from tests.support.paths import ROOT
 
 DEPLOY: Final = ROOT / "deploy"
@@ -42,11 +43,6 @@ ARCHIVE_GOES_ON: Final = frozenset({ExitCode.DISK_FULL, ExitCode.FOLDER_IN_USE})
 def resources(kind: str | None = None) -> Iterator[dict[str, Any]]:
     for path in MANIFESTS:
         yield from (one for one in yaml.safe_load_all(path.read_text()) if kind in (None, one["kind"]))
-
-
-def fill_in(text: str) -> str:
-    """Replace the placeholders of a shipped file, as its operator must."""
-    return text.replace("YOUR_CLUSTER_ID", "d" * 32).replace("YOUR_HASH_SEED", "7")
 
 
 def cluster() -> ClusterConfig:
