@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 
 import grpc
 
@@ -171,6 +171,14 @@ STREAM_OPTIONS: Final = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_byt
 """Further options of a channel for event streams. By default, gRPC buffers megabytes per unread stream."""
 
 
+@runtime_checkable
+class ChannelOpener(Protocol):
+    """Credentials that open their channels themselves (`engine.rpc.security.tls_tunnel`)."""
+
+    def open_channel(self, address: str, options: tuple[tuple[str, int], ...]) -> grpc.aio.Channel:
+        """Open a channel to host:port, without connecting."""
+
+
 def open_channel(
     address: str,
     credentials: grpc.ChannelCredentials | None = None,
@@ -189,6 +197,8 @@ def open_stream_channel(address: str, credentials: grpc.ChannelCredentials | Non
 def _open_async_channel(
     address: str, credentials: grpc.ChannelCredentials | None, options: tuple[tuple[str, int], ...]
 ) -> grpc.aio.Channel:
+    if isinstance(credentials, ChannelOpener):
+        return credentials.open_channel(address, options)
     if credentials is None:
         return grpc.aio.insecure_channel(address, options=options)
     return grpc.aio.secure_channel(address, credentials, options=options)

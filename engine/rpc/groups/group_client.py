@@ -286,8 +286,8 @@ GROUP_UNRESPONSIVE_S: Final = 0.4
 
 The value must exceed `SHARED_BATCH_WAIT_S`.
 """
-_NOT_SENT: Final = re.compile("failed to connect to all addresses.*Connection refused", re.DOTALL)
-"""Matches gRPC's error for a call that was never sent because the connection was refused."""
+_NOT_SENT: Final = re.compile("failed to connect to all addresses.*(Connection refused|unix(-abstract)?:)", re.DOTALL)
+"""Matches gRPC's error for a call that was never sent because the connection was refused, or its tunnel failed."""
 ATTEMPT_S_MIN: Final = 0.01
 """No new attempt starts with less time left than this, because the attempt would only make the outcome unknown."""
 RETRY_ELSEWHERE_REASONS: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
@@ -946,6 +946,7 @@ def create_group_client(
         connection_pool = ReplicaConnectionPool(handshake, {}, security.client_context)
         client = factory(section.group, addresses, connection_pool, security.channel_credentials)
         security.on_renewal.append(client.reconnect)
+        security.on_renewal.append(lambda _: connection_pool.drop_revoked(security.is_revoked))
     client.cluster_id = config.cluster_id
     for replica in section.replicas:
         client.set_replica_addresses(
