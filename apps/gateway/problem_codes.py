@@ -21,6 +21,7 @@ PROBLEM_CODES: Final = {
     "AMOUNT_INEXACT": ProblemCode(400, "An amount has more decimal places than its ledger."),
     "LEDGER_UNKNOWN": ProblemCode(400, "No ledger has this code."),
     "TOKEN_MISSING": ProblemCode(401, "The request has no bearer token."),
+    "TOKEN_INVALID": ProblemCode(401, "The token is not accepted, for the reason that `detail` gives."),
     "ROLE_MISSING": ProblemCode(403, "The caller does not have the role that `detail` names."),
     "ORIGIN_FOREIGN": ProblemCode(403, "The request came from a page of another site."),
     "PATH_UNKNOWN": ProblemCode(404, "The API has no such path."),
