@@ -16,9 +16,11 @@ import pytest
 from engine.exit_codes import ExitCode
 from postingengine import AsyncClient, Outcome, token_credentials
 from tests.chaos.mixed_cluster import MixedCluster
+from tests.support.clusters.running_cluster import until
+from tests.support.paths import ROOT
 from tests.support.ports import free_address, free_port
 from tests.support.processes import forked_servers
-from tests.support.processes.cluster import STOP_S_MAX, run
+from tests.support.processes.cluster import STOP_S_MAX, run, started
 from tests.support.processes.load import Load
 from tests.support.security.secure_cluster import TOKEN_ISSUER
 from tests.support.security.tokens import token, write_keys
@@ -111,3 +113,33 @@ async def test_secure_cluster_upgrades_after_naming_its_issuer_and_keeps_its_pol
     )
     assert "keeps the policy `off`" in output and "set `token_audience`" in output
     assert json.loads(await run_new(old_cluster, "roles", "list", "--json"))["policy"] == "off"
+
+
+async def test_open_cluster_under_a_running_up_upgrades_with_a_line_that_both_releases_know(
+    old_cluster: MixedCluster, tmp_path: Path
+) -> None:
+    old_cluster.config["routers"][1]["metrics"] = f"{LOOPBACK_BY_NAME}:{free_port()}"
+    edit_file(old_cluster)
+    installed, ready_file = tmp_path / "installed", tmp_path / "ready.json"
+    installed.symlink_to(CHECKOUT)
+    environment = {"PYTHONPATH": os.pathsep.join(map(str, (installed, installed / "client"))), "PYTHONSAFEPATH": "1"}
+    up = started(["up", "--folder", str(tmp_path), "--ready-file", str(ready_file)], tmp_path / "up.txt", environment)
+    try:
+        await until(lambda: ready_file.exists() or up.poll() is not None, "the old cluster serves", STOP_S_MAX)
+        async with AsyncClient(old_cluster.router) as client:
+            load = Load(client)
+            await load.begin()
+            installed.unlink()
+            installed.symlink_to(ROOT)
+            refusal = await run_new(old_cluster, "upgrade", "--check", exit_code=ExitCode.REFUSED)
+            assert "`security: {plain: preferred}`" in refusal
+            assert (await asyncio.to_thread(run, "certs", "--folder", str(tmp_path))).returncode == 0
+            edit_file(old_cluster, security={"plain": "preferred"})
+            assert "All processes run version" in await run_new(old_cluster, "upgrade")
+            await load.go_on()
+            await load.end()
+            assert {result.outcome for result in load.results} == {Outcome.POSTED}
+            assert (await client.balance(load.credit)).posted == len(load.results)
+    finally:
+        up.terminate()
+        up.wait(STOP_S_MAX)

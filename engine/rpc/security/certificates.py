@@ -23,6 +23,7 @@ from engine.config import ClusterConfig, PlainTextMode, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
+from engine.rpc.security.tls_tunnel import TlsTunnels
 from postingengine.certificates import REVOKED, context_of, read_key, read_pem, tried, why
 
 LOG: Final = logging.getLogger(__name__)
@@ -73,6 +74,8 @@ class LoadedCredentials(NamedTuple):
     optional_cert_context: ssl.SSLContext
     """Server context in which the client certificate is optional, because the caller may present a token instead."""
     client_context: ssl.SSLContext
+    tunnel_context: ssl.SSLContext
+    """Client context that offers HTTP/2, for `TlsTunnels`."""
     expires_s: int
     """Expiry of the certificate, in seconds since 1970."""
     revoked: frozenset[int]
@@ -100,7 +103,7 @@ class Security:
         self._crl_path, self._is_crl_required = revoked or folder / REVOKED_FILE, revoked is not None
         self._loaded_file_versions = self._stat_files()
         self._last_revoked_serials = frozenset[int]()
-        """The serial numbers in the revocation list when it was last read."""
+        """Every serial number that this process has read in a revocation list. A revocation is permanent."""
         try:
             self._credentials = self._load_credentials()
         except ValueError as error:
@@ -114,6 +117,7 @@ class Security:
         self.client_context = (
             None if self._speaks_plain else _ReloadingSslContext(lambda: self._credentials.client_context)
         )
+        self.tunnels = TlsTunnels(_ReloadingSslContext(lambda: self._credentials.tunnel_context))
         self.server_credentials = self._server_credentials(True)
         self.reload_callbacks: list[Callable[[], None]] = []
         """Callbacks that reload other security files whenever the certificate files are checked for changes.
@@ -135,7 +139,10 @@ class Security:
     @property
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
         """The credentials for outgoing gRPC channels, or None to connect in plain text."""
-        return None if self._speaks_plain else self._credentials.channel
+        return None if self._speaks_plain else self._choose_channel_credentials()
+
+    def _choose_channel_credentials(self) -> grpc.ChannelCredentials:
+        return self.tunnels if self.revoked else self._credentials.channel
 
     @property
     def expires_s(self) -> int:
@@ -178,21 +185,15 @@ class Security:
         file_versions = self._stat_files()
         if file_versions == self._loaded_file_versions:
             return
-        self._loaded_file_versions, previously_revoked = file_versions, self.revoked
+        self._loaded_file_versions = file_versions
         try:
             self._credentials = self._load_credentials()
         except (OSError, ValueError) as error:
             LOG.warning("the changed certificate is not used: %s; the previous certificate stays in use", error)
             return
-        if reinstated_count := len(previously_revoked - self.revoked):
-            LOG.warning(
-                "the revocation list %s no longer lists %d certificates, so they are accepted again",
-                self._crl_path,
-                reinstated_count,
-            )
         LOG.info("new connections use the changed certificate")
         for renew in self.on_renewal if not self._speaks_plain else ():
-            renew(self._credentials.channel)
+            renew(self._choose_channel_credentials())
 
     def _server_credentials(self, wants_certificate: bool) -> grpc.ServerCredentials:
         current_config = self._credentials.server
@@ -232,14 +233,13 @@ class Security:
                 f"{cert} is the wrong certificate for this process: it names "
                 f"{', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}"
             )
-        revoked_serials = frozenset[int]()
+        revoked_serials = self._last_revoked_serials
         if self._is_crl_required or exists(self._crl_path):
             try:
-                revoked_serials = read_revoked(self._crl_path, authority)
+                revoked_serials |= read_revoked(self._crl_path, authority)
             except OutdatedCrlError as error:
                 if self._is_crl_required:
                     raise
-                revoked_serials = self._last_revoked_serials  # Keep the serial numbers that were last read.
                 LOG.warning(
                     "%s, because it predates the current CA; the certificates that it lists are no longer trusted, "
                     "so remove the revocation list",
@@ -253,7 +253,9 @@ class Security:
         server_context.sslobject_class = optional_cert_context.sslobject_class = type(
             "_AcceptedNow", (_ServerSslObject,), {"revoked": revoked_serials}
         )
-        client_context.sslobject_class = type(
+        tunnel_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
+        tunnel_context.set_alpn_protocols(["h2"])
+        client_context.sslobject_class = tunnel_context.sslobject_class = type(
             "_DialledNow", (_RevocationCheckingSslObject,), {"revoked": revoked_serials}
         )
         return LoadedCredentials(
@@ -262,6 +264,7 @@ class Security:
             server_context,
             optional_cert_context,
             client_context,
+            tunnel_context,
             int(ssl.cert_time_to_seconds(certificate["notAfter"])),
             revoked_serials,
         )
@@ -278,6 +281,7 @@ def watch_certificates(security: Security | None) -> Iterator[None]:
         yield
     finally:
         watcher.cancel()
+        security.tunnels.close()
 
 
 def load_security(config: ClusterConfig, name: str) -> Security | None:
@@ -364,8 +368,8 @@ class _ServerSslObject(_RevocationCheckingSslObject):
 
 # Reading a certificate revocation list (CRL) into a set of serial numbers.
 #
-# Python's gRPC does not check CRLs. The engine therefore checks at each gRPC call, and at each handshake on other
-# ports.
+# Python's gRPC does not check CRLs. The engine therefore checks at each incoming gRPC call, and at the handshake of
+# every other connection.
 
 _PEM: Final = b"-----BEGIN"
 

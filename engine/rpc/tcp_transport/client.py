@@ -180,7 +180,7 @@ class ReplicaConnectionPool:
         """Close each connection whose replica has presented a certificate that is now revoked."""
         for key, connection in list(self._links.items()):
             if connection.transport is not None and is_revoked(connection.transport.get_extra_info("peercert") or {}):
-                self.unregister(key, connection)
+                del self._links[key]
                 connection.abort()
 
     def register(self, key: ConnectionKey, link: "_ReplicaConnection") -> None:

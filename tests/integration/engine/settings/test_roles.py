@@ -29,6 +29,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import channel_to, running_node, write_cluster
+from tests.support.manual.runbook import advised
 from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 WAIT_S = 20.0
@@ -108,7 +109,7 @@ async def test_role_change_reaches_every_group_and_records_its_author(config: Cl
         await command("grant", "client/shop", "read", "post", "--ledger", "USD")
         await command("policy", "trial")
         await command("revoke", "client/shop", "read", "post", "--ledger", "2")
-        told = json.loads(await command("list", "--json"))
+        told = json.loads(await command(*advised("RolesNotEnforced")[1:], "--json"))
         assert (told["policy"], told["roles"]) == ("trial", {"client/operator": "admin, audit"})
         assert [(one["of"], one["from"], one["to"]) for one in told["history"]] == [
             ("policy", None, "off"),

@@ -208,6 +208,17 @@ def test_revocation_list_of_the_previous_ca_is_ignored_with_a_warning(
     assert "remove the revocation list" in caplog.text
 
 
+def test_revocation_outlasts_a_deleted_or_older_list(config: ClusterConfig) -> None:
+    path = revoke(folder_of(config), config.cluster_id, [client_name("shop")])
+    older_list = path.read_bytes()
+    revoke(folder_of(config), config.cluster_id, [client_name("other")])
+    security = load_security(config, node_name(0, "a"))
+    for damage in (path.unlink, lambda: path.write_bytes(older_list)):
+        damage()
+        security.reload_if_changed()
+        assert len(security.revoked) == 2
+
+
 def test_revocation_list_from_a_foreign_ca_is_rejected(config: ClusterConfig, tmp_path: Path) -> None:
     other = secured(two_groups(tmp_path / "other"), tmp_path / "other")
     listed = revoke(folder_of(other), other.cluster_id, [client_name("shop")])
@@ -236,5 +247,4 @@ def test_revoked_certificates_stay_revoked_after_their_ca_is_removed(
     os.utime(folder_of(config) / AUTHORITY_FILE)
     security.reload_if_changed()
     assert "are no longer trusted" in caplog.text
-    assert "accepted again" not in caplog.text
     assert security.revoked == named
