@@ -6,18 +6,22 @@ import sys
 from pathlib import Path
 
 import grpc
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from engine.config import RouterConfig, SecurityConfig
-from engine.rpc.security.certificates import load_security, node_name, router_name
+from engine.config import OPERATOR, RouterConfig, SecurityConfig, load_config
+from engine.rpc.security.certificates import client_name, load_security, node_name, router_name
 from engine.rpc.sockets import open_channel
 from operations.local_cluster.certificates import revoke
+from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.support.clusters.running_cluster import routing, until
 from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
 from tests.support.ports import free_address
-from tests.support.security.secure_cluster import secured, shop
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import Load
+from tests.support.security.secure_cluster import secured, shop, shown_by
 
 
 @pytest.mark.parametrize("has_link", [False, True])
@@ -59,3 +63,31 @@ async def test_tunnel_does_not_lend_its_certificate_to_another_process(tmp_path:
             process = await asyncio.create_subprocess_exec(sys.executable, "-S", "-c", program)
             assert await process.wait() == 0
         security.tunnels.close()
+
+
+@pytest.mark.long
+async def test_real_processes_serve_and_fail_over_through_tunnels(tmp_path: Path) -> None:
+    processes = Cluster(tmp_path)
+    for replica in processes.config["groups"][0]["replicas"]:
+        del replica["link"], replica["callers"]
+    processes.path.write_bytes(msgspec.yaml.encode(processes.config | {"security": {}}))
+    for option in ("--client=shop", "--revoke=client/shop"):
+        assert run("certs", "--folder", str(tmp_path), option).returncode == 0
+    ca, cert, key = shown_by(load_config(processes.path), client_name(OPERATOR))
+    try:
+        processes.start(*processes.nodes, *processes.routers)
+        async with AsyncClient(processes.router, ca=ca, cert=cert, key=key) as client:
+            load = Load(client)
+            await load.begin()
+            for name in processes.nodes:
+                await load.go_on()
+                processes.kill(name)
+                await load.go_on()
+                processes.start(name)
+                await asyncio.to_thread(processes.until_serving, name)
+            await load.end()
+            assert (await client.balance(load.credit)).posted == len(load.results)
+        assert processes.stop("router", *processes.nodes) == [0] * 4
+        assert "Traceback" not in processes.outputs()
+    finally:
+        processes.close()
