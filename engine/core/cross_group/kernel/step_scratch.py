@@ -114,9 +114,8 @@ def check_legs(
         read_coordinator(steps.steps, step_index),
         work.counts[RULES_VERSION] >= IN_DOUBT_RULES,
     )
-    work.counts[UNDO_COUNT] = ZERO
-    refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
-    step, unpaid_low, unpaid_high = read_step_kind(steps.steps, step_index), ZERO, ZERO
+    work.counts[UNDO_COUNT] = unpaid_low = unpaid_high = ZERO
+    refusal, failed_leg, listed_end, step = ACCEPTED, np.int64(0), first_record, read_step_kind(steps.steps, step_index)
     is_exact = lacks_amounts = False
     for leg in range(leg_count):
         record_index = first_record + leg
@@ -168,10 +167,7 @@ def check_legs(
         listed_end -= 1
         remove_from_id_table(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
-    attempt = read_step_attempt(steps.steps, step_index)
-    if step == STEP_RESERVE and work.counts[RULES_VERSION] >= FAR_TIME_RULES:
-        attempt &= TENTATIVE_BIT
-    if work.counts[RULES_VERSION] >= WITHDRAWAL_RULES and _doubts_plan(step, attempt, refusal):
+    if _doubts_plan(work.counts[RULES_VERSION], step, read_step_attempt(steps.steps, step_index), refusal):
         refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
     return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
 
@@ -192,8 +188,12 @@ def _check_fixed_leg(
 
 
 @helper
-def _doubts_plan(step: U64, attempt: U64, refusal: U64) -> bool:
+def _doubts_plan(rules: U64, step: U64, attempt: U64, refusal: U64) -> bool:
     """Return whether a chain's refusal must not be stored, because its plan is or may be out of date."""
+    if rules < WITHDRAWAL_RULES:
+        return False
+    if step == STEP_RESERVE and rules >= FAR_TIME_RULES:
+        attempt &= TENTATIVE_BIT
     if refusal == OUTCOME_CHAIN_ABORTED:  # A driver of an earlier release names no attempt, and cannot withdraw one.
         return bool(step != STEP_DECIDE or attempt != ZERO)
     depends_on_amounts = OUTCOME_DEBIT_ACCOUNT_OVERFLOW <= refusal <= OUTCOME_CREDIT_MONTH_MAX_EXCEEDED
