@@ -14,7 +14,7 @@ from engine.core.cross_group.step_fields import (
     read_row_range,
     read_step,
 )
-from engine.core.cross_group.step_record import Sides, StepRecord, step_words
+from engine.core.cross_group.step_record import Sides, StepRecord, view_step_arrays
 from engine.core.formats.records import Words
 
 
@@ -59,5 +59,4 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64
 
 def scan_steps(record: StepRecord) -> StepScan:
     """Summarize two-phase commit steps whose row ranges are valid."""
-    rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    return StepScan._make(_scan_steps(step_words(record.steps), rows, sides))
+    return StepScan._make(_scan_steps(*view_step_arrays(record)))

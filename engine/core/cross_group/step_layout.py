@@ -1,4 +1,4 @@
-"""Compiled checks that the steps and amounts of a payload fit its rows (`engine.core.cross_group.step_record`)."""
+"""Compiled checks that the sections of encoded steps (`step_record`) and responses (`step_responses`) fit together."""
 
 import numpy as np
 import numpy.typing as npt
@@ -30,3 +30,16 @@ def are_ascending_rows(rows: npt.NDArray[np.uint32], row_count: int) -> bool:
     for index in range(len(rows)):
         are_valid &= rows[index] < row_count and (index == 0 or rows[index - 1] < rows[index])
     return are_valid
+
+
+@entry((_U32_COLUMN, _U16_COLUMN, _U32_COLUMN))
+def sum_section_sizes(
+    amounts: npt.NDArray[np.uint32], reservations: npt.NDArray[np.uint16], transaction_bytes: npt.NDArray[np.uint32]
+) -> tuple[int, int, int]:
+    """Return the sizes of the three sections that some responses declare."""
+    amount_count = reservation_count = size_bytes = 0
+    for index in range(len(amounts)):
+        amount_count += amounts[index]
+        reservation_count += reservations[index]
+        size_bytes += transaction_bytes[index]
+    return amount_count, reservation_count, size_bytes

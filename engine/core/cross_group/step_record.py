@@ -196,8 +196,7 @@ def _encode_runs(record: StepRecord) -> bytes:
     """
     count = len(record.steps)
     runs, digests = np.empty((count, RUN_WORDS), np.uint64), np.empty((count, 2), np.uint64)
-    rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    run_count = encode_step_runs(step_words(record.steps), rows, sides, runs, digests)
+    run_count = encode_step_runs(*view_step_arrays(record), runs, digests)
     if run_count < 0:
         return b""
     if not record.stores_digests:
@@ -219,6 +218,11 @@ def measured_step_mask(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
 def step_words(steps: npt.NDArray[np.void]) -> Words:
     """Return a view of `s` two-phase commit steps (dtype `STEP`) as eight 64-bit words each, shape (s, 8)."""
     return np.frombuffer(np.ascontiguousarray(steps), _STEP_WORDS)
+
+
+def view_step_arrays(record: StepRecord) -> tuple[Words, Words, Sides]:
+    """Return the steps, rows and sides of a record in the form that compiled functions take."""
+    return step_words(record.steps), np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
 
 
 def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) -> StepRecord:

@@ -30,6 +30,7 @@ from engine.core.cross_group.states import (
     State,
     TransactionState,
 )
+from engine.core.cross_group.step_layout import sum_section_sizes
 from engine.core.cross_group.step_record import STEP_AMOUNT, join_tables
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import Outcome
@@ -158,26 +159,13 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
         np.frombuffer(data, STEP_RESERVATION, reservations, reservations_offset),
         bytes(data[transactions_offset:]),
     )
-    if not _counts_match(responses):
+    sizes = sum_section_sizes(*[responses.entries[field] for field in _COUNT_FIELDS])
+    if sizes != (amounts, reservations, len(responses.transactions)):
         raise StepResponsesDecodeError(
             "the responses to two-phase commit commands are malformed: the counts in their header do not match their "
             "contents"
         )
     return responses
-
-
-def _counts_match(responses: StepResponses) -> bool:
-    """Return whether the amount, reservation and transaction sections have the sizes that the responses declare."""
-    entries, section_sizes = (
-        responses.entries,
-        (len(responses.amounts), len(responses.reservations), len(responses.transactions)),
-    )
-    if len(entries) == 1:  # This shortcut for a single transfer takes a third of the time.
-        *_, reservations, _, _, _, amounts, chain_bytes = entries[0].item()
-        return (amounts, reservations, chain_bytes) == section_sizes
-    if not any(section_sizes):
-        return not any(np.count_nonzero(entries[field]) for field in _COUNT_FIELDS)
-    return tuple(int(entries[field].sum(dtype=np.int64)) for field in _COUNT_FIELDS) == section_sizes
 
 
 def blank_step_responses(count: int) -> StepResponses:

@@ -177,7 +177,8 @@ def may_have_text(reference: bytes) -> bool:
 def find_text_keys(rows: Words) -> dict[int, bytes]:
     """Return the references that may be the key of a text, by ascending index in `rows`, shape (n, 16)."""
     data = rows[:, REFERENCE : REFERENCE + 2].tobytes()
-    indexes = compress(range(len(rows)), data[_VERSION_BYTE::ID_BYTES].translate(_HAS_VERSION_8))
+    has_version = data[_VERSION_BYTE::ID_BYTES].translate(_HAS_VERSION_8)
+    indexes = compress(range(len(has_version.rstrip(b"\0"))), has_version)
     return {index: key for index in indexes if may_have_text(key := data[index * ID_BYTES : (index + 1) * ID_BYTES])}
 
 
@@ -186,17 +187,7 @@ def list_text_keys(rows: Words) -> list[bytes]:
 
     `rows` has shape (n, 16).
     """
-    if len(rows) == 1:
-        reference = rows.tobytes()[8 * REFERENCE :][:ID_BYTES]
-        return [reference] if may_have_text(reference) else []
-    references = rows[:, REFERENCE : REFERENCE + 2]
-    is_text_key = may_have_texts(references)
-    if not is_text_key.any():
-        return []
-    packed_keys = np.ascontiguousarray(references[is_text_key]).tobytes()
-    return list(
-        dict.fromkeys(packed_keys[offset : offset + ID_BYTES] for offset in range(0, len(packed_keys), ID_BYTES))
-    )
+    return list(dict.fromkeys(find_text_keys(rows).values()))
 
 
 def extract_reference(value: bytes) -> bytes:

@@ -40,7 +40,6 @@ from engine.storage.reading.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
 """Callback that records a batch's results and faults in the metrics."""
-"""Keeps a transfer that the route rule redirects out of the log. Its result replaces this fault."""
 
 
 class PostRequest(msgspec.Struct, frozen=True):
@@ -53,16 +52,17 @@ class PostRequest(msgspec.Struct, frozen=True):
     sender: RequestMetadata
 
 
-def read_post_request(replica: Replica, data: bytes, context: Context, priority: Priority | None) -> PostRequest:
-    """Parse a serialized `PostTransfersRequest`, and check its routing and the caller's roles. Raises `CallFailed`."""
-    sender = parse_request_metadata(context)
-    check_router(sender, replica)
+def read_post_request(data: bytes, context: Context, sender: RequestMetadata, caller: Caller) -> PostRequest:
+    """Parse a serialized `PostTransfersRequest`, and check its caller's roles. Raises `CallFailed`.
+
+    `sender` and `caller` come from `check_sender`.
+    """
     batch = read_batch(data)
     refuse_commands(batch.words)
     faults = batch.faults
     if denials := denied_transfers(context, batch.words):
         faults = sorted((index_faults_by_item(denials) | index_faults_by_item(faults)).values(), key=fault_item_index)
-    caller = build_caller(replica, context, sender, batch.attempt, priority, is_shared=batch.is_shared)
+    caller = msgspec.structs.replace(caller, attempt=batch.attempt, is_shared=batch.is_shared)
     if batch.is_shared and 1 < len(batch.words) <= ROW_CALLERS_MAX:
         row_callers = dict(context.invocation_metadata() or ()).get(ROW_CALLERS_KEY)
         if isinstance(row_callers, str) and len(identities := row_callers.split()) == len(batch.words):
@@ -70,30 +70,23 @@ def read_post_request(replica: Replica, data: bytes, context: Context, priority:
     return PostRequest(batch, faults, caller, sender)
 
 
-def build_caller(
-    replica: Replica,
-    context: Context,
-    sender: RequestMetadata,
-    attempt: int,
-    priority: Priority | None = None,
-    *,
-    is_shared: bool = False,
-) -> Caller:
-    """Describe the caller of a batch whose `sender` has passed `check_router`. Raises `CallFailed`."""
+def check_sender(replica: Replica, context: Context, priority: Priority | None) -> tuple[RequestMetadata, Caller]:
+    """Check the routing of a call, and return its metadata and the caller of a first attempt. Raises `CallFailed`."""
+    sender = parse_request_metadata(context)
+    check_router(sender, replica)
     router_metadata = () if sender.epoch is None else context.invocation_metadata() or ()
     is_merged = MERGED_CALLS in router_metadata
     caller = Caller(
         sender.identity or peer_address(context),
-        attempt,
+        1,
         Priority.LIVE if is_merged and BULK_CALLS not in router_metadata else priority,
-        is_shared,
-        sender.epoch,
+        epoch=sender.epoch,
         is_merged=is_merged,
         resends_waiting=is_merged or sender.resends_waiting,
         is_tentative=TENTATIVE_POST in router_metadata,
         has_unclaimed_ids=must_check_ids(sender, replica),
     )
-    return bind_to_placement(caller, replica)
+    return sender, bind_to_placement(caller, replica)
 
 
 async def serve_post(replica: Replica, request: PostRequest, deadline_s: float, count: CountResults | None) -> bytes:

@@ -49,6 +49,7 @@ from engine.service.api.implied_limits import post_with_implied_limits
 from engine.service.api.ledgers import find_inactive_ledger_faults
 from engine.service.api.post_requests import (
     CountResults,
+    check_sender,
     fault_item_index,
     read_post_request,
     serve_post,
@@ -312,7 +313,7 @@ class PostingServicer:
     async def _post_batch(
         self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
-        request = read_post_request(self._replica, data, context, priority)
+        request = read_post_request(data, context, *check_sender(self._replica, context, priority))
         turns, sender = self._replica.batcher.turns, name_sender(request.sender, context)
         arrived_s = turns.begin_post(sender)
         try:

@@ -19,7 +19,7 @@ from engine.service.reading.accounts import (
 )
 from engine.service.reading.atomic_reads import CURRENT_STATE, find_undecided_by_read
 from engine.service.reading.batches import get_snapshot_ns, parse_batches, run_shared_job
-from engine.service.reading.plain_balances import PlainBalanceReader
+from engine.service.reading.plain_balances import PlainBalanceReader, PlainBalances
 from engine.service.reading.snapshot_reads import accounts_at, read_latest_snapshot
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
@@ -69,7 +69,7 @@ class AccountBatchReader:
         consistency = CURRENT_STATE if has_waited else requests[0].consistency
         is_stale = consistency.HasField("stale")
 
-        def copy() -> "list[bytes] | tuple[dict[int, OpenReferences], AccountSnapshot]":
+        def copy() -> "PlainBalances | tuple[dict[int, OpenReferences], AccountSnapshot]":
             if not (with_texts or is_stale) and (plain_results := self._plain.read(ids)) is not None:
                 return plain_results
             rows = locate_accounts(replica, ids, bucket_items)
@@ -77,9 +77,10 @@ class AccountBatchReader:
             return undecided, copy_accounts(replica, rows, is_stale=is_stale, with_texts=with_texts)
 
         copied = await run_shared_job(replica, [read for read, _ in batch], consistency, copy)
-        if isinstance(copied, list):
+        if isinstance(copied, PlainBalances):
             for index, (read, _) in enumerate(batch):
-                read.finish(b"".join(copied[bounds[index] : bounds[index + 1]]))
+                read.is_complete = not copied.has_bucket
+                read.finish(b"".join(copied.results[bounds[index] : bounds[index + 1]]))
             return
         undecided, snapshot = copied
         results = encode_accounts(snapshot, 0, item_numbers)

@@ -1,13 +1,13 @@
 """Encodes balances straight from the account table, because arrays cost a read of one account more than its work."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from engine.core.accounts import velocity_limits
 from engine.core.accounts.controls import CONTROLLED_FLAG
 from engine.core.compiler.direct_calls import skip_type_checks
-from engine.core.formats.records import FLAGS_WORD
+from engine.core.formats.records import FLAGS_WORD, AccountFlag
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.tables import find_local_accounts
 from engine.rpc.messages.message_codec import ID_BYTES
@@ -19,7 +19,15 @@ from postingengine.v1.account_pb2 import AccountAnswer
 
 _DETAIL_FLAGS: Final = int(CONTROLLED_FLAG | sum(velocity_limits.VELOCITY_FLAGS)) << 16
 """The bits of `FLAGS_WORD` that mark an account with state in other tables."""
+_BUCKET_FLAG: Final = int(AccountFlag.BUCKET) << 16
 _find_local_accounts: Final = skip_type_checks(find_local_accounts)
+
+
+class PlainBalances(NamedTuple):
+    """The serialized result for each account, and whether any of them shows only a part of a split account."""
+
+    results: list[bytes]
+    has_bucket: bool
 
 
 class PlainBalanceReader:
@@ -33,7 +41,7 @@ class PlainBalanceReader:
         )
         self._log_index, self._apart_groups, self._read_at = -1, frozenset[int](), b""
 
-    def read(self, ids: list[bytes]) -> list[bytes] | None:
+    def read(self, ids: list[bytes]) -> PlainBalances | None:
         """Return the results of `encode_accounts` for up to `BATCH_IDS_MAX` valid ids, without texts and not stale.
 
         Returns None if an account is missing, has controls or velocity limits, or awaits another group's decision.
@@ -49,9 +57,10 @@ class PlainBalanceReader:
         if self._log_index != machine.applied_index or self._apart_groups is not replica.clock.apart_groups:
             self._log_index, self._apart_groups = machine.applied_index, replica.clock.apart_groups
             self._read_at = AccountAnswer(read_at=replica.read_point()).SerializeToString()
-        results = []
+        results, all_flags = [], 0
         for row in rows.tolist():
             if row < 0 or (words := state.tables.accounts[row].tolist())[FLAGS_WORD] & _DETAIL_FLAGS:
                 return None
             results.append(encode_plain_account(words, self._read_at))
-        return results
+            all_flags |= words[FLAGS_WORD]
+        return PlainBalances(results, has_bucket=bool(all_flags & _BUCKET_FLAG))

@@ -281,7 +281,7 @@ class Applier:
         return await asyncio.wrap_future(future)
 
     def check_at_once(self, check: Callable[[], bool]) -> bool:
-        """Return whether the apply thread is idle and a short `check`, which reads no journal row, is true."""
+        """Return whether the apply thread is idle and a short `check`, which fetches no cold history, is true."""
         self._inline.pack()  # The previous record holds the lock until then.
         if self._queued != self._done or not self._turn_lock.acquire(blocking=False):
             return False

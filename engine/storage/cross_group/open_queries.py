@@ -12,7 +12,7 @@ from engine.storage.cross_group.open_transactions import (
     OpenReferences,
     OpenTransaction,
     OpenTransactionLister,
-    check_still_awaited,
+    check_still_open,
     describe_oldest_open,
     find_overdue_on,
     list_open_transaction_ages,
@@ -57,7 +57,7 @@ class OpenTransactionQueries:
 
     def check_still_open(self, references: OpenReferences) -> npt.NDArray[np.bool_]:
         """Return which of the referenced transactions and reservations are still open and must be waited for."""
-        return check_still_awaited(self._ledger_state, references)
+        return check_still_open(self._ledger_state, references, skips_suspended=True)
 
     def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
         """Return the details of up to `count` referenced transactions that are still open, oldest first."""

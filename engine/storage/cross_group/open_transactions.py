@@ -375,29 +375,38 @@ def _list_overdue(
         node += 1
 
 
-def check_still_open(ledger_state: LedgerState, references: OpenReferences) -> npt.NDArray[np.bool_]:
-    """Return which of the `references`, shape (n, 4), still point to an open transaction or reservation."""
-    transactions, reservations = ledger_state.tables.transactions, ledger_state.tables.reservations
-    is_reservation = references[:, 0] < 0
-    rows = np.where(is_reservation, -1 - references[:, 0], references[:, 0])
-    transaction_words, reservation_words = (
-        transactions[rows % len(transactions)][:, [OPEN, PREPARED_POSITION]],
-        reservations[rows % len(reservations)][:, [OPEN, POSITION]],
-    )
-    current_words = np.where(is_reservation[:, None], reservation_words, transaction_words)
-    is_open: npt.NDArray[np.bool_] = (current_words[:, 0] != 0) & (
-        current_words[:, 1].astype(np.int64) == references[:, 1]
-    )
+def check_still_open(
+    ledger_state: LedgerState, references: OpenReferences, *, skips_suspended: bool = False
+) -> npt.NDArray[np.bool_]:
+    """Return which of the `references`, shape (n, 4), still point to an open transaction or reservation.
+
+    With `skips_suspended`, a reservation whose deadline is suspended does not count, because no read waits for it.
+    """
+    tables, is_open = ledger_state.tables, np.empty(len(references), np.bool_)
+    _mark_open(tables.transactions, tables.reservations, np.array(references, order="C"), skips_suspended, is_open)
     return is_open
 
 
-def check_still_awaited(ledger_state: LedgerState, references: OpenReferences) -> npt.NDArray[np.bool_]:
-    """Return which of the `references` are still open, and are not reservations with a suspended deadline."""
-    is_awaited = check_still_open(ledger_state, references)
-    if len(indexes := np.flatnonzero(is_awaited & (references[:, 0] < 0))):
-        deadlines_ns = ledger_state.tables.reservations[-1 - references[indexes, 0], DEADLINE]
-        is_awaited[indexes] = deadlines_ns != SUSPENDED_DEADLINE_NS
-    return is_awaited
+@entry("void(u8[:, ::1], u8[:, ::1], i8[:, ::1], b1, b1[::1])")
+def _mark_open(
+    transactions: Words,
+    reservations: Words,
+    references: OpenReferences,
+    skips_suspended: bool,
+    is_open: npt.NDArray[np.bool_],
+) -> None:
+    for index in range(len(references)):
+        row, position = references[index, 0], np.uint64(references[index, POSITION_COLUMN])
+        if row >= 0:
+            row %= len(transactions)  # An installed snapshot may have a smaller table.
+            is_open[index] = (
+                transactions[row, OPEN] != np.uint64(0) and transactions[row, PREPARED_POSITION] == position
+            )
+        else:
+            row = (-1 - row) % len(reservations)
+            is_skipped = skips_suspended and reservations[row, DEADLINE] == np.uint64(SUSPENDED_DEADLINE_NS)
+            is_current = reservations[row, OPEN] != np.uint64(0) and reservations[row, POSITION] == position
+            is_open[index] = is_current and not is_skipped
 
 
 def describe_oldest_open(

@@ -17,7 +17,7 @@ from engine.core.cross_group.kernel.open_transactions import PLAN
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses
-from engine.core.formats.records import CREDIT, DEBIT, KIND_BYTE, Kind, Words, as_records
+from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, KIND_BYTE, Kind, Words, as_records
 from engine.core.formats.words import LOW_16_MASK
 from engine.core.outcomes import Outcome
 from engine.service.api.lookups import INLINE_ROWS_MAX, run_lookup
@@ -26,6 +26,7 @@ from engine.service.cross_group.writing.prepare_gate import Mask
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from engine.storage.apply.state_machine import StateMachine
+from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN, OpenReferences
 
 _REVERSE: Final = int(Kind.REVERSE)
@@ -39,7 +40,7 @@ def may_have_early_reversal(replica: Replica, steps: StepRecord) -> bool:
     return not (
         len(reversals) <= INLINE_ROWS_MAX
         and _has_applied_own_term(replica)
-        and replica.applier.check_at_once(lambda: not len(_find_open_transactions(replica.machine, reversals)))
+        and replica.applier.check_at_once(partial(_are_originals_applied, replica.machine, reversals))
     )
 
 
@@ -79,9 +80,35 @@ def _find_reversals(record: StepRecord) -> npt.NDArray[np.int64]:
     return np.flatnonzero(is_first_step & (_list_kinds(record.rows) == _REVERSE))
 
 
+def _are_originals_applied(machine: StateMachine, reversals: Words) -> bool:
+    """Return whether a quick check shows that no reversal has an original that is only prepared.
+
+    The accounts alone would not show that, because a fee account nearly always has some open transaction.
+    """
+    try:
+        with limit_fetching({}):
+            references = _find_open_transactions(machine, reversals)
+            if not 0 < len(references) <= INLINE_ROWS_MAX:
+                return not len(references)
+            prepared_rows, _ = _read_prepared_rows(machine, references)
+    except ChunksMissing:
+        return False
+    return set(reversals[:, FOLLOWED].tolist()).isdisjoint(prepared_rows[:, ID].tolist())
+
+
 def _find_open_transactions(machine: StateMachine, transfers: Words) -> OpenReferences:
+    """Return the open transactions on the accounts of some transfers, in journal order."""
     accounts = machine.ledger_state.find_accounts(transfers[:, DEBIT : CREDIT + 2].reshape(-1, 2))
-    return machine.open_queries.find_transactions_on(accounts)
+    references = machine.open_queries.find_transactions_on(accounts)
+    return references.take(references[:, POSITION_COLUMN].argsort(), axis=0)
+
+
+def _read_prepared_rows(machine: StateMachine, references: OpenReferences) -> tuple[Words, npt.NDArray[np.int64]]:
+    """Return the legs of open transactions, and the index in `references` of each leg's transaction."""
+    leg_counts = (machine.ledger_state.tables.transactions[references[:, 0], PLAN] & LOW_16_MASK).astype(np.int64)
+    owners = np.arange(len(references)).repeat(leg_counts)
+    positions = references[owners, POSITION_COLUMN] + np.arange(len(owners)) - owners.searchsorted(owners)
+    return machine.loader.stored_rows_at(positions.astype(np.uint64)).rows, owners
 
 
 def _find_prepared_originals(machine: StateMachine, reversals: Words) -> tuple[Mask, OpenReferences]:
@@ -90,11 +117,8 @@ def _find_prepared_originals(machine: StateMachine, reversals: Words) -> tuple[M
     A reversal that is itself prepared is left out, because its original may be an earlier leg of its own chain.
     """
     references = _find_open_transactions(machine, reversals)
-    references = references[references[:, POSITION_COLUMN].argsort()]
-    leg_counts = (machine.ledger_state.tables.transactions[references[:, 0], PLAN] & LOW_16_MASK).astype(np.int64)
-    owners = np.arange(len(references)).repeat(leg_counts)
-    positions = references[owners, POSITION_COLUMN] + np.arange(len(owners)) - owners.searchsorted(owners)
-    prepared_ids = as_records(machine.loader.stored_rows_at(positions.astype(np.uint64)).rows)["id"]
+    prepared_rows, owners = _read_prepared_rows(machine, references)
+    prepared_ids = as_records(prepared_rows)["id"]
     fields = as_records(reversals)
     is_early = np.isin(fields["followed"], prepared_ids) & ~np.isin(fields["id"], prepared_ids)
     return is_early, references[np.unique(owners[np.isin(prepared_ids, fields["followed"][is_early])])]

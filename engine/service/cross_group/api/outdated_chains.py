@@ -7,11 +7,9 @@ a chain that another group has already prepared under the old plan.
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, FOLLOWED, Words
-from engine.core.kernel.accounts import BUCKET
-from engine.core.ledger_state import LedgerState
+from engine.core.checks.step_routes import NO_SINGLE_GROUP, find_single_groups
+from engine.core.cross_group.step_record import StepRecord, view_step_arrays
+from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED
 from engine.core.settings import ChainRouting
 from engine.service.api.callers import get_chain_routing
 from engine.service.replica import Replica
@@ -28,34 +26,17 @@ def mask_outdated_chains(replica: Replica, record: StepRecord) -> Mask | None:
     steps, rows = record.steps, record.rows
     if len(steps) == len(rows) or get_chain_routing(replica) is not ChainRouting.ON:
         return None
-    is_outdated: Mask = (steps["step"] == Step.RESERVE) & (steps["legs"] > 1)
-    if not is_outdated.any():
+    ledger_state, is_anchor = replica.machine.ledger_state, np.zeros((len(rows), 2), np.bool_)
+    groups = np.empty(len(steps), np.int64)
+    if not find_single_groups(ledger_state.tables, *view_step_arrays(record), is_anchor, groups):
         return None
-    starts, is_dependent = steps["first_row"], _mask_dependents(rows)
-    is_anchor = ~_mask_buckets(replica.machine.ledger_state, rows)
-    is_fixed = is_anchor | is_dependent[:, None]
-    highest_groups = np.maximum.reduceat((record.sides * is_fixed).max(axis=1), starts)
-    local_groups = highest_groups.repeat(steps["rows"])[:, None]
-    is_outdated &= ~np.logical_or.reduceat((is_fixed & (record.sides != local_groups)).any(axis=1), starts)
-    if not is_outdated.any():
-        return None
+    is_outdated: Mask = groups != NO_SINGLE_GROUP
+    starts, is_dependent = steps["first_row"], (rows[:, FOLLOWED] | rows[:, FOLLOWED + 1]) != 0
     # A chain with originals crosses groups on every map, unless they all ran entirely in its anchors' home group.
-    homes = replica.machine.ledger_state.find_homes(rows[:, DEBIT : CREDIT + 2].reshape(-1, 2)).reshape(-1, 2)
-    may_use_originals = np.logical_or.reduceat(is_anchor.any(axis=1), starts) & (steps["decider"] == highest_groups)
-    must_cross = (is_anchor & (homes != local_groups)).any(axis=1)
+    homes = ledger_state.find_homes(rows[:, DEBIT : CREDIT + 2].reshape(-1, 2)).reshape(-1, 2)
+    may_use_originals = np.logical_or.reduceat(is_anchor.any(axis=1), starts) & (steps["decider"] == groups)
+    must_cross = (is_anchor & (homes != groups.repeat(steps["rows"])[:, None])).any(axis=1)
     must_cross |= is_dependent & ~may_use_originals.repeat(steps["rows"])
     must_cross[record.amounts["row"][record.amounts["original_coordinator"] != 0]] = True
     is_outdated &= ~np.logical_or.reduceat(must_cross, starts)
     return is_outdated if is_outdated.any() else None
-
-
-def _mask_dependents(rows: Words) -> Mask:
-    is_dependent: Mask = (rows[:, FOLLOWED] | rows[:, FOLLOWED + 1]) != 0
-    return is_dependent
-
-
-def _mask_buckets(ledger_state: LedgerState, rows: Words) -> Mask:
-    """Return whether this group has a bucket of each transfer's debit account and credit account, shape (n, 2)."""
-    accounts = ledger_state.locate_accounts(rows[:, DEBIT : CREDIT + 2].reshape(-1, 2)).reshape(-1, 2)
-    is_bucket: Mask = (accounts >= 0) & (ledger_state.tables.accounts[accounts, FLAGS_WORD] & BUCKET != 0)
-    return is_bucket

@@ -12,7 +12,7 @@ from engine.core.checks.validation import fault_text
 from engine.core.cross_group.kernel.step_payload import are_single_transfer_steps
 from engine.core.cross_group.plan import PlanFault
 from engine.core.cross_group.step_checks import StepError, find_invalid_step
-from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps, step_words
+from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps, view_step_arrays
 from engine.rpc.faults import CallFailed, Reason, invalid
 
 STEPS_MAX: Final = BATCH_TRANSFERS_MAX
@@ -77,5 +77,4 @@ def validate_steps(record: StepRecord, group: int) -> bool:
         )
     if len(record.steps) != len(record.rows):
         return False
-    rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    return bool(are_single_transfer_steps(step_words(record.steps), rows, sides, np.uint64(group)))
+    return bool(are_single_transfer_steps(*view_step_arrays(record), np.uint64(group)))

@@ -8,20 +8,19 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.checks.step_routes import mark_opening_rows
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.records import DEBIT, ID, Words, as_words
+from engine.core.cross_group.step_record import StepRecord, view_step_arrays
+from engine.core.formats.records import ID, Words, as_words
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import compute_account_slots
-from engine.core.split.buckets import INTERNAL_PREFIX
 from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission
 from engine.service.writing.submission import Submission
 
-_INTERNAL_PREFIX: Final = np.frombuffer(INTERNAL_PREFIX, "<u8")[0]
-_RESERVE, _DECIDE, _ABORT = int(Step.RESERVE), int(Step.DECIDE), int(Step.ABORT)
+_RESERVE: Final = int(Step.RESERVE)
 
 
 def require_own_ids(request: Submission | StepSubmission | RunSubmission, state: LedgerState) -> None:
@@ -54,15 +53,9 @@ def _select_prepared_rows(request: RunRequest) -> Words:
 
 def _select_opening_legs(record: StepRecord, group: int) -> Words:
     """Do the work of `_select_opening_rows` for ordinary steps. Raises `CallFailed` if another group may be first."""
-    steps, starts, sides = record.steps, record.steps["first_row"].astype(np.int64), record.sides
-    is_third_group = (sides != group) & (sides != steps["decider"].repeat(steps["rows"])[:, None])
-    has_third_group = np.logical_or.reduceat(is_third_group[:, 0] | is_third_group[:, 1], starts)
-    # The engine chooses the ids of moves between buckets.
-    kinds = steps["step"] * np.logical_or.reduceat(record.rows[:, DEBIT] != _INTERNAL_PREFIX, starts)
-    is_prepare = kinds == _RESERVE
     # The coordinators of a resolved plan's originals are participants too.
     has_other_originals = bool({*record.amounts["original_coordinator"].tolist()} - {0, group + 1})
-    if (is_prepare & (has_third_group | has_other_originals)).any():
+    is_opening = np.empty(len(record.rows), np.bool_)
+    if not mark_opening_rows(*view_step_arrays(record), group, has_other_originals, is_opening):
         raise CallFailed(IDS_NOT_CLAIMED)
-    is_opening = is_prepare | (kinds == _ABORT) | ((kinds == _DECIDE) & ~has_third_group)
-    return record.rows if is_opening.all() else record.rows.compress(is_opening.repeat(steps["rows"]), axis=0)
+    return record.rows.compress(is_opening, axis=0)
