@@ -61,6 +61,8 @@ GATHER_S_PER_CALL: Final = 0.0003
 gRPC alone needs about this long for a call, so a router with that many calls could hardly respond sooner.
 """
 GATHER_S_MAX: Final = 0.02
+LOAD_WAIT_SHARE_MAX: Final = 0.125
+"""Under load, a batch waits one round longer for the previous batch, but not beyond this share of its time."""
 QUIET_SHARE: Final = 0.2
 """A batch starts early if no call has joined it for this share of its longest wait."""
 TIMER_S_MIN: Final = 0.001
@@ -109,9 +111,10 @@ class CallGatherer:
         post: PostRequest,
         batch_calls_max: int = BATCH_CALLS_MAX,
         joins_connections: Callable[[], bool] = lambda: False,
+        compute_round_s: Callable[[], float] = float,
     ) -> None:
         """`joins_connections` returns whether the unauthenticated connections of one host may share a batch."""
-        self._joins_connections = joins_connections
+        self._joins_connections, self._compute_round_s = joins_connections, compute_round_s
         self._post, self._batch_calls_max = post, min(batch_calls_max, BATCH_CALLS_MAX)
         self._calls_in_progress = Counter[str | bytes]()
         self._recent_batch_sizes: dict[str | bytes, list[int]] = {}
@@ -193,7 +196,8 @@ class CallGatherer:
         answers: list[asyncio.Future[Any]] = [call.answer for call in self._latest_batches.get(key, ())]
         if answers and not filled.done():
             # Waiting for all of its responses would let a slow group delay the transfers of other groups.
-            await asyncio.wait([filled, *answers], timeout=GATHER_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            load_s = min(self._compute_round_s(), (calls[0].deadline_s - started_s) * LOAD_WAIT_SHARE_MAX)
+            await asyncio.wait([filled, *answers], timeout=GATHER_S_MAX + load_s, return_when=asyncio.FIRST_COMPLETED)
         while not filled.done() and time.monotonic() < started_s + GATHER_S_MAX:
             size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
             is_complete = size >= self._expected_batch_size(key[0]) > 0

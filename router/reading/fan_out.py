@@ -17,6 +17,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.adaptive_timeout import unresponsive_wait_s
 from engine.rpc.groups.group_client import ATTEMPT_S_MIN, SNAPSHOT_TIME_KEY, GroupClient, epoch_metadata, is_read_only
+from engine.rpc.round_time import STALL_ROUNDS
 from engine.rpc.tcp_transport.frames import Metadata
 from router.admin.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, diagnose_no_leader, includes_leader, now_s
 
@@ -253,7 +254,7 @@ class GroupFanOut:
         response, check_timeout_s = asyncio.create_task(group_call), REPLICA_TIMEOUT_S
         half_s = (until_s - now_s()) / 2  # Leave time for the other groups if this one is left out.
         with cancel_on_exit([response]):
-            await asyncio.wait({response}, timeout=LEADER_CHECK_DELAY_S)
+            await asyncio.wait({response}, timeout=LEADER_CHECK_DELAY_S + STALL_ROUNDS * client.round_time.usual_s)
             leader_seen_s = now_s()
             while not response.done():
                 check = asyncio.create_task(self._replicas.describe_group(client, check_timeout_s, half_s))

@@ -28,6 +28,7 @@ from postingengine.sending.leader_links import LEADERS_PER_READ_MAX, LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.sending.read_batcher import ReadResult, Redirect
+from postingengine.sending.round_trips import RoundTrips
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     ABANDONED_S_MAX,
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 # only if there is another server to use.
 
 QUIET_S_MAX: Final = 0.3
-"""Time without any response to pending calls after which the client sends a health check."""
+"""Time without any response from an idle server after which the client sends a health check."""
 HEALTH_CHECK_S_MAX: Final = 0.4
 """Timeout for the health check that the client sends to a server that has stopped responding to pending calls."""
 
@@ -64,7 +65,7 @@ class LivenessMonitor:
         """`check_health` probes the server with a timeout in seconds. `on_stalled` is called if the probe fails."""
         self._check_health, self._on_stalled = check_health, on_stalled
         self._loop = asyncio.get_running_loop()
-        self._calls, self._last_response_s = 0, 0.0
+        self._calls, self._last_response_s, self._silences = 0, 0.0, RoundTrips()
         self._timer: asyncio.TimerHandle | None = None
         self._probe_task: asyncio.Task[None] | None = None
 
@@ -91,7 +92,9 @@ class LivenessMonitor:
         """Record the end of a call."""
         self._calls -= 1
         if has_response:
-            self._last_response_s = self._loop.time()
+            earlier_s, self._last_response_s = self._last_response_s, self._loop.time()
+            if self._last_response_s > earlier_s:  # The responses of one frame are one sample.
+                self._silences.record(earlier_s, self._last_response_s)
 
     def stop(self) -> None:
         """Stop monitoring until the next call."""
@@ -108,7 +111,7 @@ class LivenessMonitor:
         self._timer = None
         if not self._calls:
             return
-        left_s = self._last_response_s + QUIET_S_MAX - self._loop.time()
+        left_s = self._last_response_s + self._silences.extend(QUIET_S_MAX, self._last_response_s) - self._loop.time()
         if left_s > 0.0:
             self._schedule_check(left_s)
         else:
