@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from bench.commands.flows import flows
+from bench.commands.flows import contention, flows
 from bench.commands.load import hot_account, payroll, uniform
 from bench.commands.output import Outputs, output_options
 from bench.commands.scale_out import scale_out
@@ -59,7 +59,7 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
         )
 
 
-@click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, scale_out, merge])
+@click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, contention, scale_out, merge])
 def bench() -> None:
     """Measure throughput and latency under load.
 

@@ -1,4 +1,4 @@
-"""`posting-engine bench flows`: a weighted mix of a wallet's reads and payments."""
+"""`posting-engine bench flows` and `contention`: weighted mixes of reads and payments."""
 
 import asyncio
 from collections.abc import Iterator
@@ -15,6 +15,7 @@ from bench.commands.clusters import announce, confirm_running_cluster, interrupt
 from bench.commands.options import option
 from bench.commands.output import Outputs, output_options
 from bench.harness.accounts import OWNER
+from bench.harness.flows.busy_bank import BANK_MIXES, CUSTOMERS_DEFAULT, CUSTOMERS_MIN, BusyBank, ContendedFlows
 from bench.harness.flows.catalog import FLOWS
 from bench.harness.flows.client_ledger import ClientConnector
 from bench.harness.flows.engine_system import EngineSystem
@@ -36,6 +37,7 @@ from operations.options.common import ParsedParamType
 
 CLIENTS: Final = ("asyncio", "blocking", "http")
 CALLERS_DEFAULT: Final = 64
+BANK_CALLERS_DEFAULT: Final = 300
 REPORTED_OPTIONS: Final = (
     "client",
     "processes",
@@ -140,19 +142,66 @@ def flows(**values: Any) -> None:
     Example: `posting-engine bench flows --mix balance=8,recent=1,card=1 --client http`
     """
     load = FlowOptions(**values)
+    wallet = Wallet(load.run or options.create_run_name(), load.customers, load.history, load.seed)
+    _run_workload("flows", load, wallet, f"wallet: {load.customers:,} customers, {load.history:,} earlier purchases")
+
+
+@click.command()
+@option(
+    "--mix",
+    "mixes",
+    type=ParsedParamType("flow=weight,...", partial(parse_mix, flows=ContendedFlows.catalog, named_mixes=BANK_MIXES)),
+    multiple=True,
+    default=["bank"],
+    help="Flows with optional weights, such as hold=4,sweep. Repeat the option to measure several mixes in turn. "
+    f"`bank` has every flow: {', '.join(ContendedFlows.catalog)}.",
+)
+@option(
+    "--concurrency",
+    type=click.IntRange(1, options.CONCURRENCY_MAX),
+    default=BANK_CALLERS_DEFAULT,
+    help="Concurrent callers per load process.",
+)
+@options.processes_option
+@option("--rate", type=options.RATE, help="Flows per second of all processes together. The default is full speed.")
+@options.arrivals_option
+@options.timing_options(10.0, 2.0)
+@option(
+    "--customers",
+    type=click.IntRange(CUSTOMERS_MIN, CUSTOMERS_MAX),
+    default=CUSTOMERS_DEFAULT,
+    help="Customers, each with two accounts. Fewer customers cause more waits.",
+)
+@option("--seed", type=click.IntRange(0, 2**32 - 1), default=1, help="Random seed for flows, accounts and amounts.")
+@output_options
+@cluster_options
+def contention(**values: Any) -> None:
+    """Run payments that compete for scarce money.
+
+    A small bank's customers use reservations, fees, refunds, several sources, several destinations, conditions and
+    sweeps at once. Money often runs out, so payments between groups must wait for each other. The report gives each
+    flow's rate and latency, and the leaders' requests and log records per 1,000 payments.
+
+    Example: `posting-engine bench contention --groups 2`
+    """
+    load = FlowOptions(**values, client="asyncio", payer=False, history=0, gateway=None)
+    bank = BusyBank(load.run or options.create_run_name(), load.customers, load.seed)
+    _run_workload("contention", load, bank, f"bank: {load.customers:,} customers")
+
+
+def _run_workload(workload: str, load: FlowOptions, wallet: Wallet, accounts_summary: str) -> None:
     outputs = Outputs(load.as_json, load.output, load.report)
     outputs.require_distinct()
     _validate(load)
-    wallet = Wallet(load.run or options.create_run_name(), load.customers, load.history, load.seed)
     with interrupt_on_signals(), _provide_cluster(load, wallet) as (cluster, local_cluster):
         result = _run(load, wallet, cluster, local_cluster)
     pace = "at full speed" if load.rate is None else f"{load.rate:,g} flows per second"
     description = (
         f"cluster: {cluster.description}",
-        f"wallet: {load.customers:,} customers, {load.history:,} earlier purchases, seed {load.seed}",
+        f"{accounts_summary}, seed {load.seed}",
         f"load: {load.processes} × {load.callers} {load.client} callers, {pace}, {load.duration_s:g} s per mix",
     )
-    outputs.emit(build_flows_report(result, description))
+    outputs.emit(build_flows_report(result, description, workload))
     if problem := result.find_problem():
         raise EngineStopped(*problem)
 
@@ -204,7 +253,8 @@ def _describe_permanent_changes(load: FlowOptions, wallet: Wallet, has_ledger: b
 
 def _run(load: FlowOptions, wallet: Wallet, cluster: TargetCluster, local_cluster: BenchCluster | None) -> FlowsResult:
     system = EngineSystem(ClientConnector(cluster.target, cluster.addresses, load.ledger), cluster.ledger)
-    session = Session(system, wallet, load.target.deadline, local_cluster.read_server_cpu_s if local_cluster else None)
+    meters = (local_cluster.read_server_cpu_s, local_cluster.read_leader_work) if local_cluster else ()
+    session = Session(system, wallet, load.target.deadline, *meters)
     connector = _select_connector(load, system, local_cluster.gateway_url if local_cluster else load.gateway)
     mixes, payer = list[Measurement](), list[Measurement]()
     with session.start_processes(connector, load.processes + load.payer) as processes:

@@ -8,8 +8,22 @@ import grpc
 
 from bench.harness.usage import ProcessUsage, bytes_on_disk, read_trees_cpu_s, read_usage, read_written_bytes
 from engine.config import load_config
+from operations.cluster_watch.watch import scrape
 from operations.common.cluster_file import FILE_NAME
 from operations.common.credentials import load_operator_credentials
+
+_WORK_METRICS: Final = ("requests_total", "commit_index")
+
+
+class LeaderWork(NamedTuple):
+    """The requests that all leaders have served, and the log records that they have committed."""
+
+    requests: float
+    records: float
+
+    def subtract(self, earlier: "LeaderWork") -> "LeaderWork":
+        """Return the work since an earlier reading."""
+        return LeaderWork(self.requests - earlier.requests, self.records - earlier.records)
 
 
 class BenchCluster(NamedTuple):
@@ -32,6 +46,14 @@ class BenchCluster(NamedTuple):
     def read_server_cpu_s(self) -> float:
         """Return the CPU seconds that the replicas, the routers and the gateway have used so far."""
         return read_trees_cpu_s(self.node_pids + self.router_pids + self.gateway_pids)
+
+    def read_leader_work(self) -> LeaderWork | None:
+        """Return the leaders' work so far, or None if some replica does not report its metrics."""
+        replicas = scrape(self.metrics).values()
+        if len(replicas) < len(self.metrics):
+            return None
+        leaders = [metrics for metrics in replicas if metrics.total("is_leader")]
+        return LeaderWork(*(sum(leader.total(name) or 0 for leader in leaders) for name in _WORK_METRICS))
 
     def node_usage(self) -> list[ProcessUsage]:
         """Return the CPU and memory usage of each replica process."""

@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import uvloop
 
-from bench.harness.flows.catalog import FLOWS, Flows, WrongResponse
+from bench.harness.flows.busy_bank import BusyBank, ContendedFlows
+from bench.harness.flows.catalog import Flows, WrongResponse
 from bench.harness.flows.ledger import Connector, RequestFailed
 from bench.harness.flows.mix import Mix
 from bench.harness.flows.wallet import BalanceChanges, Wallet
@@ -67,7 +68,7 @@ class Turn(NamedTuple):
 
 @dataclass
 class Tally:
-    """The counts of one measurement. Only `total`, the failures and wrong responses include the warm-up."""
+    """The counts of one measurement. Only `completed` and the latencies exclude the warm-up."""
 
     completed: Counter[str] = field(default_factory=Counter)
     """The flows that succeeded during the measured time, by name."""
@@ -75,6 +76,8 @@ class Tally:
     """How often each latency occurred, by flow. Flows that failed, or that ended after the measured time, count too."""
     failures: Counter[str] = field(default_factory=Counter)
     wrong_responses: Counter[str] = field(default_factory=Counter)
+    outcomes: Counter[str] = field(default_factory=Counter)
+    """See `Flows.outcomes`."""
     total: int = 0
     """All flows that succeeded."""
 
@@ -83,6 +86,7 @@ class Tally:
         self.total += other.total
         self.completed.update(other.completed)
         self.failures.update(other.failures)
+        self.outcomes.update(other.outcomes)
         self.wrong_responses.update(other.wrong_responses)
         for flow, counts in other.latencies_us.items():
             self.latencies_us[flow].update(counts)
@@ -103,6 +107,7 @@ class Callers:
     async def run(self, turn: Turn) -> Tally:
         """Run flows until the end of the turn, and wait for the flows in progress."""
         tally, self._scheduler = Tally(), Scheduler(turn.callers, turn.end_s)
+        self._flows.outcomes = tally.outcomes
         await self._scheduler.run(self._draw_flows(turn.mix), partial(self._call, turn, tally), self._draw_times(turn))
         return tally
 
@@ -125,7 +130,7 @@ class Callers:
         # A wait for a free caller counts as latency. A timer's rounding to milliseconds, up or down, does not.
         began_s, has_succeeded = min(start.awake_s, time.monotonic()), False
         try:
-            began_s, has_succeeded = await FLOWS[name](self._flows) or began_s, True
+            began_s, has_succeeded = await self._flows.catalog[name](self._flows) or began_s, True
         except WrongResponse as error:
             tally.wrong_responses[f"{name}: {error}"] += 1
         except RequestFailed as error:
@@ -149,7 +154,8 @@ async def _run_turns(job: Job, benchmark: Connection) -> None:
             await ledger.read_balance(job.wallet.bank)  # This also fails on a gateway of another cluster.
         except (Fault, RequestFailed) as error:
             raise build_connection_error(error) from error
-        flows = Flows(ledger, job.wallet, job.process, job.preloaded_at_ns)
+        flows_type = ContendedFlows if isinstance(job.wallet, BusyBank) else Flows
+        flows = flows_type(ledger, job.wallet, job.process, job.preloaded_at_ns)
         callers = Callers(flows)
         signal.signal(STOP_SIGNAL, lambda *_: callers.stop())
         report_ready(benchmark)

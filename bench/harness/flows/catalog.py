@@ -7,10 +7,10 @@ import itertools
 import random
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, cast
+from typing import Any, ClassVar, Final, cast
 from uuid import UUID
 
 from bench.harness.flows.ledger import PAGE_ITEMS, FlowLedger, IdGenerator, Leg, RequestFailed
@@ -39,12 +39,17 @@ class Flows:
     `preloaded_at_ns` is a time at which the whole history had been booked.
     """
 
+    catalog: ClassVar[Mapping[str, Callable[[Any], Awaitable[float | None]]]]
+    """The flows by name."""
+
     def __init__(self, ledger: FlowLedger, wallet: Wallet, process: int, preloaded_at_ns: int) -> None:
         self._ledger, self._wallet, self._preloaded_at_ns = ledger, wallet, preloaded_at_ns
         self._id_names = (f"{process}-{number}" for number in itertools.count())
         self._cumulative_shop_weights = list(itertools.accumulate(wallet.shop_weights))
         self.random = random.Random(f"{wallet.seed}/{process}")
         self.changes = BalanceChanges(Counter(), Counter())
+        self.outcomes = Counter[str]()
+        """The numbers of "posted" and "refused" payments, if the flows do not know their outcomes in advance."""
         self.unresolved_writes: list[Callable[[], Awaitable[None]]] = []
         """The writes that ended without an outcome, and may have moved money."""
 
@@ -280,3 +285,4 @@ FLOWS: Final[dict[str, Callable[[Flows], Awaitable[float | None]]]] = {
     "fresh-recent": Flows.list_fresh_recent,
 }
 """The flows by name. If a flow returns a time of `time.monotonic`, its latency counts from that time."""
+Flows.catalog = FLOWS

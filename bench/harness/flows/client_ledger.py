@@ -8,7 +8,7 @@ from uuid import UUID
 
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, FlowLedger, Leg
 from operations.common.target import ClusterTarget
-from postingengine import AsyncClient, Client, Kind, Transfer
+from postingengine import AsyncClient, Client, Kind, Result, Transfer
 from postingengine.ids import has_placement_key
 
 
@@ -67,7 +67,7 @@ class _ClientLedger:
     """Implements `FlowLedger` with the calls that the manual's recipes use."""
 
     def __init__(self, clients: Sequence[AsyncClient], ledger: str) -> None:
-        self._clients, self._first_client, self._ledger = itertools.cycle(clients), clients[0], ledger
+        self._clients, self._first_client, self.code = itertools.cycle(clients), clients[0], ledger
 
     @property
     def _client(self) -> AsyncClient:
@@ -81,10 +81,13 @@ class _ClientLedger:
         texts: dict[str, Any] = {}
         if order:
             texts = {"reference": order, "description": DESCRIPTION, "metadata": {METADATA_KEY: order}}
-        return (await self._client.post(*leg[1:], ledger=self._ledger, id=leg.id, **texts)).posted
+        return (await self._client.post(*leg[1:], ledger=self.code, id=leg.id, **texts)).posted
+
+    async def post_transfers(self, legs: Sequence[Transfer]) -> Sequence[Result]:
+        return await self._client.post_chain(legs) if len(legs) > 1 else [await self._client.post_transfer(legs[0])]
 
     async def post_with_balances(self, leg: Leg) -> int | None:
-        result = await self._client.post(*leg[1:], ledger=self._ledger, id=leg.id, balances=True)
+        result = await self._client.post(*leg[1:], ledger=self.code, id=leg.id, balances=True)
         if result.balances_fault is not None:
             raise result.balances_fault
         return result.debit_balance
@@ -92,24 +95,24 @@ class _ClientLedger:
     async def post_chain(self, legs: Sequence[Leg], originals: Sequence[UUID] = ()) -> bool:
         if originals:
             transfers = [
-                Transfer(*leg[1:], self._ledger, Kind.REVERSE, leg.id, followed=original)
+                Transfer(*leg[1:], self.code, Kind.REVERSE, leg.id, followed=original)
                 for leg, original in zip(legs, originals, strict=True)
             ]
         else:
-            transfers = [Transfer(*leg[1:], self._ledger, id=leg.id) for leg in legs]
+            transfers = [Transfer(*leg[1:], self.code, id=leg.id) for leg in legs]
         return all(result.posted for result in await self._client.post_chain(transfers))
 
     async def reserve(self, leg: Leg, expires_after_s: int) -> bool:
-        result = await self._client.reserve(*leg[1:], ledger=self._ledger, id=leg.id, expires_after_s=expires_after_s)
+        result = await self._client.reserve(*leg[1:], ledger=self.code, id=leg.id, expires_after_s=expires_after_s)
         return result.posted
 
     async def commit(self, reservation: UUID, leg: Leg) -> bool:
-        return (await self._client.commit(reservation, *leg[1:], ledger=self._ledger, id=leg.id)).posted
+        return (await self._client.commit(reservation, *leg[1:], ledger=self.code, id=leg.id)).posted
 
     async def post_from(self, first_source: UUID, leg: Leg) -> int | None:
         sources, keyed_legs = [first_source, leg.debit], has_placement_key(leg.id.bytes)
         first, _ = await self._client.post_from(
-            sources, leg.credit, leg.amount, ledger=self._ledger, id=leg.id, keyed_legs=keyed_legs
+            sources, leg.credit, leg.amount, ledger=self.code, id=leg.id, keyed_legs=keyed_legs
         )
         return first.moved if first.posted else None
 
@@ -135,8 +138,8 @@ class _ClientLedger:
 
     async def search(self, order: str, *, by_metadata: bool) -> Sequence[int]:
         if by_metadata:
-            return await self._list_amounts(metadata={METADATA_KEY: order}, ledger=self._ledger)
-        return await self._list_amounts(reference=order, ledger=self._ledger)
+            return await self._list_amounts(metadata={METADATA_KEY: order}, ledger=self.code)
+        return await self._list_amounts(reference=order, ledger=self.code)
 
     async def _list_amounts(self, **search: Any) -> Sequence[int]:
         """Return the first `PAGE_ITEMS` amounts. A page can be short without being the last."""

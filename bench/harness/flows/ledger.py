@@ -5,6 +5,8 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple, Protocol
 from uuid import UUID
 
+from postingengine import Result, Transfer
+
 PAGE_ITEMS: Final = 20
 DESCRIPTION: Final = "Groceries, main street"
 METADATA_KEY: Final = "order"
@@ -28,6 +30,16 @@ class IdGenerator(Protocol):
 
     def generate_id(self, debit: UUID) -> UUID:
         """Return the id that the client would generate for a transfer from an account."""
+
+
+class ChainLedger(Protocol):
+    """A `FlowLedger` that uses one of the Python clients, and can therefore post any payment."""
+
+    code: str
+    """The code of the benchmark's ledger."""
+
+    async def post_transfers(self, legs: Sequence[Transfer]) -> Sequence[Result]:
+        """Post one transfer or a chain."""
 
 
 class FlowLedger(Protocol):

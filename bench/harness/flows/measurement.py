@@ -8,6 +8,7 @@ from msgspec import Struct
 from bench.harness.flows.callers import Tally
 from bench.harness.flows.mix import Mix
 from bench.harness.histograms import build_histogram, percentiles_ms, record_latency
+from bench.harness.local_cluster import LeaderWork
 
 PERCENTILES: Final = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "max": 100.0}
 SUSTAINED_SHARE_MIN: Final = 0.95
@@ -38,6 +39,10 @@ class Measurement(Struct):
     server_cpu_us: float | None
     """CPU time of all servers per flow, including their idle use. None if it cannot be attributed to this mix."""
     caller_cpu_us: float | None
+    requests_per_1000: float | None = None
+    records_per_1000: float | None = None
+    """The leaders' requests and log records per 1,000 flows, or per 1,000 payments if `refused_share` is known."""
+    refused_share: float | None = None
 
     @property
     def is_sustained(self) -> bool:
@@ -46,10 +51,17 @@ class Measurement(Struct):
 
 
 def summarize_tally(
-    tally: Tally, mix: Mix, rate: float | None, measured_s: float, server_cpu_s: float | None, caller_cpu_s: float
+    tally: Tally,
+    mix: Mix,
+    rate: float | None,
+    measured_s: float,
+    server_cpu_s: float | None,
+    caller_cpu_s: float,
+    work: LeaderWork | None = None,
 ) -> Measurement:
-    """Compute a measurement from the counts of all processes."""
-    completed = tally.completed.total()
+    """Compute a measurement from the counts of all processes. `work` includes the warm-up."""
+    completed, payments = tally.completed.total(), tally.outcomes.total()
+    thousands = (payments or tally.total) / 1000
     return Measurement(
         mix.name,
         rate,
@@ -59,6 +71,9 @@ def summarize_tally(
         dict(tally.failures),
         round(server_cpu_s / completed * 1e6, 1) if completed and server_cpu_s is not None else None,
         round(caller_cpu_s / completed * 1e6, 1) if completed else None,
+        round(work.requests / thousands, 1) if work and thousands else None,
+        round(work.records / thousands, 1) if work and thousands else None,
+        round(tally.outcomes["refused"] / payments, 3) if payments else None,
     )
 
 

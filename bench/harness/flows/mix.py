@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from bench.harness.flows.catalog import FLOWS, READ_FLOWS
@@ -33,16 +33,16 @@ class Mix(NamedTuple):
         return Mix(self.name, {flow: weight for flow, weight in shares.items() if weight})
 
 
-def parse_mix(text: str) -> Mix:
+def parse_mix(text: str, flows: Collection[str] = FLOWS, named_mixes: Mapping[str, str] = NAMED_MIXES) -> Mix:
     """Parse comma-separated flows or named mixes, each with an optional `=WEIGHT`. Raises ValueError."""
     weights = defaultdict[str, float](float)
     for item in text.split(","):
         name, has_weight, weight = (part.strip() for part in item.partition("="))
-        if name not in FLOWS and name not in NAMED_MIXES:
-            raise ValueError(f"{name!r} is not a flow: choose from {', '.join([*NAMED_MIXES, *FLOWS])}")
+        if name not in flows and name not in named_mixes:
+            raise ValueError(f"{name!r} is not a flow: choose from {', '.join([*named_mixes, *flows])}")
         if has_weight and not (_WEIGHT.fullmatch(weight) and float(weight)):
             raise ValueError(f"the weight of {name} must be a number above 0, as in {name}=10; got {weight!r}")
-        shares = parse_mix(NAMED_MIXES[name]).shares if name in NAMED_MIXES else {name: 1.0}
+        shares = parse_mix(named_mixes[name], flows).shares if name in named_mixes else {name: 1.0}
         for flow, share in shares.items():
             weights[flow] += share * float(weight or 1)
     total = sum(weights.values())

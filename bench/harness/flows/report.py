@@ -35,7 +35,7 @@ class FlowsResult(msgspec.Struct):
         return None
 
 
-def build_flows_report(result: FlowsResult, description: Sequence[str]) -> Report:
+def build_flows_report(result: FlowsResult, description: Sequence[str], workload: str = "flows") -> Report:
     """Build the report, with one table per mix."""
     columns = ("per s", *(f"{name} ms" for name in PERCENTILES))
     tables = []
@@ -49,8 +49,10 @@ def build_flows_report(result: FlowsResult, description: Sequence[str]) -> Repor
         tables.append(Table("Single payer", ("other load", *columns), rows))
     rows = [[mix.mix, format_cell(mix.server_cpu_us, 0), format_cell(mix.caller_cpu_us, 0)] for mix in result.mixes]
     tables.append(Table("CPU time per flow", ("mix", "servers µs", "callers µs"), rows))
+    if rows := [_format_work(mix) for mix in result.mixes if mix.records_per_1000 or mix.refused_share is not None]:
+        tables.append(Table("Leaders' work", ("mix", "per 1,000", "requests", "log records", "refused"), rows))
     return Report(
-        "Benchmark: flows",
+        f"Benchmark: {workload}",
         description,
         tables,
         [CLOSED_LOOP_NOTE] if any(measurement.rate is None for measurement in result.mixes) else [],
@@ -76,6 +78,13 @@ def list_warnings(measurement: Measurement) -> Iterator[str]:
 def format_cell(value: float | None, decimals: int) -> str:
     """Format a number for a table, or a dash if it was not measured."""
     return "-" if value is None else f"{value:,.{decimals}f}"
+
+
+def _format_work(mix: Measurement) -> list[str]:
+    counts = format_cell(mix.requests_per_1000, 1), format_cell(mix.records_per_1000, 1)
+    if mix.refused_share is None:
+        return [mix.mix, "flows", *counts, "-"]
+    return [mix.mix, "payments", *counts, f"{mix.refused_share:.1%}"]
 
 
 def _format_row(label: str, metrics: FlowMetrics) -> list[str]:

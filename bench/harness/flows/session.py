@@ -17,6 +17,7 @@ from bench.harness.flows.ledger import Connector, RequestFailed
 from bench.harness.flows.measurement import Measurement, summarize_tally
 from bench.harness.flows.mix import Mix, parse_mix
 from bench.harness.flows.wallet import BalanceChanges, Wallet
+from bench.harness.local_cluster import LeaderWork
 from bench.harness.plan import Arrivals
 from bench.harness.process_pool import LoadProcess, start_load_processes
 from bench.harness.schedule import Schedule
@@ -59,11 +60,16 @@ class Session:
     """One wallet on one system. Its methods raise `EngineStopped` if the setup or a load process fails."""
 
     def __init__(
-        self, system: FlowSystem, wallet: Wallet, timeout_s: float, read_server_cpu_s: Callable[[], float] | None = None
+        self,
+        system: FlowSystem,
+        wallet: Wallet,
+        timeout_s: float,
+        read_server_cpu_s: Callable[[], float] | None = None,
+        read_leader_work: Callable[[], LeaderWork | None] = lambda: None,
     ) -> None:
         """Preload the wallet. `timeout_s` is the timeout of one request."""
         self._system, self._wallet, self._timeout_s = system, wallet, timeout_s
-        self._read_server_cpu_s = read_server_cpu_s
+        self._read_server_cpu_s, self._read_leader_work = read_server_cpu_s, read_leader_work
         self._process_numbers = itertools.count(1)
         self._unresolved_count, self._wrong_responses = 0, Counter[str]()
         self._opening_balances = wallet.preloaded_balances  # The load processes receive the cached value.
@@ -107,6 +113,7 @@ class Session:
 
     def measure(self, loads: Sequence[Load], warm_up_s: float, duration_s: float) -> list[Measurement]:
         """Run the loads at the same time, and return one measurement per load."""
+        earlier_work = self._read_leader_work() if len(loads) == 1 else None
         begin_s = time.monotonic() + warm_up_s
         end_s = begin_s + duration_s
         for load in loads:
@@ -123,16 +130,13 @@ class Session:
             for process in itertools.chain.from_iterable(load.processes for load in loads):
                 os.kill(process.pid, STOP_SIGNAL)
         has_server_cpu = self._read_server_cpu_s is not None and len(loads) == 1
+        tallies = [self.collect(load.processes) for load in loads]
+        work = earlier_work and (later_work := self._read_leader_work()) and later_work.subtract(earlier_work)
         return [
             summarize_tally(
-                self.collect(load.processes),
-                load.mix,
-                load.rate,
-                measured_s,
-                server_s if has_server_cpu else None,
-                caller_s,
+                tally, load.mix, load.rate, measured_s, server_s if has_server_cpu else None, caller_s, work
             )
-            for load, caller_s in zip(loads, callers_s, strict=True)
+            for load, tally, caller_s in zip(loads, tallies, callers_s, strict=True)
         ]
 
     def check(self) -> MoneyCheck:

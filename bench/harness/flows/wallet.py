@@ -73,6 +73,8 @@ class Wallet:
     `n % tenants`, so there must be at least as many of each as tenants. A history ignores tenants.
     """
 
+    cash_deposit = CASH_DEPOSIT
+
     def __init__(
         self,
         run: str,
@@ -131,7 +133,7 @@ class Wallet:
     def compute_preloaded_amount(self, number: int) -> int:
         """Return the amount of a preloaded transfer."""
         if number < self.deposit_count:
-            return CASH_DEPOSIT if number < self.customers else PROMO_DEPOSIT
+            return self.cash_deposit if number < self.customers else PROMO_DEPOSIT
         return PRICE_MIN + number % PRICE_COUNT
 
     def build_deposit(self, number: int) -> Leg:
@@ -162,7 +164,7 @@ class Wallet:
     def _draw_preload(self) -> Iterator[tuple[npt.NDArray[np.int64], ...]]:
         """Yield batches of transfer numbers, debit and credit indexes into `accounts`, and amounts."""
         for numbers in _split_range(0, self.deposit_count):
-            amounts = np.where(numbers < self.customers, CASH_DEPOSIT, PROMO_DEPOSIT)
+            amounts = np.where(numbers < self.customers, self.cash_deposit, PROMO_DEPOSIT)
             banks = len(self.accounts) - self.tenants + numbers % self.customers % self.tenants
             yield numbers, banks, numbers, amounts
         rng, popularity = np.random.default_rng(self.seed), np.array(self.shop_weights) / sum(self.shop_weights)

@@ -51,6 +51,7 @@ def invoke(*arguments: object) -> Result:
         ("hot-account --groups 3 --buckets 2", "needs as many groups"),
         ("payroll --payroll-rate 1", "do not fill a call of 2000 in 10 s"),
         ("flows --mix balance,", "'' is not a flow"),
+        ("contention --mix card", "'card' is not a flow: choose from bank, deposit"),
         ("flows --mix fee=0", "the weight of fee must be a number above 0"),
         ("flows --mix fee=nan", "the weight of fee must be a number above 0"),
         ("flows --client blocking --concurrency 8", "use --processes"),

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.harness.flows.busy_bank import ContendedFlows
 from bench.harness.flows.catalog import FLOWS
 from engine.exit_codes import ExitCode
 from postingengine import id_of_name
@@ -247,3 +248,13 @@ def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_f
     result = json.loads(confirmed.stdout)
     assert (result["check"]["status"], len(result["payer"])) == ("passed", 2)
     assert result["mixes"][0]["flows"].keys() == FLOWS.keys()
+
+
+def test_contention_books_every_kind_of_payment_and_counts_the_leaders_work(tmp_path) -> None:
+    load = "contention --groups 2 --replicas 1 --customers 8 --concurrency 16 --duration 2 --warm-up 0 --json"
+    run = run_bench(*load.split(), "--temp-folder", str(tmp_path))
+    assert run.returncode == 0, run.stderr
+    result = json.loads(run.stdout)
+    (mix,) = result["mixes"]
+    assert (result["check"]["status"], mix["flows"].keys()) == ("passed", ContendedFlows.catalog.keys())
+    assert mix["records_per_1000"] > 0 and mix["requests_per_1000"] > 0 and 0 <= mix["refused_share"] < 1
