@@ -1,11 +1,11 @@
-"""The switch between the short path and the general path, which tests use to cover both.
+"""The switches by which tests cover the short path and the general path, on idle and on loaded leaders.
 
 The short path serves a single transfer on an otherwise idle group (docs/internals/short-path.md). Each of its steps
 calls `is_taken` after it has checked its own conditions, and leaves the work to the general path if that returns False.
 In production it always returns True.
 
 `POSTING_ENGINE_SHORT_PATH=off` disables the short path in a server process. `POSTING_ENGINE_SHORT_PATH=random:SEED`
-makes every step choose at random, however slow the disk is.
+makes every step choose at random, however slow the disk is. It also makes the server behave as loaded at random.
 """
 
 import os
@@ -30,7 +30,8 @@ NEVER: Final[Switch] = repeat(False).__next__
 
 is_taken: Switch = ALWAYS
 """Returns whether the calling step may take the short path. Any thread may call it."""
-
+forces_load: Switch = NEVER
+"""Returns whether a leader counts as loaded (`engine.rpc.turns`), however little work it has."""
 
 ignores_disk_speed = False
 """Whether the short path also runs while syncs are slow, so that tests cover it on a busy machine."""
@@ -52,13 +53,13 @@ class RandomSwitch:
 
 def configure(environment: Mapping[str, str] = os.environ) -> None:
     """Set this process's switch from `POSTING_ENGINE_SHORT_PATH`. Raises `EngineStopped` for a malformed value."""
-    global is_taken, ignores_disk_speed  # noqa: PLW0603 - one switch per process
+    global is_taken, forces_load, ignores_disk_speed  # noqa: PLW0603 - one switch per process
     setting = environment.get(SHORT_PATH_VARIABLE, "")
     mode, _, seed = setting.partition(":")
     if setting == "off":
         is_taken = NEVER
     elif mode == "random" and seed.isdecimal():
-        is_taken, ignores_disk_speed = RandomSwitch(int(seed)), True
+        is_taken, forces_load, ignores_disk_speed = RandomSwitch(int(seed)), RandomSwitch(int(seed) + 1), True
     elif setting:
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{SHORT_PATH_VARIABLE}={setting} must be off or random:SEED")
 

@@ -43,6 +43,7 @@ from tests.checker.routes import schedules as routes
 from tests.checker.scenario import Scenario
 from tests.checker.shared import schedules as shared
 from tests.checker.strays.client import run_with_strays
+from tests.support.load import run_loaded
 
 
 class Mode(NamedTuple):
@@ -133,6 +134,7 @@ MODES.update(
         for name in ("contention", "array-contention", "direct-contention", "interleavings", "routes", "shared")
     }
 )
+MODES.update({f"loaded-{name}": Mode(mode.generate, partial(run_loaded, mode.run)) for name, mode in MODES.items()})
 PLANTED_FAULTS: Final = {
     **array_faults.PLANTED_FAULTS,
     **clock_faults.PLANTED_FAULTS,

@@ -9,6 +9,7 @@ from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.groups.truth import RUN_EVENTS
 from tests.simulation.history import Violation
+from tests.support.load import force_load
 from tests.support.seeds import seeds
 
 SEEDS_OF_FAULTS = ((109, 1), (143, 1), (197, 1), (1, 2), (3, 2), (11, 2))
@@ -41,6 +42,14 @@ def quiet():
 @pytest.mark.parametrize("seed", seeds(2, 30, first=2))
 def test_multi_group_invariants_hold_at_every_log_index(seed):
     story = run_seed(seed, 1.5)
+    assert story.told and story.steps
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(2, 30, first=2))
+def test_multi_group_invariants_hold_with_loaded_leaders(seed):
+    with force_load(seed):
+        story = run_seed(seed, 1.5)
     assert story.told and story.steps
 
 

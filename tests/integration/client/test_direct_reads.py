@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from engine.rpc.cross_group import background
 from engine.rpc.reads.streams import ReadStreams
+from engine.rpc.round_time import RoundTime
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from engine.rpc.tcp_transport import caller_connections
+from engine.service.api import direct_reads
 from engine.service.api.direct_reads import DirectReads
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.reading import account_batches
@@ -175,6 +177,24 @@ async def test_leader_declines_split_accounts_and_reads_that_wait_for_a_routers_
         assert (await call("balance", wallet)).posted == -5 and not call.direct
         await cluster.post(cluster.pay(wallet, cluster.abroad, 5))
         assert len(await call("transfer_pages", account=wallet)) == 2 and not call.direct
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_step_late", [False, True])
+async def test_loaded_leader_keeps_a_blocked_read_for_some_rounds(cluster, client_type, monkeypatch, is_step_late):
+    wallet = cluster.wallets.pop()
+    set_leader_timeout(monkeypatch, 10 * CALL_S)
+    monkeypatch.setattr(background, "DELAY_S", 10 * CALL_S if is_step_late else 0.3)
+    monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
+    monkeypatch.setattr(direct_reads, "BLOCKED_ROUNDS_MAX", 5 if is_step_late else 10_000)
+    monkeypatch.setattr(RoundTime, "usual_s", 0.02)
+    for module in "postingengine.sending.direct", "postingengine.reading":
+        monkeypatch.setattr(f"{module}.ATTEMPT_S_MAX", 10 * CALL_S)
+    async with connect(cluster, client_type) as call:
+        await call.repeat_until_direct("balance", cluster.bank)
+        await cluster.post(cluster.pay(wallet, cluster.abroad, 5))
+        assert (await call("balance", wallet)).posted == -5
+        assert call.direct == (set() if is_step_late else {"GetAccounts"})
 
 
 @pytest.mark.long

@@ -95,6 +95,8 @@ class FakeNetwork:
         """Returns the response to a part in place of its group, or None to let the group respond."""
         self.delays_s: dict[int, float] = {}
         """How much longer each group takes to respond."""
+        self.busy_s = 0.0
+        """The time that each leader reports as its load."""
         self.unknown: set[int] = set()
         """The groups that are missing from the routers' cluster.yml."""
         self._random = random.Random(seed)
@@ -166,7 +168,7 @@ class FakeNetwork:
             group, lambda: [self.intercept(group, part) or self.serve(group, part) for part in parts], deadline_s
         )
         if parts[0].is_combined:
-            response = peer.StepResponse(parts=map(_build_part_response, responses))
+            response = peer.StepResponse(parts=map(_build_part_response, responses), busy_us=int(self.busy_s * 1e6))
         elif isinstance(responses[0], Fault):
             raise CallFailed(responses[0])
         else:

@@ -148,9 +148,14 @@ async def wait_for_batches(harness, count):
             await asyncio.sleep(0.001)
 
 
-async def test_router_coalesces_new_calls_while_the_previous_batch_is_in_flight(monkeypatch):
-    monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
-    harness = Harness().make_busy()
+@pytest.mark.parametrize("is_loaded", [False, True])
+async def test_router_coalesces_new_calls_while_the_previous_batch_is_in_flight(monkeypatch, is_loaded):
+    harness = Harness()
+    if is_loaded:  # The rounds alone must extend the wait.
+        harness.gatherer = CallGatherer(harness._post, compute_round_s=lambda: 3600)
+    else:
+        monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+    harness.make_busy()
     harness.gate.clear()
     calls = [harness.start(1)]
     await wait_for_batches(harness, 1)

@@ -11,7 +11,9 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.peer.v1.peer_service_pb2 import PART_KIND_ORIGINALS, PART_KIND_STEPS, PART_KIND_TRANSFERS
 from engine.rpc.cross_group.items import OriginalsItem
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
+from engine.rpc.round_time import LOADED_ROUND_S_MAX, STALL_ROUNDS
 from router.cross_group import planning, transactions
+from router.posting.rounds import ROUND_WAIT_S_MAX
 from tests.model.group import freeze
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_groups import id_of
@@ -354,6 +356,56 @@ def test_rounds_do_not_wait_twice_for_a_slow_group(delay_s):
         assert max(durations_s) < 0.03 and max(durations_s[2:]) < 0.005
         for call in slow_calls:
             call.cancel()
+
+    run(work())
+
+
+async def warm_up(busy_s):
+    """Return a cluster whose leaders have reported this load."""
+    cluster = FourGroups(Weather(late_s_max=0))
+    cluster.network.busy_s, cluster.network.delays_s = busy_s, dict.fromkeys(range(4), 0.001)
+    for number in range(10):
+        await post(cluster, [build_purchase(f"warm{number}-{payer}", payer, amount=3) for payer in (0, 3)])
+    cluster.network.sent.clear()
+    return cluster
+
+
+@pytest.mark.parametrize(("busy_s", "decisions"), [(0.0, [1, 1]), (0.04, [2])], ids=["idle", "loaded"])
+def test_late_group_costs_no_additional_request_if_the_leaders_are_loaded(busy_s, decisions):
+    async def work():
+        cluster = await warm_up(busy_s)
+        cluster.network.delays_s[3] = 0.08
+        await post(cluster, [build_purchase("quick"), build_purchase("late", 3)])
+        return [len(steps) for group, steps in list_requests(cluster) if group == 2]
+
+    assert run(work()) == decisions
+
+
+def test_stalled_group_delays_a_round_for_a_bounded_time_whatever_load_the_leaders_report():
+    async def work():
+        cluster = await warm_up(busy_s=60)
+        cluster.network.down.add(3)
+        call = asyncio.create_task(post(cluster, [build_purchase("quick"), build_purchase("stalled", 3)]))
+        await asyncio.sleep(ROUND_WAIT_S_MAX + STALL_ROUNDS * LOADED_ROUND_S_MAX)
+        assert (2, [Step.DECIDE]) in list_requests(cluster)
+        call.cancel()
+
+    run(work())
+
+
+def test_blocked_work_at_a_loaded_group_leaves_with_the_next_request_or_after_a_round():
+    async def work():
+        cluster, retries = await warm_up(busy_s=0.05), []
+        lane = cluster.router.lanes[0]
+        assert lane.is_loaded and not (await warm_up(busy_s=0)).router.lanes[0].is_loaded
+        lane.retry_with_next_request(lambda: retries.append(len(cluster.network.sent)))
+        await asyncio.sleep(0.03)
+        assert not retries
+        await post(cluster, [build_purchase("a"), build_purchase("b")])
+        assert retries == [0], "the retry must be queued before the request leaves"
+        lane.retry_with_next_request(lambda: retries.append(None))
+        await asyncio.sleep(0.08)
+        assert retries == [0, None]
 
     run(work())
 

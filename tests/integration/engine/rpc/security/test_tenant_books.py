@@ -14,7 +14,6 @@ from engine.core import settings_change
 from engine.rpc import subscriptions
 from engine.rpc.faults import fault_from_rpc_error
 from engine.rpc.security import callers
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.subscriptions import cursors
 from postingengine import Account, AccountFlag, AsyncClient, EventKind, NotAllowed, Transfer, new_id
 from postingengine.v1 import admin_service_pb2 as admin
@@ -272,7 +271,7 @@ async def test_a_caller_with_a_whole_ledger_can_neither_see_nor_move_other_subsc
 
 async def test_a_shared_subscription_from_before_the_upgrade_stays_with_the_caller_that_stores_it(cluster, monkeypatch):
     with monkeypatch.context() as patches:
-        patches.setattr(UpgradeGate, "allows", lambda _gate, _level: False)
+        patches.setattr(cursors.SubscriptionCursors, "_name_caller", lambda *_: "")  # Release 0.3.0 stored no caller.
         await keep(cluster, "mixed", "old", [2])
     await keep(cluster, "mixed", "old", [2], position=2)
     await keep(cluster, "north", "old", position=3)

@@ -18,7 +18,7 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed
-from engine.rpc.round_time import RoundTime
+from engine.rpc.round_time import RoundTime, create_load_time
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.cross_group.writing.transaction_waiters import RecoveryBackoff, TransactionWaiter
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
@@ -30,6 +30,7 @@ from engine.storage.cross_group.open_transactions import (
     find_overdue_on,
 )
 from engine.storage.journal.rows import allocate_stored_rows
+from tests.simulation.virtual_loop import virtually
 
 T = TypeVar("T")
 
@@ -206,3 +207,21 @@ def test_overdue_cross_group_reservations_are_found_by_account() -> None:
     assert find_overdue_on(ledger_state, np.array([2]), 60).tolist() == [[-3, 102, 2, 5]], (
         "its deadline is still listed"
     )
+
+
+@pytest.mark.parametrize(("round_s", "recovery_s"), [(0.0, 0.1), (0.04, 0.38), (60.0, 0.8)])
+def test_recovery_for_a_blocked_request_starts_later_under_load_but_within_a_bound(round_s, recovery_s):
+    async def run():
+        here, loop, round_time = _Here(looks=-1), asyncio.get_running_loop(), create_load_time(float)
+        for _ in range(40):
+            round_time.record(round_s)
+        started_s = loop.time()
+        waiter = TransactionWaiter(here, here, lambda: int((loop.time() - started_s) * 1e9), round_time)
+        wait = asyncio.create_task(waiter.wait_until_finished(np.array([[0, 20, 3, 21]]), started_s + 5))
+        await asyncio.sleep(recovery_s - 0.01)
+        assert not here.driven
+        await asyncio.sleep(0.07)
+        assert here.driven == [20]
+        wait.cancel()
+
+    virtually(run())
