@@ -121,6 +121,7 @@ nav:
       - internals/writes.md
       - internals/reads.md
       - internals/routing.md
+      - internals/waits.md
       - internals/short-path.md
       - internals/threads.md
       - internals/cross-group.md

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from engine.core.formats.log_record import RUN_RULES, read_parts
+from engine.core.formats.log_record import NEWEST_VERSION, RUN_RULES, read_parts
 from engine.core.outcomes import Outcome
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.account_pb2 import AccountUpdate
@@ -198,12 +198,12 @@ def logged_versions(running: Cluster, group: int) -> set[int]:
 
 
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
-def test_all_transfers_and_steps_use_the_log_format_of_the_previous_release(layout: Layout) -> None:
+def test_all_transfers_and_steps_use_the_newest_log_format(layout: Layout) -> None:
     async def story(running: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
         assert (await post_fee(running)).outcome == Outcome.POSTED
         await right(player, "read card => posted 10/0, left 4")
-        assert all(logged_versions(running, group) == {21} for group in ({0} if layout is TOGETHER else {0, 1}))
+        assert all(logged_versions(running, group) == {NEWEST_VERSION} for group in ({0} if layout is TOGETHER else {0, 1}))
 
     live(layout, story)
 
