@@ -15,8 +15,10 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
 from engine.config import ColdHistoryConfig, load_config
+from engine.core.roles import Policy
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import load_security, node_name
+from engine.rpc.security.start_checks import find_policy_problem
 from engine.service.backups import restore, standby
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import is_secure, read_manifest
@@ -463,6 +465,7 @@ def test_opting_out_of_tls_prints_an_open_access_warning(machine: StateMachine, 
     done = asked(*words, "--plain")
     assert "anyone who reaches its ports can read and post everything, whatever `roles list` says" in done.output
     assert load_operator_credentials(load_config(folder / "cluster.yml")) is None
+    assert find_policy_problem(load_config(folder / "cluster.yml"), Policy.ENFORCED) is None
 
 
 def test_promote_warns_of_open_access_if_plaintext_is_still_accepted(machine: StateMachine, tmp_path: Path) -> None:
