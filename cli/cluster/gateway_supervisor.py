@@ -22,6 +22,20 @@ from operations.local_cluster.up_state import READY_S_MAX
 
 GATEWAY_STOP_S_MAX: Final = 20.0
 """Time that the gateway gets to stop. It exceeds the default deadline of a request."""
+_LISTEN_STATE: Final = "0A"
+
+
+def may_be_listening(pid: int) -> bool:
+    """Return whether a process has a listening IPv4 socket. Without `/proc`, the result is always True."""
+    try:
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    except OSError:
+        return True
+    listeners = {f"socket:[{row[9]}]" for row in rows if row[3] == _LISTEN_STATE}
+    try:
+        return any(str(file.readlink()) in listeners for file in Path(f"/proc/{pid}/fd").iterdir())
+    except OSError as error:  # The process has exited or closed a file, or the system hides its files.
+        return isinstance(error, PermissionError)
 
 
 class GatewaySupervisor(Supervisor):
@@ -112,17 +126,24 @@ class GatewaySupervisor(Supervisor):
         """Wait until the gateway listens. Return False if a stop was requested first. Raises `EngineStopped`."""
         deadline_s = time.monotonic() + READY_S_MAX
         while not self._stop_requested.is_set():
-            try:
-                _, connection = await asyncio.open_connection(*split_address(self._gateway_address))
-            except OSError:
-                if self._gateway.gave_up is not None or time.monotonic() > deadline_s:
-                    message = f"the gateway is not serving requests: see {self._gateway.log}"
-                    raise EngineStopped(self._gateway.gave_up or ExitCode.UNREACHABLE, message) from None
-                await asyncio.sleep(POLL_INTERVAL_S)
-            else:
-                connection.close()
+            if await self._is_gateway_listening():
                 return True
+            if self._gateway.gave_up is not None or time.monotonic() > deadline_s:
+                message = f"the gateway is not serving requests: see {self._gateway.log}"
+                raise EngineStopped(self._gateway.gave_up or ExitCode.UNREACHABLE, message)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return False
+
+    async def _is_gateway_listening(self) -> bool:
+        """Return whether the port accepts connections, and belongs to this gateway instead of another cluster's."""
+        if self._gateway.pid is None or not may_be_listening(self._gateway.pid):
+            return False
+        try:
+            _, connection = await asyncio.open_connection(*split_address(self._gateway_address))
+        except OSError:
+            return False
+        connection.close()
+        return True
 
     def _report_gateway_crash(self, gateway: SupervisedProcess, status: int) -> None:
         self._publish_state()
