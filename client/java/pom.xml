@@ -5,7 +5,7 @@
 
   <groupId>postingengine</groupId>
   <artifactId>posting-engine-client</artifactId>
-  <version>0.4.0</version>
+  <version>0.5.0</version>
   <name>Posting engine client</name>
   <description>The Java client of the posting engine, a double-entry ledger server.</description>
   <licenses>

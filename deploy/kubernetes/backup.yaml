@@ -25,7 +25,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: posting-engine:0.4.0
+          image: posting-engine:0.5.0
           args:
             - backup
             - /var/lib/posting-engine/archive

@@ -30,7 +30,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: posting-engine:0.4.0
+          image: posting-engine:0.5.0
           args:
             - gateway
             - --server=posting-engine:7443

@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
-          image: posting-engine:0.4.0
+          image: posting-engine:0.5.0
           args: [node, --config, /etc/posting-engine/cluster.yml, --group, "0", --replica, $(POD)]
           env:
             - name: POD

@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: router
-          image: posting-engine:0.4.0
+          image: posting-engine:0.5.0
           # To use several cores per pod, add `--processes N`, and request N times the CPU and memory below.
           args: [router, --config, /etc/posting-engine/cluster.yml, --number, "0"]
           ports:

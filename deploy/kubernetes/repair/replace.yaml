@@ -34,7 +34,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: replace
-          image: posting-engine:0.4.0
+          image: posting-engine:0.5.0
           args: [replace, --config, /etc/posting-engine/cluster.yml, --group, "0", --replica, group-0-1]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:

@@ -89,7 +89,7 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
     (`engine.core.cross_group.suspended_deadlines`), and every record with a condition. The rules need not test the
     version for conditions, because earlier leaders reject their flags (`engine.core.conditions`).
 23. A limit per payment applies to the sum of a chain's legs on one side of an account, instead of to each leg
-    (`engine.core.kernel.chain_totals`).
+    (`engine.core.kernel.chain_totals`). A subscription's cursor may have a binding (`engine.core.cursor_bindings`).
 """
 
 import struct

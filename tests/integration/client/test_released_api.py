@@ -6,7 +6,6 @@ import dataclasses
 import json
 import pickle
 import sys
-import time
 from typing import Any
 
 import grpc
@@ -39,9 +38,15 @@ from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
 RELEASED = json.loads((TESTS / "golden" / "released_api.json").read_text())
-CHANGED_CLIENT_NAMES: set[str] = set()
+CHANGED_CLIENT_NAMES = {"AccountUpdate", "refund_backwards"}
 """The names whose signature has changed deliberately. The changelog has an upgrade step for each."""
-CHANGED_OPTIONS: set[tuple[str, str]] = set()
+CHANGED_OPTIONS = {
+    ("posting-engine init", "--groups"),
+    ("posting-engine up", "--groups"),
+    ("posting-engine import history", "--groups"),
+    ("posting-engine gateway", "--reject-nulls"),
+    ("posting-engine relay webhook", "--attempts"),
+}
 """The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
@@ -138,14 +143,7 @@ def test_requests_pickled_by_the_first_release_still_load() -> None:
     assert transfer == Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, id=b"\3" * 16, code=7)
     assert pack_transfer(transfer, 1250) == pack_transfer(dataclasses.replace(transfer), 1250)
     assert account == Account(b"\1" * 16, 1, code=5)
-    assert update == AccountUpdate(b"\1" * 16, 1, 3, id=b"\4" * 16)
-
-
-def test_value_date_in_seconds_warns_but_is_packed_unchanged() -> None:
-    now = int(time.time())
-    with pytest.warns(RuntimeWarning, match="effective_at looks like seconds but is read as nanoseconds"):
-        packed = pack_transfer(dataclasses.replace(HOLD, effective_at=now), 5)
-    assert now.to_bytes(8, "little") in packed
+    assert update == AccountUpdate(b"\1" * 16, 1, 3, id=b"\4" * 16, overdraft_limit=0, frozen=False)
 
 
 def test_timestamp_accepts_a_numpy_integer() -> None:
