@@ -51,6 +51,8 @@ def _format_type(value_type: types.Type) -> str:
             return f"list ({_format_type(item)})"
         case types.TupleType(item_types=items):
             return f"[{', '.join(map(_format_type, items))}]"
+        case types.LiteralType(values=values):
+            return " or ".join(f"`{value}`" for value in values)
         case types.UnionType(types=alternatives):
             return " or ".join(_format_type(item) for item in alternatives if not isinstance(item, types.NoneType))
     names = {
