@@ -31,15 +31,14 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def start_primary(site: Site, *, groups: int, replicas: int) -> None:
-    """Start a secure cluster in `data`, enforce roles, and post the first payments."""
+    """Start a secure cluster in `data` whose operator may not post, and post the first payments."""
     site.run(f"posting-engine init --folder data --groups {groups} --replicas {replicas}")
     with (site.folder / "data" / "cluster.yml").open("a") as config:
         config.write("security: {}\n")
     site.run("posting-engine certs --folder data --client shop")
     site.run("posting-engine up --folder data")
-    site.run("posting-engine roles grant me admin audit operate read --deadline 120")
+    site.run("posting-engine roles revoke me post --deadline 120")
     site.run("posting-engine roles grant client/shop accounts post read --deadline 120")
-    site.run("posting-engine roles policy enforced --deadline 120")
     with site.client("data") as client:
         client.create_accounts([Account(account, ledger=1) for account in (ALICE, *PAYERS)]).results()
         assert pay(client, FIRST_PAYMENTS) == {False}

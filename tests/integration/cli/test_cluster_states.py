@@ -234,7 +234,7 @@ async def test_each_command_succeeds_or_explains_its_refusal_in_every_cluster_st
         if state == "half switched":
             await asyncio.to_thread(offered, "roles grant me admin", tmp_path, CALL_S)
             enforced = await asyncio.to_thread(offered, "roles policy enforced", tmp_path, CALL_S)
-            assert "which bypasses roles" in enforced.output
+            assert "plain text would bypass the roles" in str(enforced.exception)
 
 
 async def test_restore_of_a_cluster_migrating_to_tls_warns_that_it_needs_new_certificates(tmp_path: Path) -> None:
