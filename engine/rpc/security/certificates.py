@@ -293,7 +293,9 @@ def load_security(config: ClusterConfig, name: str) -> Security | None:
 
 
 def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
-    """Return a warning if a cluster with certificates still accepts plain text, as it does while it moves to TLS."""
+    """Return a warning if cluster.yml declares the cluster open, or still accepts plain text while it moves to TLS."""
+    if config.insecure and not isinstance(config.security, SecurityConfig):
+        return ["anyone who can reach a port may post, because cluster.yml has `insecure`: see `posting-engine certs`"]
     if not isinstance(config.security, SecurityConfig) or config.security.plain is PlainTextMode.REFUSED:
         return []
     address = (config.routers or config.groups[0].replicas)[0].grpc

@@ -11,7 +11,7 @@ import grpc
 import msgspec
 import pytest
 
-from engine.config import ClusterConfig, RouterConfig, metrics_address, split_address
+from engine.config import ClusterConfig, metrics_address, split_address
 from engine.peer.v1.peer_service_pb2 import FindIdsRequest
 from engine.replication.transport.frames import encode_frame
 from engine.replication.transport.transport import AsyncioTransport
@@ -185,10 +185,10 @@ async def test_plaintext_warning_appears_in_the_startup_log_and_in_describe(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     plain = two_groups(tmp_path)
-    reached = msgspec.structs.replace(plain, routers=(*plain.routers, RouterConfig(grpc="192.0.2.1:7000")))
+    reached = msgspec.structs.replace(plain, insecure=True)
     async with running(reached) as cluster:
-        assert "anyone who can reach 192.0.2.1:7000 may post" in caplog.text
-        assert "anyone who can reach 192.0.2.1:7000 may post" in await cluster.command("describe")
+        assert "anyone who can reach a port may post" in caplog.text
+        assert "anyone who can reach a port may post" in await cluster.command("describe")
 
 
 @pytest.mark.long
