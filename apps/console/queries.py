@@ -18,10 +18,10 @@ from apps.console.periods import Period
 from apps.console.visitors import UNRESTRICTED_VISITOR, OwnerDenial, Visitor
 from engine.core.accounts.name_pattern import WILDCARD
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import INVALID_ARGUMENT, Reason
+from engine.rpc.faults import INVALID_ARGUMENT
 from operations.common.account_names import IDS_PER_CALL_MAX
 from operations.common.cluster_reader import ClusterReader
-from operations.common.connection import STALE, Server, is_group_unavailable, require_applied, underlying_fault
+from operations.common.connection import STALE, Server, is_group_unavailable, require_state_filters, underlying_fault
 from operations.common.reconciliation import (
     GroupPairBalance,
     ReusedIdPair,
@@ -33,10 +33,10 @@ from operations.common.transfer_display import is_empty_leg
 from operations.common.transfer_history import PayerFunds, funds_at_refusal
 from operations.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from postingengine.account_history import AccountRevision, decode_revision
-from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
 from postingengine.metadata import NO_METADATA
-from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
+from postingengine.text_rules import fault_in
+from postingengine.texts import REFERENCE_BYTES_MAX
 from postingengine.v1.account_pb2 import Account as AccountMessage
 from postingengine.v1.account_pb2 import AccountAnswer, AccountState
 from postingengine.v1.admin_service_pb2 import GroupAudit
@@ -216,17 +216,6 @@ class NothingFound(Exception):
     """Raised if the requested page, account or transfer does not exist. The message is shown to the visitor."""
 
 
-class ClusterTooOld(EngineStopped):
-    """Raised if a server of an earlier release cannot apply the filters of a search."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            ExitCode.REFUSED,
-            "a server of this cluster runs an earlier release, which cannot search by annotation, flag or caller: "
-            "finish the upgrade, or search by account and date",
-        )
-
-
 class SearchResults(NamedTuple):
     """The transfers and accounts that match a search."""
 
@@ -389,13 +378,7 @@ class PageQueries:
         by_reference = _find_by_reference(calls, search.references, consistency)
         stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
         matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
-        # A group that runs a version without account names ignores the name filter.
-        matches += [
-            account
-            for wait in name_responses
-            for account in calls.extract_accounts(wait())
-            if account.state.account.name
-        ]
+        matches += [account for wait in name_responses for account in calls.extract_accounts(wait())]
         accounts_by_id = {account.state.account.id: account for account in matches}
         sides = _list_parties([*stored_transfers, *by_reference[0], *with_metadata, *with_annotations])
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
@@ -561,11 +544,9 @@ class PageQueries:
         if consistency is not None:
             request.consistency.CopyFrom(consistency)
         for page in _read_pages(calls, "ListAccounts", request, fallback):
-            require_applied(STATE_FILTERS, is_applied=page.is_filtered_by_state or not filters_by_state(request))
+            require_state_filters(request, page)
             calls.is_partial |= bool(page.missing)
             accounts += calls.extract_accounts(page)
-        has_owners = all(account.state.account.owner in request.owners for account in accounts)
-        require_applied("the filter by owner", is_applied=has_owners or not request.owners)
         return AccountList(accounts, request.page_token, calls.is_partial)
 
     def list_transfers(
@@ -612,8 +593,7 @@ class PageQueries:
             consistency=consistency,
         )
         refusals = list[StoredTransfer]()
-        for page in _read_pages(calls, "ListTransfers", search, ListTransfersResponse(has_only_refusals=True)):
-            require_applied("the filter for declined payments", is_applied=page.has_only_refusals)
+        for page in _read_pages(calls, "ListTransfers", search, ListTransfersResponse()):
             calls.is_partial |= bool(page.missing)
             refusals += page.transfers
         parties = self.read_accounts(server, _list_parties(refusals), is_partial=calls.is_partial)
@@ -750,7 +730,7 @@ def _find_by_name(
     """Return the accounts whose names match a pattern, and whether there may be more."""
     request = ListAccountsRequest(name=pattern, consistency=consistency)
     pages = _read_pages(calls, "ListAccounts", request, ListAccountsResponse())
-    matches = [account for page in pages for account in calls.extract_accounts(page) if account.state.account.name]
+    matches = [account for page in pages for account in calls.extract_accounts(page)]
     return matches, bool(request.page_token)
 
 
@@ -773,32 +753,15 @@ def _find_by_metadata(
 def _find_by_annotations(calls: _ConcurrentCalls, pairs: Mapping[str, str]) -> tuple[list[StoredTransfer], bool]:
     """Return the newest transfers whose annotations include all `pairs`, and whether there may be more."""
     request = ListTransfersRequest(annotations=pairs, with_refusals=True, newest_first=True)
-    try:
-        return _list_transfers(calls, request) if pairs else [], bool(request.page_token)
-    except ClusterTooOld:  # Such a cluster has no annotations.
-        return [], False
+    return _list_transfers(calls, request) if pairs else [], bool(request.page_token)
 
 
 def _list_transfers(calls: _ConcurrentCalls, request: ListTransfersRequest) -> list[StoredTransfer]:
-    """Read the pages of a search as `_read_pages` does. Raises `ClusterTooOld` if a server does not know a filter."""
-    transfers, is_audit_search = list[StoredTransfer](), bool(request.flags or request.caller)
-    try:
-        for page in _read_pages(calls, "ListTransfers", request, ListTransfersResponse(is_audit_search=True)):
-            have_pairs = (request.annotations.items() <= record.annotations.items() for record in page.transfers)
-            if (is_audit_search and not page.is_audit_search) or not all(have_pairs):
-                raise ClusterTooOld
-            if request.owners and page.transfers and not page.is_filtered_by_owner:
-                raise ClusterTooOld
-            calls.is_partial |= bool(page.missing)
-            transfers += page.transfers
-    except EngineStopped as error:
-        fault = underlying_fault(error)
-        # An earlier release does not see the new filters, so it reports that a search by them alone has no filter.
-        has_new_filter = is_audit_search or request.annotations or request.owners
-        has_no_filter = fault and (fault.reason, fault.field) == (Reason.REQUEST_INVALID, "account")
-        if has_new_filter and (has_no_filter or (fault and fault.reason == Reason.CALL_UNKNOWN)):
-            raise ClusterTooOld from error
-        raise
+    """Return the transfers of the pages that `_read_pages` reads."""
+    transfers = list[StoredTransfer]()
+    for page in _read_pages(calls, "ListTransfers", request, ListTransfersResponse()):
+        calls.is_partial |= bool(page.missing)
+        transfers += page.transfers
     return transfers
 
 

@@ -100,9 +100,6 @@ def read_entry_pages(read_page: ReadPage, account: bytes, from_ns: int = 0, to_n
             yield _unpack_page(account, page)
         elif page.entries:
             yield to_entry_page(entry_of(entry, 0) for entry in page.entries)
-        elif request.packed:  # An older router requested unpacked entries, and newer nodes returned none.
-            request.packed = False
-            continue
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token

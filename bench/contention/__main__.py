@@ -58,12 +58,6 @@ MIXES: Final = (UNIFORM, "zipf", "hot-credit", "hot-debit-limited")
 WORKLOADS: Final = (*MIXES, "payroll", "drain")
 DRAIN_ACCOUNTS: Final = 200
 LIVE_SAMPLES_MIN: Final = 10_000
-RETIRED_OPTIONS: Final = {
-    "--payroll-s": "the payroll lasts for --phase-s",
-    "--cards-share": "all live payments are plain posts",
-    "--capture-s": "all live payments are plain posts",
-}
-"""Options of earlier releases that are still accepted, each with the reason why it has no effect."""
 _workloads = subset_type("workload", WORKLOADS)
 
 
@@ -217,13 +211,7 @@ def _parse_options() -> argparse.Namespace:
         help="buckets of the drained split account; 1 skips that run",
     )
     parser.add_argument("--drain-money", type=at_least(1), default=2000, help="minor units that 64 callers spend")
-    for flag in RETIRED_OPTIONS:
-        parser.add_argument(flag, dest=flag, type=parse_non_negative, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    for flag, reason in RETIRED_OPTIONS.items():
-        if vars(options).pop(flag, None) is not None:
-            print_progress(f"{flag} has no effect, because {reason}")
-    return options
+    return parser.parse_args()
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from postingengine.account_settings import (
     CONTROLS,
 )
 from postingengine.messages import decode_controls
-from postingengine.texts import fault_in
+from postingengine.text_rules import fault_in
 from postingengine.v1.account_pb2 import AccountState
 
 

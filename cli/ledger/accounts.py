@@ -41,8 +41,8 @@ from operations.common.connection import (
     print_staleness,
     read_pages,
     record_stalest_read,
-    require_applied,
     require_complete,
+    require_state_filters,
     staleness_ms,
     warn_truncated,
 )
@@ -77,20 +77,11 @@ from operations.options.texts import (
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import LIMITED_SIDES, left_after
 from postingengine.amounts import int128, signed, uint128, unsigned
-from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
 from postingengine.messages import (
-    CONTROLS_IGNORED,
-    LIMITS_IGNORED,
-    METADATA_IGNORED,
-    OWNER_IGNORED,
     account_state,
-    ignored_controls,
-    ignored_limits,
-    ignored_metadata,
-    ignored_owner,
 )
-from postingengine.metadata import contains_pairs
+from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.v1.account_pb2 import (
     Account,
     AccountAnswer,
@@ -582,16 +573,12 @@ def list_accounts(
                 return_partial_success=True,
             )
             for page in read_pages(server, server.posting.ListAccounts, request, limit):
-                require_applied(STATE_FILTERS, is_applied=page.is_filtered_by_state or not filters_by_state(request))
+                require_state_filters(request, page)
                 missing_groups.update(page.missing)
                 unavailable.extend(
                     AccountAnswer(fault=answer.fault) for answer in page.accounts if answer.HasField("fault")
                 )
-                # A group that runs a version without account names or metadata ignores those filters.
-                matches = (answer for answer in page.accounts if answer.state.account.name or not request.name)
-                matches = (answer for answer in matches if contains_pairs(answer.state.account.metadata, metadata))
-                matches = (answer for answer in matches if not owners or answer.state.account.owner in owners)
-                yield from (answer for answer in matches if not answer.HasField("fault"))
+                yield from (answer for answer in page.accounts if not answer.HasField("fault"))
 
     def to_json(answer: AccountAnswer) -> dict[str, object]:
         record_stalest_read(read_at, answer.read_at)
@@ -780,14 +767,8 @@ def _report_outcome(
     if result.HasField("fault"):
         code = ExitCode.UNREACHABLE if is_group_unavailable(result.fault) else ExitCode.REFUSED
         raise EngineStopped(code, format_fault(result.fault))
-    if ignored_controls(request, result):
-        raise EngineStopped(ExitCode.REFUSED, CONTROLS_IGNORED)
-    if ignored_owner(request, result):
-        raise EngineStopped(ExitCode.REFUSED, OWNER_IGNORED)
-    if ignored_limits(request, result):
-        raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
-    if ignored_metadata(request, result):
-        raise EngineStopped(ExitCode.REFUSED, METADATA_IGNORED)
+    if is_server_too_old(request, result):
+        raise EngineStopped(ExitCode.REFUSED, SERVER_TOO_OLD.message)
     name = enum_value_name(Outcome, result.outcome)
     if as_json:
         print_json(

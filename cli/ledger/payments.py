@@ -428,8 +428,7 @@ def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True
         cause = error.__cause__
         code = status_code(cause) if isinstance(cause, grpc.RpcError) else None
         is_unknown = code is grpc.StatusCode.NOT_FOUND
-        # Release 0.3.0 denies an unused id to a role for some owners.
-        if (is_unknown or code is grpc.StatusCode.PERMISSION_DENIED) and not is_required:
+        if is_unknown and not is_required:
             return []
         advice = ". This is not final: a retry takes effect if that transfer arrives late" if is_unknown else ""
         raise EngineStopped(error.code, f"nothing was sent: {error}{advice}") from error

@@ -14,7 +14,6 @@ from operations.common.connection import (
     print_staleness,
     read_pages,
     record_stalest_read,
-    require_applied,
     warn_if_range_empty,
     warn_truncated,
 )
@@ -86,7 +85,6 @@ def statement(
 
     def iter_entries() -> Iterator[Entry]:
         for page in read_pages(server, server.posting.ListEntries, request, limit):
-            require_applied("--newest", is_applied=page.is_newest_first == newest)
             record_stalest_read(read_at, page.read_at)
             yield from (entry for entry in page.entries if not omit_zero or unsigned(entry.amount))
 

@@ -18,7 +18,6 @@ from operations.common.connection import (
     mark_last_entry,
     print_staleness,
     read_pages,
-    require_applied,
     require_complete,
     take_first,
     warn_if_range_empty,
@@ -50,7 +49,7 @@ from operations.options.texts import (
     text_fields_to_json,
 )
 from postingengine.amounts import uint128, unsigned
-from postingengine.finding import is_audit_search, keep_filtered
+from postingengine.finding import is_audit_search
 from postingengine.metadata import contains_pairs
 from postingengine.v1.admin_service_pb2 import OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
@@ -167,19 +166,12 @@ def search_by_references(
 def search_transfers(server: Server, request: ListTransfersRequest, limit: int) -> TransferSearchResult:
     """Find up to `limit` transfers, including undecided cross-group transfers. Raises `EngineStopped`."""
     request.return_partial_success = True
-    keep_filtered(request)
     responses = list[ListTransfersResponse]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
-            require_applied("--only-refusals", is_applied=page.has_only_refusals or not request.only_refusals)
-            require_applied("--flag and --caller", is_applied=page.is_audit_search or not is_audit_search(request))
-            require_applied("--owner", is_applied=page.is_filtered_by_owner or not request.owners)
-            if request.annotations:
-                require_applied("--annotation", is_applied=all(item.annotations for item in page.transfers))
             responses.append(page)
-            # An older engine ignores the metadata filter.
-            yield from (item for item in page.transfers if contains_pairs(item.transfer.metadata, request.metadata))
+            yield from page.transfers
 
     transfers, more_follow = take_first(limit, iter_transfers())
     missing_groups, read_at = (

@@ -74,9 +74,7 @@ func (c *Client) GetBalanceAt(ctx context.Context, query BalanceQuery) (Money, e
 	defer cancel()
 	var response *pb.GetBalanceAtResponse
 	err := c.read(ctx, func(ctx context.Context, service services) (err error) {
-		if response, err = service.GetBalanceAt(ctx, request); err == nil && response.Ledger == 0 {
-			return optionIgnored("the ledger of a past balance")
-		}
+		response, err = service.GetBalanceAt(ctx, request)
 		return err
 	})
 	if err != nil {

@@ -3,8 +3,6 @@ package postingengine
 import (
 	"math"
 
-	"google.golang.org/grpc/codes"
-
 	pb "postingengine/v1"
 )
 
@@ -49,34 +47,4 @@ func (ledger Ledger) decodeLimit(limit *pb.Uint128) Amount {
 		return NoLimit
 	}
 	return ledger.decodeAmount(limit)
-}
-
-// setsControls reports whether a request has a field that an engine without controls would ignore.
-func setsControls(request any) bool {
-	switch request := request.(type) {
-	case *pb.Account:
-		return request.DebitBlock != "" || request.CreditBlock != "" || request.BalanceMax != nil
-	case *pb.AccountUpdate:
-		hasBlock := request.DebitBlock != nil || request.CreditBlock != nil
-		return hasBlock || request.BalanceMax != nil || request.AddBalanceLimit != 0 || request.Redact
-	}
-	return false
-}
-
-// findIgnoredFields returns a fault if an older engine applied a request without its controls, limits or owner.
-func findIgnoredFields(request any, result *pb.AccountResult) *fault {
-	var reason, fields string
-	switch {
-	case setsControls(request) && !result.KnowsControls:
-		reason, fields = "CONTROLS_IGNORED", "blocks, maximum balances, added balance limits and redaction"
-	case ignoresLimits(request, result):
-		reason, fields = "LIMITS_IGNORED", "velocity limits or their time zones"
-	case request.(interface{ GetOwner() string }).GetOwner() != "" && !result.KnowsOwners:
-		reason, fields = "OWNER_IGNORED", "owners"
-	default:
-		return nil
-	}
-	message := "the engine runs a version without " + fields + ", and applied this request without them: " +
-		"upgrade the servers, then set them in an update with a new id"
-	return &fault{code: codes.Unimplemented, message: message, reason: reason}
 }

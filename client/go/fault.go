@@ -94,12 +94,6 @@ func malformed(problem string) *fault {
 	return &fault{code: codes.Unknown, message: "the server's response " + problem, item: -1, isTransient: true}
 }
 
-// optionIgnored builds the fault for a read whose option an older server has ignored, so that its result would mislead.
-func optionIgnored(option string) *fault {
-	message := "the server runs an older version that ignores " + option + ": upgrade the server, or connect to an upgraded router"
-	return &fault{code: codes.Unimplemented, message: message, reason: "OPTION_IGNORED", item: -1}
-}
-
 // toError builds the caller's error. unknownIDs lists the requests that any attempt of the call may have applied.
 func (f *fault) toError(unknownIDs ...ID) *Error {
 	err := &Error{Message: f.message, Code: f.code, Reason: f.reason, Field: f.field, Item: f.item, cause: f.cause}

@@ -45,14 +45,3 @@ func (ledger Ledger) decodeAllowance(allowance *pb.Allowance) *Allowance {
 		decodeTime(allowance.NextDayAt), decodeTime(allowance.NextMonthAt),
 	}
 }
-
-// ignoresLimits reports whether an older engine applied an account or an update without its velocity limits.
-func ignoresLimits(request any, result *pb.AccountResult) bool {
-	fields := request.(interface {
-		GetDebitLimits() *pb.Limits
-		GetCreditLimits() *pb.Limits
-		GetLimitsTimeZone() string
-	})
-	setsLimits := fields.GetDebitLimits() != nil || fields.GetCreditLimits() != nil
-	return setsLimits && !result.KnowsLimits || fields.GetLimitsTimeZone() != "" && !result.KnowsLimitsTimeZone
-}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	pb "postingengine/v1"
 )
 
@@ -112,7 +114,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		Owners:        e.owners(query.Owners),
 	}
 	if isAuditSearch(request) && request.FromTime == 0 {
-		request.FromTime = 1 // Otherwise an older server would claim that the search has no filter.
+		request.FromTime = 1 // A cursor is bound to its request, in which release 0.4.0 set this time.
 	}
 	for _, kind := range query.Kinds {
 		request.Kinds = append(request.Kinds, pb.TransferKind(kind))
@@ -121,10 +123,8 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		request.PageToken = token
 		var page *pb.ListTransfersResponse
 		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
-			if page, err = service.ListTransfers(ctx, request); err != nil {
-				return err
-			}
-			return checkTransferFilters(request, page)
+			page, err = service.ListTransfers(ctx, request)
+			return err
 		})
 		if err != nil {
 			return nil, "", err
@@ -137,25 +137,6 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 
 func isAuditSearch(request *pb.ListTransfersRequest) bool {
 	return len(request.Flags) > 0 || request.Caller != ""
-}
-
-// checkTransferFilters fails if an older server has ignored a filter.
-func checkTransferFilters(request *pb.ListTransfersRequest, page *pb.ListTransfersResponse) error {
-	if request.OnlyRefusals && !page.HasOnlyRefusals {
-		return optionIgnored("OnlyRefusals")
-	}
-	if isAuditSearch(request) && !page.IsAuditSearch {
-		return optionIgnored("the filters by flag and caller")
-	}
-	if len(request.Owners) > 0 && !page.IsFilteredByOwner {
-		return optionIgnored("Owners")
-	}
-	for _, stored := range page.Transfers {
-		if len(request.Annotations) > 0 && len(stored.Annotations) == 0 {
-			return optionIgnored("Annotations")
-		}
-	}
-	return nil
 }
 
 // FindAccounts searches for accounts, and returns them with their balances.
@@ -192,14 +173,12 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 				return err
 			}
 			if filtersByState && !page.IsFilteredByState {
-				return optionIgnored("the filters by status and balance")
+				message := "a node cannot filter a split account by status or balance: connect to a router"
+				return &fault{code: codes.Unimplemented, message: message, reason: "OPTION_IGNORED", item: -1}
 			}
 			for _, lookup := range page.Accounts {
 				if lookup.GetState() == nil {
 					return faultFromStatus(lookup.GetFault())
-				}
-				if !matchesOwners(lookup.GetState().GetAccount(), query.Owners) {
-					return optionIgnored("Owners")
 				}
 			}
 			return nil
@@ -210,15 +189,6 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		accounts, err := decodeAll(ctx, page.Accounts, c.decodeAccount)
 		return accounts, page.NextPageToken, err
 	})
-}
-
-func matchesOwners(account *pb.Account, owners []string) bool {
-	for _, owner := range owners {
-		if owner == account.GetOwner() {
-			return true
-		}
-	}
-	return len(owners) == 0
 }
 
 // ledgerFilter resolves an optional ledger. The number 0 selects all ledgers.

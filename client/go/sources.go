@@ -119,8 +119,7 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	}
 	var earlierAttempt []*StoredTransfer
 	if hasChanged(reservations) {
-		// Release 0.3.0 denies an unused id to a role for some owners.
-		if earlierAttempt, err = c.getChain(ctx, id, true); err != nil && !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrNotAllowed) {
+		if earlierAttempt, err = c.getChain(ctx, id, true); err != nil && !errors.Is(err, ErrNotFound) {
 			return nil, err
 		}
 	}

@@ -75,9 +75,7 @@ func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[
 		request.PageToken = token
 		var page *pb.ListEntriesResponse
 		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
-			if page, err = service.ListEntries(ctx, request); err == nil && query.NewestFirst && !page.IsNewestFirst {
-				return optionIgnored("NewestFirst")
-			}
+			page, err = service.ListEntries(ctx, request)
 			return err
 		})
 		if err != nil {

@@ -123,15 +123,6 @@ func readTotals[T any](
 	}
 	f := c.retryWithTimeout(ctx, reportAttemptTimeout, func(ctx context.Context, service services) error {
 		response, err := service.GetTotals(ctx, request)
-		if err == nil && query.ByCode && !response.KnowsLines {
-			return optionIgnored("ByCode")
-		}
-		if err == nil && len(query.Owners) > 0 && !response.KnowsOwners {
-			return optionIgnored("Owners")
-		}
-		if err == nil && (query.Period != "" || extras != totalsExtras{}) && !response.KnowsBooks {
-			return optionIgnored("Period, FinancialReport or TotalsByMetadata")
-		}
 		if err == nil {
 			reportUnordered(ctx, response)
 			result, err = decode(response)

@@ -210,13 +210,6 @@ func (item *writeItem[Request]) result(index int) Result {
 		return Result{ID: item.id, Err: err}
 	}
 	outcome := item.response.GetOutcome()
-	account, isAccount := item.response.(*pb.AccountResult)
-	if isAccount && tookEffect(outcome) {
-		if f := findIgnoredFields(item.request, account); f != nil {
-			f.item = index
-			return Result{ID: item.id, Err: f.toError()}
-		}
-	}
 	result := Result{
 		ID:       item.id,
 		Outcome:  decodeOutcome(outcome),

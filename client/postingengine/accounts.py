@@ -11,7 +11,7 @@ from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, w
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
 from postingengine.metadata import NO_METADATA, Metadata
-from postingengine.shared import Extended, accept_older_pickles
+from postingengine.shared import Extended
 from postingengine.texts import Reference
 from postingengine.v1.outcomes import Outcome
 
@@ -100,7 +100,6 @@ class Allowance(Extended, _Allowance):
     """
 
 
-@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Account:
     """An account to create. Creating it again with the same fields is safe, and is reported as `replayed`."""
@@ -153,7 +152,6 @@ class Account:
     """
 
 
-@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class AccountUpdate:
     """A change to an account, applied only if the account still has `expected_version`.

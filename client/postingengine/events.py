@@ -24,7 +24,6 @@ from postingengine.texts import reference_told
 from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
-from postingengine.wire.events import read_answer as read_answer  # noqa: PLC0414 - released under this module
 
 CLUSTER_ID_PREFIX_LENGTH: Final = 12
 """The number of characters of a cluster id that an event's id contains."""

@@ -243,14 +243,6 @@ def wrong_type(words: str, field: str = "") -> WrongType:
     return WrongType(status, outcome_unknown=False, attempts=0)
 
 
-def option_ignored(option: str) -> Fault:
-    """Build the fault for a read whose `option` an older server has ignored, so that its result would mislead."""
-    message = (
-        f"the server runs an older version that ignores {option}: upgrade the server, or connect to an upgraded router"
-    )
-    return Fault(ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, message, "OPTION_IGNORED", "no"), outcome_unknown=False)
-
-
 def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
     """Encode each item of a batch by calling `make` with the item and its amount in minor units.
 
@@ -342,9 +334,3 @@ def decode_rpc_error(error: grpc.aio.AioRpcError) -> ErrorStatus:
 def _parse_retry_delay_s(packed_retry_info: bytes) -> float:
     delay: Duration = RetryInfo.FromString(packed_retry_info).retry_delay
     return max(0.0, delay.seconds + delay.nanos / 1e9)
-
-
-# Earlier releases used these names, and their pickled faults refer to `Told`.
-Told = ErrorStatus
-told_by = decode_status
-told_by_error = decode_rpc_error

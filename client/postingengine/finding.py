@@ -3,9 +3,11 @@
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypedDict, cast
 
+import grpc
+
 from postingengine.accounts import AccountStatus
 from postingengine.amounts import AMOUNT_MAX, LedgerName, int128, uint128
-from postingengine.faults import invalid, wrong_type
+from postingengine.faults import ErrorStatus, invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.metadata import NO_METADATA, check_metadata
@@ -19,9 +21,13 @@ from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
 
 PAGE_ITEMS: Final = 1000
 BALANCE_MAX: Final = (1 << 127) - 1
-STATE_FILTERS: Final = "the filters by status and balance"
+STATE_FILTERS_IGNORED: Final = ErrorStatus(
+    grpc.StatusCode.UNIMPLEMENTED,
+    "a node cannot filter a split account by status or balance: connect to a router",
+    "OPTION_IGNORED",
+    "no",
+)
 """Names those filters in the error for a server that ignores them."""
-AUDIT_FILTERS: Final = "the filters by flag and caller"
 """Names those filters in the error for a server that ignores them."""
 
 
@@ -135,7 +141,7 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
 
 
 def filters_by_state(request: ListAccountsRequest) -> bool:
-    """Return whether a search has a filter by status or balance, which an older server would ignore."""
+    """Return whether a search has a filter by status or balance."""
     return bool(request.statuses) or request.overdrawn or any(map(request.HasField, ("balance_min", "balance_max")))
 
 
@@ -166,7 +172,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         request.from_time = time_ns(search["from_time"], "from_time")
     if "to_time" in search:
         request.to_time = time_ns(search["to_time"], "to_time")
-    request.amount_min.SetInParent()  # A cursor is bound to its request, where earlier clients set this field.
+    request.amount_min.SetInParent()  # A cursor is bound to its request, in which 0.4.0 set this field.
     if "amount_min" in search:
         request.amount_min.CopyFrom(uint128(whole(search["amount_min"], "amount_min", AMOUNT_MAX)))
     if (amount_max := search.get("amount_max")) is not None:
@@ -189,14 +195,14 @@ def _add_newer_filters(request: ListTransfersRequest, search: Search) -> None:
 
 
 def is_audit_search(request: ListTransfersRequest) -> bool:
-    """Return whether a search has a filter by flag or caller, which an older server would ignore."""
+    """Return whether a search has a filter by flag or caller."""
     return bool(request.flags or request.caller)
 
 
 def keep_filtered(request: ListTransfersRequest) -> None:
     """Give a search by flag or caller a start time that excludes nothing, unless it has one.
 
-    An older server then returns a page without `is_audit_search`, instead of claiming that the search has no filter.
+    Cursors are bound to their requests, in which release 0.4.0 set this time.
     """
     if is_audit_search(request):
         request.from_time = request.from_time or 1

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from postingengine.amounts import LedgerName, signed
-from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of, read_answer
+from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of
 from postingengine.faults import (
     ErrorStatus,
     Fault,
@@ -33,10 +33,12 @@ from postingengine.sending.coalescer import CLOSED, Coalescer
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import AttemptFailed
+from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.statements import Basis
 from postingengine.subscriptions import STALL_WARNING, TAKEN, Subscription
 from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
+from postingengine.wire.events import read_answer
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -70,13 +72,6 @@ TRANSFER_EVENT_KINDS: Final = frozenset(
 )
 _STREAM_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
 _STREAM_ENDED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
-_NO_ENTRIES: Final = ErrorStatus(
-    grpc.StatusCode.UNIMPLEMENTED, "the server runs a release without entry streams: upgrade it"
-)
-_NO_OWNERS: Final = ErrorStatus(
-    grpc.StatusCode.UNIMPLEMENTED, "the server runs a release that cannot filter events by owner: upgrade it"
-)
-_OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade the server"
 
 Begin: TypeAlias = str | Time | None
 """Where an event stream starts: a cursor, a time (0 for the very first event), or None for new events only."""
@@ -394,16 +389,11 @@ async def _stream_responses(
             if not isinstance(data, bytes):  # This is gRPC's end-of-stream marker.
                 return
             response, packed = read_answer(data)
-            if request.entries and not response.entries:
-                raise AttemptFailed(_NO_ENTRIES)
-            if request.owners and not response.is_filtered_by_owner:
-                raise AttemptFailed(_NO_OWNERS)
+            if is_server_too_old(request, response):
+                raise AttemptFailed(SERVER_TOO_OLD)
             yield response, packed
     except grpc.aio.AioRpcError as error:
-        status = endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)
-        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            status = status._replace(message=_OLD_SERVER_MESSAGE)
-        raise AttemptFailed(status) from None
+        raise AttemptFailed(endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)) from None
     except TimeoutError:
         raise AttemptFailed(_STREAM_TIMED_OUT) from None
     except asyncio.CancelledError:

@@ -8,8 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, lru_cache
 from typing import Any, Final, cast
 
-import grpc
-
 from postingengine.account_settings import (
     CONTROL_AMOUNTS,
     CONTROLS,
@@ -31,8 +29,9 @@ from postingengine.amounts import minor_units, signed, uint128, unsigned
 from postingengine.faults import ErrorStatus, decode_status, invalid, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.metadata import NO_METADATA, check_metadata, decode_metadata
-from postingengine.results import NO_POSITION, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
+from postingengine.results import NO_POSITION, PACKED_RESULT, REPLAYED
 from postingengine.sending.bulk import AttemptResults
+from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.statements import ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.texts import (
     DESCRIPTION_BYTES_MAX,
@@ -53,7 +52,6 @@ CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 ZONE_BYTES_MAX: Final = 64
 
-_CONTROL_FIELDS: Final = frozenset({*(setting.name for setting in CONTROLS), "add_balance_limit", "redact"})
 _ABSENT_ID: Final = IdBytes(NO_ID)
 _new_tuple: Final = tuple.__new__
 # A cache finds an enum's member several times faster than a call of the enum does.
@@ -216,66 +214,6 @@ def _decode_allowance(message: account_pb2.Allowance) -> Allowance:
     return allowance
 
 
-LIMITS_IGNORED: Final = (
-    "the engine runs a version without account names, velocity limits or limit time zones, and applied this request "
-    "without them: upgrade the servers, then set them in an update with a new id"
-)
-
-
-def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
-    """Return whether an older engine applied a request but ignored its velocity limits, time zone or new name."""
-    if result.knows_limits and result.knows_limits_time_zone:
-        return False
-    renames = isinstance(asked, account_pb2.AccountUpdate) and asked.HasField("name")
-    names_any = renames or bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
-    ignores_zone = bool(asked.limits_time_zone) and not result.knows_limits_time_zone
-    return (ignores_zone or (names_any and not result.knows_limits)) and 1 <= result.outcome <= TOOK_EFFECT_MAX
-
-
-METADATA_IGNORED: Final = (
-    "the engine runs a version without metadata and updates of descriptions, and applied this request without them: "
-    "upgrade the servers, then set them in an update with a new id"
-)
-
-
-def ignored_metadata(
-    request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult
-) -> bool:
-    """Return whether an older engine applied a request but ignored its metadata or its new description."""
-    if result.knows_metadata or not 1 <= result.outcome <= TOOK_EFFECT_MAX:
-        return False
-    is_update = isinstance(request, account_pb2.AccountUpdate) and (
-        request.clear_metadata or request.HasField("description")
-    )
-    return is_update or bool(request.metadata)
-
-
-CONTROLS_IGNORED: Final = (
-    "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied "
-    "this request without them: upgrade the servers, then set them in an update with a new id"
-)
-
-
-def ignored_controls(
-    request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult
-) -> bool:
-    """Return whether an older engine applied a request but ignored its blocks or its other controls."""
-    if result.knows_controls or not 1 <= result.outcome <= TOOK_EFFECT_MAX:
-        return False
-    return any(field.name in _CONTROL_FIELDS for field, _ in request.ListFields())
-
-
-OWNER_IGNORED: Final = (
-    "the engine runs a version without owners, and applied this request without its owner: upgrade the servers, then "
-    "set the owner in an update with a new id"
-)
-
-
-def ignored_owner(request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
-    """Return whether an older engine applied a request but ignored its owner."""
-    return not result.knows_owners and bool(request.owner) and 1 <= result.outcome <= TOOK_EFFECT_MAX
-
-
 def _explain_rejection(request: account_pb2.Account | account_pb2.AccountUpdate, status: ErrorStatus) -> ErrorStatus:
     """Reword the fault with which an engine of release 0.4.0 rejects an update that omits a field."""
     if (
@@ -305,15 +243,8 @@ def account_answers(
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
             statuses[index] = _explain_rejection(request, decode_status(result.fault))
-        elif ignored_controls(request, result):
-            # The outcome is not reported as unknown, because a retry with the same id cannot help.
-            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, CONTROLS_IGNORED, "CONTROLS_IGNORED", "no")
-        elif ignored_owner(request, result):
-            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, OWNER_IGNORED, "OWNER_IGNORED", "no")
-        elif ignored_limits(request, result):
-            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
-        elif ignored_metadata(request, result):
-            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, METADATA_IGNORED, "METADATA_IGNORED", "no")
+        elif is_server_too_old(request, result):
+            statuses[index] = SERVER_TOO_OLD
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
         outcome = 0 if index in statuses else result.outcome

@@ -18,17 +18,15 @@ from postingengine.accounts import (
 )
 from postingengine.amounts import Amount, LedgerName, unsigned
 from postingengine.balances import TransferBalances, read_balances
-from postingengine.faults import ErrorStatus, Fault, NotFound, option_ignored
+from postingengine.faults import ErrorStatus, Fault, NotFound
 from postingengine.finding import (
-    AUDIT_FILTERS,
     PAGE_ITEMS,
-    STATE_FILTERS,
+    STATE_FILTERS_IGNORED,
     AccountSearch,
     Search,
     TransferPage,
     accounts_request,
     filters_by_state,
-    is_audit_search,
     transfers_request,
 )
 from postingengine.history import TransferHistory, history_of
@@ -40,7 +38,6 @@ from postingengine.messages import (
     posted_balance,
     stored_transfer,
 )
-from postingengine.metadata import NO_METADATA, contains_pairs
 from postingengine.reading import PAGE_ENTRIES, Consistency, Freshness, Reader
 from postingengine.results import Result
 from postingengine.shared import flatten_pages
@@ -215,15 +212,8 @@ class Queries(ABC):
         """
         deadline_s = self._admit_read(wire.GET_BALANCE_AT, timeout_s)
         response = await self._get_reader().read_balance_at(account, time, basis, consistency, deadline_s)
-        if ledger := response.ledger:
-            return posted_balance(response, (await self._get_reader().scales({ledger}, deadline_s))[ledger])
-        # Earlier releases name no ledger, so the scale comes from the account. A stale read is usually enough.
-        (state,) = await self._read_accounts([account], Consistency.STALE, deadline_s)
-        if state is None:
-            (state,) = await self._read_accounts(
-                [account], {response.read_at.group: response.read_at.log_index}, deadline_s
-            )
-        return posted_balance(response, 0 if state is None else state.balance.scale)
+        scales = await self._get_reader().scales({response.ledger}, deadline_s)
+        return posted_balance(response, scales[response.ledger])
 
     async def transfer_balances(
         self, ids: Iterable[Id], *, timeout_s: float | None = None
@@ -269,8 +259,6 @@ class Queries(ABC):
             consistency=reads.consistency(consistency),
         )
         async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of, cursor):
-            if newest_first and not page.is_newest_first:
-                raise option_ignored("newest_first")
             if entries := [entry for entry in page.entries if unsigned(entry.amount)] if omit_zero else page.entries[:]:
                 ledger = entries[0].ledger  # All entries are in the account's ledger.
                 scale = (await reads.scales({ledger}, deadline_of()))[ledger]
@@ -333,19 +321,8 @@ class Queries(ABC):
         reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
         request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
-        wanted_pairs = dict(search.get("metadata", NO_METADATA))
         async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
-            if request.only_refusals and not page.has_only_refusals:
-                raise option_ignored("only_refusals")
-            if is_audit_search(request) and not page.is_audit_search:
-                raise option_ignored(AUDIT_FILTERS)
-            if "owners" in search and request.owners and not page.is_filtered_by_owner:
-                raise option_ignored("owners")
             matches = page.transfers[:]
-            if "annotations" in search and request.annotations and not all(item.annotations for item in matches):
-                raise option_ignored("annotations")
-            if wanted_pairs:  # An engine without metadata ignores that filter.
-                matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
             transfers = TransferPage(map(stored_transfer, matches), decode_read_points(page.read_at))
             transfers.is_unordered = any(point.is_unordered for point in page.read_at)
             if page.is_audit_search:
@@ -393,12 +370,9 @@ class Queries(ABC):
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of, cursor):
             if filters_by_state(request) and not page.is_filtered_by_state:
-                raise option_ignored(STATE_FILTERS)
+                raise Fault(STATE_FILTERS_IGNORED, outcome_unknown=False)
             states = await reads.decode_accounts(page.accounts, deadline_of())
-            # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
-            matches = (state for state in states if state is not None and (state.name or not request.name))
-            matches = (state for state in matches if contains_pairs(state.metadata, request.metadata))
-            matches = (state for state in matches if not request.owners or state.owner in request.owners)
+            matches = (state for state in states if state is not None)
             is_unordered = any(item.read_at.is_unordered for item in page.accounts)
             yield Page(matches, page.next_page_token, is_unordered=is_unordered)
 
@@ -414,8 +388,8 @@ class Queries(ABC):
 
         `statuses` selects the accounts that have any of the given statuses, such as `AccountStatus.FROZEN`. `overdrawn`
         selects those that are past zero on the side that their balance rule limits. `balance_min` and `balance_max` are
-        inclusive bounds of the posted balance, in minor units. An older server that ignores these four filters raises
-        `Fault` with the reason OPTION_IGNORED.
+        inclusive bounds of the posted balance, in minor units. A node that cannot apply these four filters to a split
+        account raises `Fault` with the reason OPTION_IGNORED.
         """,
     )
 

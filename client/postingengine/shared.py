@@ -4,7 +4,6 @@ fields.
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
-from dataclasses import fields
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
@@ -86,8 +85,6 @@ def flatten_pages(
 
 # These helpers let result types gain fields without breaking programs that construct, pickle or unpack them.
 
-DataclassType = TypeVar("DataclassType", bound=type)
-
 
 class Extended:
     """Mixin for a named tuple that has extra attributes outside the tuple, which `_replace` and `repr` then include.
@@ -108,17 +105,6 @@ class Extended:
         """Show the tuple fields followed by the extra attributes."""
         attributes = "".join(f", {name}={value!r}" for name, value in self.__dict__.items())
         return f"{super().__repr__()[:-1]}{attributes})"
-
-
-def accept_older_pickles(cls: DataclassType) -> DataclassType:
-    """Let a dataclass load pickles that were written when it had fewer fields. Missing fields get their defaults."""
-    set_fields = cls.__setstate__  # type: ignore[attr-defined]
-
-    def set_state(self: Any, state: list[Any]) -> None:
-        set_fields(self, [*state, *(field.default for field in fields(self)[len(state) :])])
-
-    cls.__setstate__ = set_state  # type: ignore[attr-defined]
-    return cls
 
 
 def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:

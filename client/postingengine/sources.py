@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
-from postingengine.faults import NotAllowed, NotFound, invalid
+from postingengine.faults import NotFound, invalid
 from postingengine.ids import Id, as_id, new_id_without_placement, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
@@ -77,7 +77,7 @@ async def read_hold(
     """
     reservations = _select_payment(await read_chain(hold), as_id(hold))
     if ending_id is not None and has_hold_changed(reservations):
-        with suppress(NotFound, NotAllowed):  # Release 0.3.0 denies an unused id to a role for some owners.
+        with suppress(NotFound):
             return reservations, await read_chain(ending_id, hidden_as_missing=True)
     return reservations, ()
 

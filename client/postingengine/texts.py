@@ -13,8 +13,7 @@ from typing import Final, TypeAlias
 from postingengine.faults import invalid, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, custom
 from postingengine.metadata import NO_METADATA, check_metadata, encode_pairs
-from postingengine.text_rules import FORBIDDEN_CATEGORIES
-from postingengine.text_rules import fault_in as fault_in  # noqa: PLC0414 - released programs import it from here
+from postingengine.text_rules import FORBIDDEN_CATEGORIES, fault_in
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import PackedText
 

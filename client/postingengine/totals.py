@@ -39,7 +39,6 @@ from postingengine.books import FinancialStatements
 from postingengine.faults import ErrorStatus, InvalidRequest, Unavailable, invalid
 from postingengine.ids import IdBytes, as_id, new_id
 from postingengine.reading import Consistency, Reader
-from postingengine.shared import accept_older_pickles
 from postingengine.statements import Basis
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
@@ -150,7 +149,6 @@ class TotalLine:
     """For the level of a single account, its id."""
 
 
-@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Totals:
     """The posted amounts of a selection of accounts at one point in time."""
@@ -327,8 +325,7 @@ class TotalsReader:
                 raise _rejected(f"{message}: narrow it by name, code or ledger", TOO_MANY_ACCOUNTS)
             for state in (item.state for item in page.accounts):
                 account, balances = state.account, state.balances
-                has_owner = not request.owners or account.owner in request.owners  # An older server ignores the filter.
-                if account.id and has_owner and name_matches(request.name, account.name):
+                if account.id and name_matches(request.name, account.name):
                     sums = _Sums(unsigned(balances.debits_posted), unsigned(balances.credits_posted))
                     is_split = ACCOUNT_FLAG_BUCKET in account.flags
                     accounts[account.id] = _ListedAccount(

@@ -12,7 +12,6 @@ from postingengine.amounts import AMOUNT_ALL, AMOUNT_MAX, Amount, LedgerName
 from postingengine.faults import InvalidItem, invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id, new_returned_id
 from postingengine.metadata import NO_METADATA
-from postingengine.shared import accept_older_pickles
 from postingengine.texts import Record, Reference, is_text, with_texts
 
 RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBI")
@@ -96,7 +95,6 @@ _LINKED: Final = int(Flag.LINKED)
 """The LINKED flag as a plain int, because arithmetic on an `IntFlag` is too slow for every post."""
 
 
-@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Transfer:
     """An immutable instruction to move an amount from a debit account to a credit account in one ledger.

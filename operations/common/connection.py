@@ -37,13 +37,15 @@ from operations.common.incomplete_results import note_incomplete
 from operations.common.tenant_clients import TenantClient
 from postingengine import Client, NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
-from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error, option_ignored
+from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error
+from postingengine.finding import STATE_FILTERS_IGNORED, filters_by_state
 from postingengine.ledger_codes import LedgerCache
 from postingengine.sending.link import parse_router_process
 from postingengine.sending.retry import plan_retry_s
+from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from postingengine.v1.finding_pb2 import ListAccountsRequest
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
@@ -251,7 +253,10 @@ class Server:
     def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
         self.verify_cluster()
-        return self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
+        response = self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
+        if is_server_too_old(request, response):
+            raise EngineStopped(ExitCode.REFUSED, SERVER_TOO_OLD.message)
+        return response
 
     def build_client(self, *, verifies_cluster: bool = True, hidden_as_missing: bool = False) -> Client:
         """Return a `Client` for the same server, deadline and credentials. Raises `EngineStopped`.
@@ -523,10 +528,10 @@ def read_pages(server: Server, method: Any, request: Any, limit: int | None = No
         request.page_token = page.next_page_token
 
 
-def require_applied(option: str, *, is_applied: bool) -> None:
-    """Raise `EngineStopped` if an older server has ignored an option of a read, so that its result would mislead."""
-    if not is_applied:
-        raise EngineStopped(ExitCode.REFUSED, option_ignored(option).message)
+def require_state_filters(request: ListAccountsRequest, page: ListAccountsResponse) -> None:
+    """Raise `EngineStopped` if a node could not apply the filters by status and balance to a page."""
+    if filters_by_state(request) and not page.is_filtered_by_state:
+        raise EngineStopped(ExitCode.REFUSED, STATE_FILTERS_IGNORED.message)
 
 
 def limit_entries(limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:

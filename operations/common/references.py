@@ -4,7 +4,8 @@ from typing import Final, NamedTuple
 
 from engine.rpc.messages.texts import MessageWithTexts
 from operations.common.values import id_text
-from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
+from postingengine.text_rules import fault_in
+from postingengine.texts import REFERENCE_BYTES_MAX
 
 TEXT_PREFIX: Final = "text:"
 """Prefix that marks a reference as text, for text that could also be parsed as an id."""

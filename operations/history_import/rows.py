@@ -33,6 +33,7 @@ from postingengine import texts
 from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
 from postingengine.messages import CODE_MAX
 from postingengine.metadata import check_metadata
+from postingengine.text_rules import fault_in
 
 NS_PER_S: Final = 1_000_000_000
 CACHED_ACCOUNTS_MAX: Final = 1 << 18
@@ -347,7 +348,7 @@ def _clean_texts(cells: Column, field: str, bytes_max: int) -> Column:
     if "".join(cells).isprintable() and max(map(len, map(str.encode, cells))) <= bytes_max:
         return cells
     return [
-        texts.checked(" ".join(text.split()), field, bytes_max) if texts.fault_in(text, field, bytes_max) else text
+        texts.checked(" ".join(text.split()), field, bytes_max) if fault_in(text, field, bytes_max) else text
         for text in cells
     ]
 

@@ -13,7 +13,8 @@ from operations.common.values import parse_id
 from operations.options.common import Command, ParsedParamType
 from postingengine.ids import NAME_PREFIX
 from postingengine.metadata import metadata_fault
-from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX, fault_in
+from postingengine.text_rules import fault_in
+from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX
 
 NO_REFERENCE: Final = Reference()
 

@@ -15,15 +15,15 @@ from tests.support.ports import free_address
 
 POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers", "/AnnotateTransfers")
 NEWER_RESPONSE_FIELDS: Final = {
-    "CreateAccounts": (CreateAccountsResponse, ["knows_controls", "knows_owners"]),
-    "UpdateAccounts": (UpdateAccountsResponse, ["knows_controls", "knows_owners"]),
+    "CreateAccounts": (CreateAccountsResponse, ["knows_owners"]),
+    "UpdateAccounts": (UpdateAccountsResponse, ["knows_owners"]),
     "ListAccounts": (ListAccountsResponse, ["is_filtered_by_state"]),
     "ListTransfers": (ListTransfersResponse, ["has_only_refusals", "is_audit_search", "is_filtered_by_owner"]),
     "Subscribe": (SubscribeResponse, ["is_filtered_by_owner"]),
     "ListEntries": (ListEntriesResponse, ["is_newest_first"]),
-    "GetTotals": (GetTotalsResponse, ["knows_lines", "codes", "levels"]),
+    "GetTotals": (GetTotalsResponse, ["knows_books"]),
 }
-"""The fields of each response, or of each of its results, that release 59b1e38d does not send."""
+"""The fields of each response, or of each of its results, by which a client recognizes a supported server."""
 CALLS_MAX: Final = 32
 NO_HTTP_PROXY: Final = [("grpc.enable_http_proxy", 0)]
 

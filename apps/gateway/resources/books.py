@@ -2,8 +2,6 @@
 
 from typing import Final
 
-import grpc
-
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.values import parse_date
@@ -54,8 +52,7 @@ async def read_code_names(call: Call) -> dict[int, str]:
     try:
         return {entry.code: entry.name for entry in (await call.session.client.book_settings()).chart}
     except Fault as fault:
-        # Neither an earlier release nor a standby serves the chart, but both serve totals.
-        if fault.code is grpc.StatusCode.UNIMPLEMENTED or fault.reason == "STANDBY":
+        if fault.reason == "STANDBY":  # A standby serves totals, but not the chart.
             return {}
         raise
 

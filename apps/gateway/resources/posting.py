@@ -301,7 +301,7 @@ async def find_earlier_attempt(call: Call, id: bytes) -> list[StoredTransfer]:
     """Return the legs that are stored under a request's id, or none if the id is unused."""
     try:
         return await call.session.client.chain(id, hidden_as_missing=True)
-    except (NotFound, NotAllowed):  # Release 0.3.0 denies an unused id to a role for some owners.
+    except NotFound:
         return []
 
 

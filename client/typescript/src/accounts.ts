@@ -254,16 +254,6 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
   };
 }
 
-/** Returns whether an account or change sets any control, which an older engine would ignore. */
-export function setsControls({ debitBlock, creditBlock, balanceMax, addBalanceLimit, redact }: Omit<AccountChange, "id">): boolean {
-  return [debitBlock, creditBlock, balanceMax, addBalanceLimit].some((control) => control !== undefined) || redact === true;
-}
-
-/** Returns whether an account or change sets any velocity limit. */
-export function namesLimits({ debitLimits, creditLimits }: Account | AccountChange): boolean {
-  return [debitLimits, creditLimits].some((limits) => Object.values(limits ?? {}).some((most) => most !== undefined));
-}
-
 /** Returns the remaining amount under a velocity limit, or undefined if the account has no such limit. */
 export function leftOf(account: AccountState, side: Left["side"], span: string): Left | undefined {
   const [limits, allowance] = [account[`${side}Limits`] ?? {}, account.balance[`${side}Allowance`]];

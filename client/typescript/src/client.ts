@@ -17,8 +17,6 @@ import {
   type Ledger,
   type Left,
   leftOf,
-  namesLimits,
-  setsControls,
   updateMessage,
 } from "./accounts.js";
 import { AMOUNT_ALL, type Halves, signed } from "./amounts.js";
@@ -37,7 +35,7 @@ import { type BusinessDays, type DayReport, type DaysMessage, daysOf, type Repor
 import { type Allocation, checkDebts, type Destination, legsToDestinations } from "./destinations.js";
 import { type AccountEntry, entriesOf } from "./entries.js";
 import type { AnnotationEventKind, Event, EventKind, Following } from "./events.js";
-import { clientStatus, Fault, isOutage, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
+import { clientStatus, Fault, isOutage, type StatusMessage, type Told, toldBy } from "./faults.js";
 import {
   type AccountSearch,
   accountSearchMessage,
@@ -46,7 +44,6 @@ import {
   type Found,
   type FoundMessage,
   foundOf,
-  isAuditSearch,
   type Search,
   searchMessage,
 } from "./finding.js";
@@ -67,38 +64,6 @@ import { type AmountsMessage, type Followed, type Follower, following, type Resu
 const ITEMS_MAX = 8190;
 const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
 const MISSING_RESULT: ResultMessage = { outcome: 0, fault: null, replayed: false };
-/** The error for an older engine that silently ignored the name, velocity limits or limit time zone of a request. */
-const LIMITS_IGNORED: Told = {
-  code: status.UNIMPLEMENTED,
-  message:
-    "the engine runs a version without account names, velocity limits or limit time zones, and applied this request without them:" +
-    " upgrade the servers, then set them in an update with a new id",
-  reason: "LIMITS_IGNORED",
-  mayBeLogged: false,
-  isTransient: false,
-  retryAfterMs: undefined,
-};
-const METADATA_IGNORED: Told = {
-  ...LIMITS_IGNORED,
-  message:
-    "the engine runs a version without metadata or updates of descriptions, and applied this request without them:" +
-    " upgrade the servers, then set them in an update with a new id",
-  reason: "METADATA_IGNORED",
-};
-const CONTROLS_IGNORED: Told = {
-  ...LIMITS_IGNORED,
-  message:
-    "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied this request" +
-    " without them: upgrade the servers, then set them in an update with a new id",
-  reason: "CONTROLS_IGNORED",
-};
-const OWNER_IGNORED: Told = {
-  ...LIMITS_IGNORED,
-  message:
-    "the engine runs a version without owners, and applied this request without its owner: upgrade the servers, then set" +
-    " the owner in an update with a new id",
-  reason: "OWNER_IGNORED",
-};
 
 export interface Options extends TlsOptions, CallSettings {
   /** Lets concurrent requests share calls even with your own `credentials`. Set it unless those depend on the caller. */
@@ -110,21 +75,10 @@ interface ResultMessage extends AmountsMessage {
   outcome: string | number;
   fault: StatusMessage | null;
   replayed: boolean;
-  knowsLimits?: boolean;
-  knowsLimitsTimeZone?: boolean;
-  knowsMetadata?: boolean;
-  knowsControls?: boolean;
-  knowsOwners?: boolean;
 }
-
-/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone, metadata, controls or an owner. */
-type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated" | "controlled" | "owned", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
-  hasOnlyRefusals: boolean;
-  isAuditSearch: boolean;
-  isFilteredByOwner: boolean;
   readAt: ReadPointMessage[];
 }
 
@@ -289,7 +243,7 @@ export class PostingClient {
     const withIds = this.#addIds(requireBatchSize(transfers));
     const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances), strictOrder };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
-    return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });
+    return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), holds);
   }
 
   /**
@@ -365,8 +319,7 @@ export class PostingClient {
     try {
       earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.#readChain(options.id, { hiddenAsMissing: true }) : [];
     } catch (error) {
-      // Release 0.3.0 denies an unused id to a role for some owners.
-      if (!(error instanceof Fault && (error.code === status.NOT_FOUND || error.code === status.PERMISSION_DENIED))) {
+      if (!(error instanceof Fault && error.code === status.NOT_FOUND)) {
         throw error;
       }
     }
@@ -406,10 +359,7 @@ export class PostingClient {
   /** Creates up to 8190 accounts, and returns one `Result` or `Fault` per account, in order. A retry is safe. */
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
     const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
-    const traits = { limited: accounts.map(namesLimits), zoned: accounts.map(({ limitsTimeZone }) => Boolean(limitsTimeZone)) };
-    const annotated = accounts.map(({ metadata = {} }) => Object.keys(metadata).length > 0);
-    const [controlled, owned] = [accounts.map(setsControls), accounts.map(({ owner }) => Boolean(owner))];
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated, controlled, owned });
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id));
   }
 
   /**
@@ -421,9 +371,7 @@ export class PostingClient {
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
-    const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)], owned: [Boolean(change.owner)] };
-    const annotated = [change.metadata !== undefined || change.description !== undefined];
-    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { ...traits, annotated, controlled: [setsControls(change)] }));
+    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id]));
   }
 
   /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
@@ -527,11 +475,6 @@ export class PostingClient {
 
   async *#findTransfersPages(search: Search, start: PageOptions): Pages<Found> {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(search), ...pageMessage(start) })) {
-      requireApplied("onlyRefusals", search.onlyRefusals, page.hasOnlyRefusals);
-      requireApplied("the filters by flag and caller", isAuditSearch(search), page.isAuditSearch);
-      requireApplied("owners", (search.owners ?? []).length > 0, page.isFilteredByOwner);
-      const hasAnnotations = page.transfers.every(({ annotationsVersion }) => annotationsVersion > 0);
-      requireApplied("annotations", Object.keys(search.annotations ?? {}).length > 0, hasAnnotations);
       yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken, ...markUnordered(...page.readAt) };
     }
   }
@@ -552,11 +495,11 @@ export class PostingClient {
       return fault && toldBy(fault);
     };
     for await (const page of this.#connection.pages("ListAccounts", { ...accountSearchMessage(search), ...pageMessage(start) }, failed)) {
-      requireApplied("the filters by status and balance", filtersByState(search), page.isFilteredByState);
-      const { owners = [] } = search;
-      requireApplied("owners", owners.length > 0, page.accounts.every(({ state }) => owners.includes(state.account.owner)));
-      // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
-      const rows = page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
+      if (filtersByState(search) && !page.isFilteredByState) {
+        const failure = clientStatus(status.UNIMPLEMENTED, "a node cannot filter a split account by status or balance: connect to a router");
+        throw new Fault({ ...failure, reason: "OPTION_IGNORED" }, false, []);
+      }
+      const rows = page.accounts.map(foundEntryOf);
       yield { rows, nextCursor: page.nextPageToken, ...markUnordered(...page.accounts.map(({ readAt }) => readAt)) };
     }
   }
@@ -567,9 +510,6 @@ export class PostingClient {
    */
   async totals(search: TotalsSearch = {}): Promise<Totals> {
     const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search), { isSlow: true });
-    requireApplied("byCode", search.byCode, response.knowsLines);
-    requireApplied("owners", Boolean(search.owners?.length), response.knowsOwners);
-    requireApplied("period, withStatements or metadataKey", Boolean(search.period || search.withStatements || search.metadataKey), response.knowsBooks);
     return totalsOf(response, search);
   }
 
@@ -609,7 +549,6 @@ export class PostingClient {
 
   async *#statementPages(account: string, period: Period, start: PageOptions): Pages<Entry> {
     for await (const page of this.#connection.pages<EntriesPage>("ListEntries", { ...statementMessage(account, period), ...pageMessage(start) })) {
-      requireApplied("newestFirst", period.newestFirst, page.isNewestFirst);
       const rows = page.entries.map(entryOf).filter(({ amount }) => !period.omitZero || amount > 0n);
       yield { rows, nextCursor: page.nextPageToken, ...markUnordered(page.readAt) };
     }
@@ -699,9 +638,8 @@ export class PostingClient {
     });
   }
 
-  /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
-  async #sendBatch(method: string, request: object, ids: readonly string[], traits: ItemTraits): Promise<(Result | Fault)[]> {
-    const { holds = [], limited = [], zoned = [], annotated = [], controlled = [], owned = [] } = traits;
+  /** Retries a batch until each item has an outcome or a fault. `holds` says which items are reservations. */
+  async #sendBatch(method: string, request: object, ids: readonly string[], holds: readonly boolean[] = []): Promise<(Result | Fault)[]> {
     // Keep the first outcome, because a retry for other items would report this one as replayed.
     const outcomes: (Result | Fault | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
@@ -710,16 +648,9 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, knowsControls, knowsOwners, ...amounts } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, ...amounts } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
-          const result = resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
-          const ignoresLimits = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
-          const ignored =
-            (controlled[index] && !knowsControls && CONTROLS_IGNORED) ||
-            (owned[index] && !knowsOwners && OWNER_IGNORED) ||
-            (ignoresLimits && LIMITS_IGNORED) ||
-            (annotated[index] && !knowsMetadata && METADATA_IGNORED);
-          outcomes[index] ??= result.posted && ignored ? new Fault(ignored, false, [id]) : result;
+          outcomes[index] ??= resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
         }
         if (outcomes[index] !== undefined) {
           return outcomes[index];

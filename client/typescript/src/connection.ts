@@ -11,6 +11,7 @@ import { clientStatus, Fault, isOutage, type Told, toldBy, toldByError } from ".
 import { PlacementCache } from "./placement.js";
 import type { RequestQueues } from "./request-queues.js";
 import type { Routers } from "./routers.js";
+import { refuseOldServer } from "./server-release.js";
 import { ATTEMPT_MS_MAX, callUnary, headersOf, identity, isConnected, PACKAGE, pathOf, readStreamHeaders } from "./transport.js";
 
 /** A stream that sends nothing for this long is abandoned, because servers report progress every second or two. */
@@ -186,6 +187,9 @@ export class Connection {
       const message = { ...request, attempt: Math.min(number, ATTEMPT_MAX) };
       const attempt = { client, token, method, request: message, timeoutMs: Math.min(untilMs - startedMs, attemptMs), signal };
       const reply = await (queues?.send(attempt) ?? callUnary(attempt));
+      if (!reply.failure) {
+        refuseOldServer(method, request, reply.response as object);
+      }
       const [value, failure]: ReturnType<typeof read> = reply.failure ? [undefined, reply.failure] : read(reply.response as Response, mayBeLogged);
       if (failure === undefined) {
         if (suspectedRouter !== router) {
@@ -249,7 +253,9 @@ export class Connection {
           }
           throw new Fault(reply, false, []);
         }
-        yield decode<Response>(`${PACKAGE}${method}Response`, reply);
+        const response = decode<Response>(`${PACKAGE}${method}Response`, reply);
+        refuseOldServer(method, request, response as object);
+        yield response;
       }
     } finally {
       signal?.removeEventListener("abort", cancel);

@@ -142,7 +142,6 @@ export interface SubscribeMessage {
   controls: { event: number; changes: ControlChangesMessage }[];
   annotations: { event: number; change: AnnotationRevisionMessage }[];
   owners: { event: number; owner: string }[];
-  isFilteredByOwner: boolean;
   ownerSides: Buffer;
   origins: { position: string; clusterId: string }[];
 }

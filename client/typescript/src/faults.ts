@@ -64,14 +64,6 @@ export class Fault extends Error {
   }
 }
 
-/** Throws a `Fault` if a request has an option that an older server ignored, so that the result would mislead. */
-export function requireApplied(option: string, isRequested: boolean | undefined, isApplied: boolean): void {
-  if (isRequested && !isApplied) {
-    const message = `the server runs an older version that ignores ${option}: upgrade the server, or connect to an upgraded router`;
-    throw new Fault({ ...toldBy({ code: status.UNIMPLEMENTED, message, details: [] }), reason: "OPTION_IGNORED", mayBeLogged: false }, false, []);
-  }
-}
-
 /** Returns the status of a request that the client has not sent. */
 export function clientStatus(code: number, message: string): Told {
   return { ...toldBy({ code, message, details: [] }), mayBeLogged: false };

@@ -186,7 +186,7 @@ export function searchMessage(search: Search): object {
     flags: (flags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
     caller: caller === undefined ? undefined : requireName(caller, "caller", CALLER_BYTES_MAX),
     owners: ownersMessage(owners),
-    // Without a time, an older server would claim that a search by flag or caller has no filter.
+    // A cursor is bound to its request, in which release 0.4.0 set this time.
     fromTime: from === undefined && isAuditSearch(search) ? "1" : nanoseconds(from, "from"),
     toTime: nanoseconds(to, "to"),
     amountMin: halvesOf(amountMin ?? 0n, "amountMin"),
@@ -219,12 +219,12 @@ export function accountSearchMessage(search: AccountSearch): object {
   };
 }
 
-/** Returns whether a search has a filter by flag or caller, which an older server would ignore. */
-export function isAuditSearch({ flags = [], caller }: Search): boolean {
+/** Returns whether a search has a filter by flag or caller. */
+function isAuditSearch({ flags = [], caller }: Search): boolean {
   return flags.length > 0 || caller !== undefined;
 }
 
-/** Returns whether a search has a filter by status or balance, which an older server would ignore. */
+/** Returns whether a search has a filter by status or balance. */
 export function filtersByState({ statuses = [], overdrawn, balanceMin, balanceMax }: AccountSearch): boolean {
   return statuses.length > 0 || Boolean(overdrawn) || balanceMin !== undefined || balanceMax !== undefined;
 }

@@ -4,7 +4,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { type Connection, pauseAfter } from "./connection.js";
 import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, otherOwnersAccountsOf, type SubscribeMessage } from "./events.js";
-import { Fault, requireApplied } from "./faults.js";
+import { Fault } from "./faults.js";
 import { withBalances } from "./holdings.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
 import { Subscription, TAKEN } from "./subscriptions.js";
@@ -112,8 +112,6 @@ async function* streamBatches(
       let hasStarted = false;
       const nextRequest = places.size > 0 ? goingOn(request, places) : request;
       for await (const answer of connection.hear<SubscribeMessage>("Subscribe", nextRequest)) {
-        requireApplied("requests for entries", (request as { entries?: boolean }).entries, answer.entries);
-        requireApplied("owners", ((request as { owners?: string[] }).owners ?? []).length > 0, answer.isFilteredByOwner);
         const before = places;
         places = placesAfter(answer.next, before);
         yield { answer, before, places };

@@ -54,7 +54,6 @@ export interface Entry extends Texts {
 /** The protobuf form of one page of a statement. */
 export interface EntriesPage extends Page {
   entries: EntryMessage[];
-  isNewestFirst: boolean;
   readAt: ReadPointMessage;
 }
 

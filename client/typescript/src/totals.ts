@@ -80,9 +80,6 @@ export interface TotalsMessage {
   codes: { total: TotalMessage; code: number }[];
   statements: StatementsMessage[];
   metadataValues: { total: TotalMessage; code: number; name: string }[];
-  knowsBooks: boolean;
-  knowsLines: boolean;
-  knowsOwners: boolean;
   isUnordered: boolean;
 }
 

@@ -202,28 +202,11 @@ test("a refusal tells what is left, and an update changes only what it names", a
   await assert.rejects(client.updateAccount(account, { frozen: "no" as never }), /true or false/);
 });
 
-test("an engine that passes over limits is noticed", async () => {
-  const results = [{ outcome: "OUTCOME_ACCOUNT_CREATED" }, { outcome: "OUTCOME_ACCOUNT_CREATED" }];
-  const made = encode("postingengine.v1.CreateAccountsResponse", { results });
-  const older = new PostingClient(`127.0.0.1:${await serve("CreateAccounts", (_, answer) => answer!(null, made))}`);
-  const told = await older.createAccounts([{ id: newId(), ledger: 1, debitLimits: { dayMax: 0n } }, { id: newId(), ledger: 1 }]);
-  older.close();
-  assert.deepEqual(outcomes(told), ["LIMITS_IGNORED", "ACCOUNT_CREATED"]);
-});
-
-test("an engine that ignores the time zone of limits is noticed", async () => {
-  const known = { outcome: "OUTCOME_ACCOUNT_CREATED", knowsLimits: true };
-  const created = encode("postingengine.v1.CreateAccountsResponse", { results: [known, known, { ...known, knowsLimitsTimeZone: true }] });
-  const updated = encode("postingengine.v1.UpdateAccountsResponse", { results: [{ ...known, outcome: "OUTCOME_ACCOUNT_UPDATED" }] });
-  const port = await serve("CreateAccounts", (_, answer) => answer!(null, created), { UpdateAccounts: (_, answer) => answer!(null, updated) });
-  const older = new PostingClient(`127.0.0.1:${port}`);
+test("a server before 0.4.0 is refused", async () => {
+  const created = encode("postingengine.v1.CreateAccountsResponse", { results: [{ outcome: "OUTCOME_ACCOUNT_CREATED" }] });
+  const older = new PostingClient(`127.0.0.1:${await serve("CreateAccounts", (_, answer) => answer!(null, created))}`);
   try {
-    const card = { ledger: 1, debitLimits: { dayMax: 70n } };
-    const zoned = { ...card, limitsTimeZone: "Asia/Tokyo" };
-    const results = await older.createAccounts([zoned, card, zoned].map((account) => ({ ...account, id: newId() })));
-    assert.deepEqual(outcomes(results), ["LIMITS_IGNORED", "ACCOUNT_CREATED", "ACCOUNT_CREATED"]);
-    const state = { id: newId(), ledger: 1, version: 1, flags: [], overdraftLimit: 0n };
-    await assert.rejects(older.updateAccount(state as never, { limitsTimeZone: "business" }), { reason: "LIMITS_IGNORED" });
+    await assert.rejects(older.createAccount({ id: newId(), ledger: 1, debitBlock: "Case 17" }), { reason: "SERVER_TOO_OLD" });
   } finally {
     older.close();
   }
@@ -482,20 +465,6 @@ test("an attempt that ran out of time is followed by a longer one", async (conte
   await caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 });
   caller.close();
   assert.deepEqual(givenS, [3, 6, 12]);
-});
-
-test("a group that knows no names lists no strangers in a search by name", async () => {
-  const [sums, found] = [{ debitsPosted: {}, creditsPosted: {}, debitsReserved: {}, creditsReserved: {} }, [] as unknown[]];
-  const listed = ["", "alice"].map((name) => ({ state: { account: { id: Buffer.alloc(16, 1), name }, balances: sums } }));
-  const page = encode("postingengine.v1.ListAccountsResponse", { accounts: listed });
-  const older = new PostingClient(`127.0.0.1:${await serve("ListAccounts", (_, answer) => answer!(null, page))}`);
-  for (const search of [{ name: "alice" }, { ledger: 1 }]) {
-    for await (const [, , account] of older.findAccounts(search)) {
-      found.push(account.name);
-    }
-  }
-  older.close();
-  assert.deepEqual(found, ["alice", undefined, "alice"]);
 });
 
 test("what is too large for a proxy is sent once, and told so", async (context) => {

@@ -34,7 +34,7 @@ from engine.rpc.messages.texts import BLOCK_FIELDS, TextRefused, Texts, register
 from postingengine.account_settings import LABELS, SETTINGS, AccountSetting
 from postingengine.accounts import OVERDRAFT_UNCHANGED
 from postingengine.amounts import uint128, unsigned
-from postingengine.texts import fault_in
+from postingengine.text_rules import fault_in
 from postingengine.v1 import account_pb2
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 

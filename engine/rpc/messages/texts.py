@@ -34,13 +34,13 @@ from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, invalid
 from engine.rpc.groups.group_client import GroupClient
 from postingengine.metadata import encode_pairs, metadata_fault
+from postingengine.text_rules import fault_in
 from postingengine.texts import (
     DESCRIPTION_BYTES_MAX,
     REFERENCE_BYTES_MAX,
     compute_metadata_key,
     described,
     encode_metadata_text,
-    fault_in,
     reference_of,
 )
 from postingengine.v1.account_pb2 import AccountUpdate

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
-from bench.contention.__main__ import MIXES, _parse_options, _workloads
+from bench.contention.__main__ import MIXES, _workloads
 from bench.contention.accounts import (
     BANK,
     DRAINED_ACCOUNT,
@@ -245,12 +245,3 @@ def test_benchmark_computes_the_cross_group_fraction_from_leader_metrics_only() 
     assert parse_journal_rows(METRICS.format(leads=1.0)).crossing_share == 0.05
     assert parse_journal_rows(METRICS.format(leads=0.0)) == JournalRows() and JournalRows().crossing_share == 0
     assert JournalRows(3, 1) + JournalRows(1, 1) - JournalRows(2, 0) == JournalRows(2, 2)
-
-
-def test_payroll_options_of_earlier_releases_are_accepted_with_a_warning(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    flags = ["--payroll-s", "--cards-share", "--capture-s"]
-    monkeypatch.setattr("sys.argv", ["contention", "--employees=1", *(f"{flag}=0.5" for flag in flags)])
-    assert _parse_options().employees == 1
-    assert [line.partition(" has no effect")[0].split()[-1] for line in capsys.readouterr().err.splitlines()] == flags

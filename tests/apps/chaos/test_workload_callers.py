@@ -10,12 +10,12 @@ from chaos.history import HistoryWriter, read_history
 from chaos.judge import judge
 from chaos.workload.callers import Scenarios, build_run_accounts
 from chaos.workload.recorder import CallRecorder
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from tests.simulation.virtual_loop import virtually
 from tests.support.chaos.plain_ledger import Book, PlainLedger
 
-LOST = fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came"), outcome_unknown=True)
-NOT_LOGGED = fault_of(Told(grpc.StatusCode.UNAVAILABLE, "nobody leads", logged="no"), outcome_unknown=False)
+LOST = fault_of(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came"), outcome_unknown=True)
+NOT_LOGGED = fault_of(ErrorStatus(grpc.StatusCode.UNAVAILABLE, "nobody leads", logged="no"), outcome_unknown=False)
 
 
 @pytest.mark.parametrize(

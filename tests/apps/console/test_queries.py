@@ -1,29 +1,17 @@
 """Tests the console's queries for the newest lines of a statement and for accounts by name."""
 
 from collections.abc import Callable
-from contextlib import closing
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
 from apps.console.queries import (
     STATEMENT_ENTRIES_MIN,
     STATEMENT_PAGE_SIZE,
-    ClusterTooOld,
-    PageQueries,
-    SearchQuery,
     read_latest_entries,
 )
-from apps.console.visitors import UNRESTRICTED_VISITOR
-from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import CallFailed, Reason, invalid
 from operations.common.values import NS_PER_S
-from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
-from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.statement_pb2 import Entry
-from postingengine.v1.transfer_pb2 import StoredTransfer, TransferFlag
 
 NOW_NS = 1_700_000_000 * NS_PER_S
 HOUR_NS = 3600 * NS_PER_S
@@ -73,33 +61,3 @@ def test_console_returns_all_entries_of_a_short_statement_and_marks_it_complete(
 def test_console_shows_no_recent_entries_if_it_cannot_page_to_the_newest_one(answers: int) -> None:
     crowded = Statement([NOW_NS - 1] * 3000, answers)
     assert read_latest_entries(crowded, b"a", NOW_NS, None) == ([], False)
-
-
-def test_name_search_filters_out_non_matching_accounts_from_a_group_on_an_older_release() -> None:
-    def ask(rpc: str, request: Any) -> Any:
-        if rpc != "ListAccounts" or not request.name:
-            return SimpleNamespace(accounts=[], transfers=[])
-        listed = [Account(id=b"of an older group"), Account(id=b"hers", name="alice")]
-        return ListAccountsResponse(accounts=[AccountAnswer(state=AccountState(account=one)) for one in listed])
-
-    rpcs = SimpleNamespace(ListAccounts="ListAccounts", ListTransfers="ListTransfers")
-    server = cast(Any, SimpleNamespace(call=ask, posting=rpcs))
-    with closing(PageQueries()) as reading:
-        found = reading.search(UNRESTRICTED_VISITOR, server, SearchQuery.parse("text:alice"), None)
-    assert [one.state.account.id for one in found.accounts] == [b"hers"]
-
-
-@pytest.mark.parametrize("account", [b"", b"a" * 16], ids=["rejected", "ignored"])
-@pytest.mark.parametrize(
-    "filters", [{"annotations": {"dispute": "open"}}, {"flags": [TransferFlag.TRANSFER_FLAG_FORCE]}, {"caller": "shop"}]
-)
-def test_search_that_an_earlier_release_cannot_filter_is_reported(filters: dict[str, Any], account: bytes) -> None:
-    def call(_: str, request: ListTransfersRequest) -> ListTransfersResponse:
-        if not request.account:
-            fault = invalid(Reason.REQUEST_INVALID, "a search needs a filter", field="account")
-            raise EngineStopped(ExitCode.REFUSED, fault.message) from CallFailed(fault)
-        return ListTransfersResponse(transfers=[StoredTransfer()])
-
-    server = cast(Any, SimpleNamespace(call=call, posting=SimpleNamespace(ListTransfers="ListTransfers")))
-    with closing(PageQueries()) as queries, pytest.raises(ClusterTooOld):
-        queries.list_transfers(UNRESTRICTED_VISITOR, server, ListTransfersRequest(account=account, **filters), None)

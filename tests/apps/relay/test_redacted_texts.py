@@ -15,7 +15,7 @@ from apps.relay.runner import Relay
 from apps.relay.state import open_dead_letters, read_dead_letters
 from engine.exit_codes import ExitCode
 from postingengine import Account, Client, EventBatch, EventKind, new_id
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from tests.support.apps.relay_targets import FROM_START, RelayTargets, relay, relay_targets
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
@@ -139,7 +139,7 @@ def test_relay_reads_an_older_engine_and_misses_no_redaction_after_its_upgrade(m
         nonlocal served_position
         if kinds and served_position < 3:
             raise fault_of(
-                Told(grpc.StatusCode.INVALID_ARGUMENT, "unknown kind", "VALUE_OUT_OF_RANGE", field="kinds"),
+                ErrorStatus(grpc.StatusCode.INVALID_ARGUMENT, "unknown kind", "VALUE_OUT_OF_RANGE", field="kinds"),
                 outcome_unknown=False,
             )
         for position in range(int(begin.split(":")[1]) + 1 if begin else 4, 5):

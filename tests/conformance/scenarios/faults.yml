@@ -38,24 +38,18 @@
     - connect: {servers: [$router]}
     - {annotate: *won, expect: {outcome: APPLIED, replayed: true, version: 2}}
 
-- name: a client reports an earlier release that ignored a field
+- name: a client refuses a server before 0.4.0
   steps:
     - proxy: {is_older_release: true}
     - connect: {servers: [$proxy]}
-    - {create_account: {id: $new, balance_max: 1.00}, expect: &ignored {error: "~", message: ~upgrade the server}}
+    - {create_account: {id: $new, balance_max: 1.00}, expect: &ignored {error: "~", message: ~a release before 0.4.0}}
     - {update_account: {account: $shop, debit_block: Court order}, expect: *ignored}
-    - {update_account: {account: $shop, debit_block: ""}, expect: *ignored}
-    - {update_account: {account: $shop, no_overdraft: true}, expect: *ignored}
-    - {create_account: {id: $new, owner: cards}, expect: *ignored}
-    - {update_account: {account: $alice, owner: cards}, expect: *ignored}
     - {search: {account: $shop, flags: [FORCE]}, expect: *ignored}
     - {search: {account: $shop, caller: client/shop}, expect: *ignored}
     - {search: {account: $shop, owners: [cards]}, expect: *ignored}
-    - {events: {owners: [cards], count: 1}, expect: {error: "~", message: ~upgrade}}
-    - {find_accounts: {overdrawn: true}, expect: *ignored}
+    - {events: {owners: [cards], count: 1}, expect: *ignored}
+    - {find_accounts: {overdrawn: true}, expect: {error: "~", message: ~connect to a router}}
     - {search: {account: $shop, only_refusals: true}, expect: *ignored}
     - {statement: {account: $shop, newest_first: true}, expect: *ignored}
-    - {totals: {name: $new, by_code: true}, expect: *ignored, except: [python, http]}
-    - {totals: {name: $new, by_code: true}, expect: {codes: []}, only: [python, http]} # They add up the accounts.
-    - update_account: {account: $shop, frozen: true}
+    - {totals: {name: $new, by_code: true}, expect: *ignored}
     - {copies: 12, together: [{statement: {account: $shop}, expect: {entries: []}}]}

@@ -27,7 +27,7 @@ from postingengine import (
     Transfer,
     new_id,
 )
-from postingengine.faults import told_by
+from postingengine.faults import decode_status
 from postingengine.testing import Engine
 from postingengine.transfers import chain_records, pack_transfer
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
@@ -183,7 +183,7 @@ def test_typed_and_packed_batches_give_the_same_outcomes(posting_engine: Engine,
     assert outcomes == list(packed.outcomes())
     assert outcomes.count(None) == 2
     reasons = [packed.faults[index].reason for index in sorted(packed.faults)]
-    assert reasons == [told_by(one.fault).reason for one in answers if one.WhichOneof("answer") == "fault"]
+    assert reasons == [decode_status(one.fault).reason for one in answers if one.WhichOneof("answer") == "fault"]
 
 
 def test_account_creation_is_idempotent_updates_versioned_and_closing_permanent(client: Client) -> None:

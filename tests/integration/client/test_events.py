@@ -30,11 +30,12 @@ from postingengine import (
     subscriptions,
 )
 from postingengine.amounts import int128
-from postingengine.events import EventBatch, Place, read_answer
-from postingengine.faults import Told
+from postingengine.events import EventBatch, Place
+from postingengine.faults import ErrorStatus
 from postingengine.sending.stream import AttemptFailed
 from postingengine.testing import Engine
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
+from postingengine.wire.events import read_answer
 from tests.simulation.virtual_loop import virtually
 
 WAIT_S_MAX = 30.0
@@ -163,9 +164,9 @@ async def test_backoff_grows_when_streams_fail_right_after_their_first_response(
 
     async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
         yield SubscribeResponse(next=[GroupPosition(position=1, time=1)]), b""
-        raise AttemptFailed(Told(grpc.StatusCode.UNKNOWN, "broken"))
+        raise AttemptFailed(ErrorStatus(grpc.StatusCode.UNKNOWN, "broken"))
 
-    def pause_s(_: Told, failed: int, __: int) -> float:
+    def pause_s(_: ErrorStatus, failed: int, __: int) -> float:
         failures.append(failed)
         return 0.0
 
@@ -187,7 +188,7 @@ async def test_stalled_event_stream_is_logged_once_and_again_when_it_resumes(
     async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
         for __ in range(next(counts)):
             yield SubscribeResponse(next=[GroupPosition(position=1, time=1)]), b""
-        raise AttemptFailed(Told(grpc.StatusCode.UNAVAILABLE, "it wants a certificate"))
+        raise AttemptFailed(ErrorStatus(grpc.StatusCode.UNAVAILABLE, "it wants a certificate"))
 
     monkeypatch.setattr(following, "_stream_responses", answers)
     monkeypatch.setattr(following, "pause_s", lambda *_: 0.0)
@@ -301,7 +302,7 @@ async def test_events_with_a_wait_limit_raise_if_balances_are_unavailable(
     posting_engine: Engine, pair: tuple[uuid.UUID, uuid.UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def away(*_: object) -> int:
-        raise Unavailable(Told(grpc.StatusCode.UNAVAILABLE, "nobody leads group 1"), outcome_unknown=False)
+        raise Unavailable(ErrorStatus(grpc.StatusCode.UNAVAILABLE, "nobody leads group 1"), outcome_unknown=False)
 
     async with AsyncClient(posting_engine.address) as client, asyncio.timeout(WAIT_S_MAX):
         await client.post(*pair[::-1], 5, ledger=1)

@@ -1,6 +1,5 @@
 """Tests that programs and scripts written for release 0.4.0 still work with the client and the command line."""
 
-import base64
 import copy
 import dataclasses
 import json
@@ -17,8 +16,6 @@ from apps.gateway.application import OPERATIONS
 from apps.gateway.openapi import build_document
 from cli.main import posting_engine as command
 from postingengine import (
-    Account,
-    AccountUpdate,
     ChainState,
     Kind,
     Outcome,
@@ -31,9 +28,9 @@ from postingengine import (
     testing,
 )
 from postingengine.events import EventKind
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 from postingengine.texts import Record, TextReference
-from postingengine.transfers import pack_transfer, time_ns
+from postingengine.transfers import time_ns
 from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
@@ -50,14 +47,6 @@ CHANGED_OPTIONS = {
 """The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
-PICKLED = (
-    "fCQCb0RR9100018lqifBaBp*TX>Mm_Zf9w3WiE7bVQzC~WpZ<rj0jY6VQzC~Wpb30lqrFfU6d$85CH)J0RaI40RaI40RaI40hB`!0s;a80s;a8"
-    "0s;a80s;a8luhCUO96}sVs&Y3bZKsLl#B;wWprV5baIrFlxP8r1WRddWR#PXj08|mQ&g0Olv0#K5Ca1P0|NsC0|NsC0|NsC1C(eAXaS4_Mr>hc"
-    "l#`T<1Wr#*MU;k=Qj|jw00000000000000000000lxP-92TK4;0A*r~7I1HKbZKs9Wo~C_Ze=cEV`Fc1Zgg{$j0ZtuV{dhCbd-~nDS?z-lqhHh"
-    "O94v-XbNZ-j0-_yV{dhCbVh7pXOxqaXcLB%Qj|*oXclE+XcvqPL1SZYb#8Q3aAaY0Wt5YYDS?z-lqhHhO94v*O8|+9Ll6W61Ox;G1Ox;G1Ox;G"
-    "1O$|57E1tSVr4D"
-)
-"""A Transfer, an Account and an AccountUpdate, as a queue of the first release has them."""
 
 
 def test_client_api_stays_compatible_with_the_previous_release() -> None:
@@ -138,21 +127,13 @@ def test_extra_stored_transfer_attributes_survive_copy_and_pickle() -> None:
     assert str(balance._replace(posted=5).whole(5)) == "0.05"
 
 
-def test_requests_pickled_by_the_first_release_still_load() -> None:
-    transfer, account, update = pickle.loads(base64.b85decode(PICKLED))
-    assert transfer == Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, id=b"\3" * 16, code=7)
-    assert pack_transfer(transfer, 1250) == pack_transfer(dataclasses.replace(transfer), 1250)
-    assert account == Account(b"\1" * 16, 1, code=5)
-    assert update == AccountUpdate(b"\1" * 16, 1, 3, id=b"\4" * 16, overdraft_limit=0, frozen=False)
-
-
 def test_timestamp_accepts_a_numpy_integer() -> None:
     now = 1_700_000_000_000_000_000
     assert time_ns(np.int64(now), "from_time") == now  # type: ignore[arg-type]
 
 
 def test_fault_round_trips_through_pickle() -> None:
-    told = Told(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
+    told = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
     fault = pickle.loads(pickle.dumps(Unavailable(told, outcome_unknown=True, attempts=3, ids=[b"\3" * 16])))
     assert isinstance(fault, Unavailable)
     assert (fault.told, fault.outcome_unknown, fault.attempts, fault.ids) == (told, True, 3, (b"\3" * 16,))

@@ -8,7 +8,6 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, get_args
 
@@ -26,7 +25,6 @@ from postingengine import (
     Unavailable,
     finding,
     sync,
-    wire,
 )
 from postingengine.total_lines import Grouping
 from postingengine.totals import TotalsReader
@@ -218,22 +216,14 @@ async def test_account_totals_are_reproducible_from_their_timestamp_converted_to
 
 
 @pytest.mark.parametrize("by", ["ledger", "code", "level"])
-async def test_engine_sums_equal_the_fallback_for_older_servers_and_have_no_account_limit(
-    books: Books, monkeypatch: pytest.MonkeyPatch, by: Grouping
-) -> None:
+async def test_engine_sums_have_no_account_limit(books: Books, by: Grouping) -> None:
     ann, bob = await books.create(f"{by}:Sellers:Ann", f"{by}:Sellers:Bob", code=210)
     (cash,) = await books.create(f"{by}:Cash", code=100)
     await books.pay(cash, ann, 120)
     second_ns = await books.pay(bob, cash, 20)
-    read = partial(books.client.totals, name=f"{by}:*", from_time=second_ns, at=second_ns, by=by)
-    totals = await read(accounts_max=1)
+    totals = await books.client.totals(name=f"{by}:*", from_time=second_ns, at=second_ns, by=by, accounts_max=1)
     assert (totals.ledgers["EUR"].debit_balance, totals.ledgers["EUR"].debits) == (120, 20)
     assert (len(totals.codes), len(totals.levels)) == {"ledger": (0, 0), "code": (2, 0), "level": (2, 2)}[by]
-
-    monkeypatch.setattr(wire, "GET_TOTALS", f"{wire.GET_TOTALS}OfALaterRelease")
-    assert await read() == totals
-    with pytest.raises(InvalidRequest, match="more than 1 account"):
-        await read(accounts_max=1)
 
 
 CASH_CODE, SELLER_CODE = 7100, 7210

@@ -315,5 +315,5 @@ async def test_client_never_takes_events_of_an_earlier_release_for_entries(
         assert {event.group: event.entry.account for event in entries} == {0: payer, 1: payee}
 
         monkeypatch.setattr(publisher, "_parse_request", parse_without_entries)
-        with pytest.raises(Fault, match="without entry streams"):
+        with pytest.raises(Fault, match=r"a release before 0\.4\.0"):
             await anext(client.events(0, entries=True))

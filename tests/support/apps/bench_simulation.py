@@ -14,7 +14,7 @@ from bench.harness.plan import Plan, Stream, build_single_phase
 from bench.harness.results import GeneratorResult, ProcessResult
 from engine.core.formats.records import RECORD_DTYPE
 from postingengine import Fault, Outcome
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 from postingengine.results import PACKED_RESULT, BatchResults
 from tests.simulation.virtual_loop import virtually
 
@@ -45,7 +45,7 @@ def build_accounts(plan: Plan, generator: int = 1, groups: int = 2) -> RunAccoun
 
 
 def build_timeout(*, outcome_unknown: bool) -> Fault:
-    return Fault(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no response"), outcome_unknown=outcome_unknown)
+    return Fault(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no response"), outcome_unknown=outcome_unknown)
 
 
 class SimulatedBalance:

@@ -7,14 +7,14 @@ from typing import Any
 import grpc
 
 from postingengine import AsyncClient, Fault, Ledger, Outcome, Result
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.results import result_of
 
 EUR = Ledger(1, "EUR", 2)
 
 
 def build_fault(code: str, *, outcome_unknown: bool = False) -> Fault:
-    return fault_of(Told(grpc.StatusCode[code], "it failed", "A_REASON"), outcome_unknown=outcome_unknown)
+    return fault_of(ErrorStatus(grpc.StatusCode[code], "it failed", "A_REASON"), outcome_unknown=outcome_unknown)
 
 
 class FakeClient(AsyncClient):

@@ -33,7 +33,7 @@ from postingengine import (
 )
 from postingengine.conditions import is_condition
 from postingengine.events import Place, cursor_of, places_of
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.results import NO_POSITION
 from postingengine.statements import ReservationState
 
@@ -626,7 +626,7 @@ class Answering:
         await asyncio.sleep(min(takes_s, self.left_s))
         self.left_s -= takes_s
         if self.left_s <= 0:
-            told = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
+            told = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
             raise fault_of(told, outcome_unknown=bool(self.ids), ids=self.ids)
 
 

@@ -11,7 +11,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fault_to_status, unavailable
 from operations.common.connection import LedgerInfo, Server
 from postingengine import Client, Ledger, NotAllowed, Unavailable
-from postingengine.faults import told_by
+from postingengine.faults import decode_status
 from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, SettingChange
 from tests.support.service.business_days import SOME_DAY
 
@@ -36,7 +36,7 @@ def serving(ask: Any) -> Server:
 def test_day_report_omits_unmatched_items_without_the_read_role(capsys: pytest.CaptureFixture[str]) -> None:
     server = serving(raising(AssertionError()))
     for fault, kind in ((DENIED, NotAllowed), (AWAY, Unavailable)):
-        error = kind(told_by(fault_to_status(fault)), outcome_unknown=False)
+        error = kind(decode_status(fault_to_status(fault)), outcome_unknown=False)
         client = cast(Client, SimpleNamespace(find_accounts=raising(error)))
         if fault is DENIED:
             assert find_unmatched_at_cutoff(server, client, OF_BANKS, SOME_DAY, 5) == []

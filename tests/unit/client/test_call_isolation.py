@@ -10,7 +10,7 @@ import pytest
 
 from engine.rpc import faults
 from postingengine import AsyncClient, Client, Fault, Flag, InvalidItem, InvalidRequest, Result, Transfer, new_id
-from postingengine.faults import told_by_error
+from postingengine.faults import decode_rpc_error
 from postingengine.v1 import posting_service_pb2_grpc
 from tests.support.clients.fake_server import Served
 from tests.support.clients.fakes import FakePosting, serving
@@ -136,7 +136,7 @@ def test_resource_exhausted_means_an_unknown_outcome_unless_the_request_was_too_
     details: str, is_transient: bool
 ) -> None:
     metadata = grpc.aio.Metadata()
-    told = told_by_error(grpc.aio.AioRpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, metadata, metadata, details))
+    told = decode_rpc_error(grpc.aio.AioRpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, metadata, metadata, details))
     assert (told.may_be_logged, told.is_transient) == (True, is_transient)
 
 

@@ -8,12 +8,10 @@ from typing import Any
 import pytest
 
 from postingengine import Account, AccountUpdate, InvalidItem, Metadata, Transfer
-from postingengine.messages import account_answers, account_message, update_message
+from postingengine.messages import account_message, update_message
 from postingengine.metadata import check_metadata
 from postingengine.texts import Record
 from postingengine.transfers import pack_transfer
-from postingengine.v1.account_pb2 import AccountResult
-from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 A, B, ID = (bytes([number]) * 16 for number in (1, 2, 3))
@@ -79,18 +77,11 @@ def test_packed_transfer_depends_on_its_metadata_but_not_on_the_key_order() -> N
     assert len({pack(**fields) for fields in variants}) == len(variants)
 
 
-def test_older_server_without_metadata_support_cannot_silently_drop_metadata() -> None:
+def test_server_without_metadata_support_cannot_silently_drop_the_metadata_of_a_transfer() -> None:
     record = pack(metadata={"order": "17"})
     assert isinstance(record, Record)
     (text,) = PostTransfersRequest.FromString(record.texts).texts
     assert not text.key  # Such an engine rejects a request with an empty key.
-    requests = [
-        update_message(AccountUpdate(A, 1, 1, **fields), 0)
-        for fields in list[dict[str, Any]](({"metadata": {}}, {"description": ""}, {"metadata": {"a": "1"}}, {}))
-    ]
-    results = [AccountResult(outcome=Outcome.OUTCOME_ACCOUNT_UPDATED, knows_limits=True)] * len(requests)
-    _, faults, *_ = account_answers(requests, results, [])
-    assert {index: fault.reason for index, fault in faults.items()} == dict.fromkeys(range(3), "METADATA_IGNORED")
 
 
 def test_metadata_object_is_an_immutable_serializable_dictionary() -> None:

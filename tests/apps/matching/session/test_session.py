@@ -29,7 +29,7 @@ from engine.exit_codes import EngineStopped
 from operations.common.values import id_text
 from operations.files.errors import MatchingError
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 from tests.support.apps.matching_session import (
     DAY,
     OTHER,
@@ -1545,7 +1545,7 @@ def test_folder_watcher_rereads_all_entries_after_a_cluster_outage(
     def go_away() -> None:
         def fail(_: object) -> Any:
             monkeypatch.setattr(client, "balances", balances)
-            raise Fault(Told(StatusCode.UNAVAILABLE, "away"), outcome_unknown=False)
+            raise Fault(ErrorStatus(StatusCode.UNAVAILABLE, "away"), outcome_unknown=False)
 
         balances = client.balances
         monkeypatch.setattr(client, "balances", fail)

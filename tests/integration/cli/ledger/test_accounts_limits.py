@@ -1,15 +1,11 @@
 """Tests velocity limits through the command line and the Python client."""
 
 import json
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from decimal import Decimal
 from itertools import islice
-from types import SimpleNamespace
-from typing import Any
 
-import grpc
 import pytest
 from click.testing import CliRunner
 
@@ -22,7 +18,6 @@ from postingengine import (
     AccountUpdate,
     Client,
     EventKind,
-    Fault,
     InvalidItem,
     Limits,
     Outcome,
@@ -30,9 +25,7 @@ from postingengine import (
 )
 from postingengine.ids import NO_ID
 from postingengine.testing import Engine
-from postingengine.v1.finding_pb2 import ListAccountsRequest
-from postingengine.v1.posting_service_pb2 import CreateAccountsResponse
-from tests.support.ports import free_address
+from tests.conformance.proxy import LossyProxy
 
 ACCOUNTS = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 
@@ -161,50 +154,12 @@ def test_changing_velocity_limits_preserves_the_frozen_flag_and_overdraft(postin
     assert (state.flags, state.overdraft_limit, state.debit_limits) == (flags, 9, Limits(5))
 
 
-@pytest.fixture
-def older(posting_engine: Engine) -> Iterator[SimpleNamespace]:
-    """The engine, with answers to account commands as they were before limits over time."""
-
-    class Before(grpc.GenericRpcHandler):
-        def service(self, details: Any) -> Any:
-            def answer(request: bytes, _: object) -> bytes:
-                if details.method.endswith("ListAccounts"):
-                    asked = ListAccountsRequest.FromString(request)
-                    asked.ClearField("name")
-                    request = asked.SerializeToString()
-                answered = channel.unary_unary(details.method)(request, timeout=30)
-                if not details.method.endswith(("CreateAccounts", "UpdateAccounts")):
-                    return answered
-                response = CreateAccountsResponse.FromString(answered)  # that of updates has the same fields
-                for one in response.results:
-                    one.ClearField("knows_limits")
-                return response.SerializeToString()
-
-            return grpc.unary_unary_rpc_method_handler(answer)
-
-    address = free_address()
-    with grpc.insecure_channel(posting_engine.address) as channel, ThreadPoolExecutor(2) as threads:
-        server = grpc.server(threads, [Before()])
-        server.add_insecure_port(address)
-        server.start()
-        yield SimpleNamespace(address=address)
-        server.stop(None).wait()
-
-
-def test_client_detects_an_older_engine_that_ignores_velocity_limits(older: Any) -> None:
-    card, plain = new_id(), new_id()
-    with Client(older.address) as client:
-        ignored, made = client.create_accounts([Account(card, 1, debit_limits=Limits(0)), Account(plain, 1)])
-        assert (ignored.reason, ignored.retryable, made.posted) == ("LIMITS_IGNORED", False, True)
-        assert client.update_account(AccountUpdate(card, 1, 7, credit_limits=Limits(1))).refused
-        with pytest.raises(Fault, match="applied this request without them"):
-            client.update_account(AccountUpdate(card, 1, 1, credit_limits=Limits(1)))
-        assert plain not in [one.id for one in client.find_accounts(name="Nobody")]
-    assert str(plain) not in run(older, "accounts list --name Nobody")
-    assert "applied this request without them" in refusal(older, f"accounts update {card} --name Zoe")
-    run(older, f"accounts update {card} --freeze")
-    assert "applied this request without them" in refusal(older, f"accounts update {card} --day-max 5")
-    assert "applied this request without them" in refusal(older, f"accounts create {new_id()} --ledger EUR --day-max 5")
+def test_commands_refuse_a_server_before_0_4_0(posting_engine: Engine) -> None:
+    card = new_id()
+    with closing(LossyProxy(posting_engine.address)) as proxy:
+        proxy.is_older_release = True
+        for command in (f"accounts create {card} --ledger EUR --day-max 5", f"statement {card} --newest"):
+            assert "a release before 0.4.0" in refusal(proxy, command)
 
 
 def test_retried_account_update_is_replayed_and_a_name_mismatch_is_reported(posting_engine: Engine) -> None:

@@ -15,8 +15,6 @@ import pytest
 from engine.settings import days
 from operations.common.values import format_timestamp, id_text
 from postingengine import Account, AsyncClient, InvalidRequest, Limits, Transfer
-from postingengine.messages import ignored_limits
-from postingengine.v1 import account_pb2
 from tests.support.clusters.running_cluster import Running, running, two_groups
 from tests.support.paths import ROOT
 
@@ -94,12 +92,6 @@ async def test_account_creation_rejects_an_unusable_velocity_limit_time_zone(
     async with AsyncClient(cluster.node.address) as client:
         with pytest.raises(InvalidRequest, match=problem):
             await client.create_account(Account(1, 1, debit_limits=limits, limits_time_zone=zone))
-
-
-def test_client_detects_an_older_server_that_ignored_the_velocity_limit_time_zone() -> None:
-    result = account_pb2.AccountResult(outcome="OUTCOME_ACCOUNT_UPDATED", knows_limits=True)
-    assert ignored_limits(account_pb2.AccountUpdate(limits_time_zone="UTC"), result)
-    assert not ignored_limits(account_pb2.AccountUpdate(name="card"), result)
 
 
 @pytest.mark.long

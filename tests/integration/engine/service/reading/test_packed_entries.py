@@ -60,20 +60,6 @@ async def test_packed_statement_equals_the_unpacked_statement(node: Node) -> Non
     assert whole.keys == [b"invoice-00000042", "invoice 43", identity(5), b"", b"", "invoice 43"]
 
 
-@pytest.mark.long
-async def test_statement_is_requested_unpacked_if_an_older_router_drops_packed_rows(node: Node) -> None:
-    await node.post(transfer(1, ALICE, BOB, 5))
-    (plain,) = await read_all(node, packed=False, size=100)
-    asked = list[bool]()
-
-    def read(request: ListEntriesRequest) -> ListEntriesResponse:
-        asked.append(request.packed)
-        return ListEntriesResponse() if request.packed else plain
-
-    assert [page.amounts for page in read_entry_pages(read, ALICE)] == [[-5]]
-    assert asked == [True, False]
-
-
 async def test_packed_statement_rejects_an_invalid_or_unknown_account(node: Node) -> None:
     for account, reason in ((b"x", "ID_LENGTH_INVALID"), (b"", "ID_LENGTH_INVALID"), (BOB[::-1], "ACCOUNT_NOT_FOUND")):
         with pytest.raises(grpc.aio.AioRpcError) as error:

@@ -31,7 +31,7 @@ from engine.storage.verify.verify import verify
 from postingengine import AsyncClient, Client, EventKind, Fault, following, subscriptions
 from postingengine.events import Place as EventPlace
 from postingengine.events import cursor_of
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 from postingengine.sending.stream import AttemptFailed
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
@@ -560,9 +560,9 @@ class Outages:
         step = self.script.pop(0) if self.script and now_s >= self.back_s else "granted"
         self.back_s, self.is_closed = now_s + 60 if step == "away" else self.back_s, self.is_closed or step == "closed"
         if now_s < self.back_s:
-            raise AttemptFailed(Told(grpc.StatusCode.UNAVAILABLE, "group 0 has no leader"))
+            raise AttemptFailed(ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 0 has no leader"))
         if step in ("taken", "closed"):
-            raise AttemptFailed(Told(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
+            raise AttemptFailed(ErrorStatus(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
         return KeepPlaceResponse(places=self.kept).SerializeToString()
 
     async def answers(self, *_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:

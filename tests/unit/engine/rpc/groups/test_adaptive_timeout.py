@@ -20,7 +20,7 @@ from engine.rpc.grpc import server
 from engine.service.api.callers import require_epoch
 from operations.common.cluster_reader import ClusterReader
 from postingengine import following, subscriptions
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
@@ -204,7 +204,9 @@ def test_named_subscription_is_acquired_even_if_the_first_group_is_slow(monkeypa
             """The first attempt is in vain, and the second one has the rest."""
             await asyncio.sleep(min(retry.ATTEMPT_S_MAX + LATEST_S, left_s := until_s - now_s()))
             if left_s < retry.ATTEMPT_S_MAX + LATEST_S:
-                raise fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "late"), outcome_unknown=False, attempts=2)
+                raise fault_of(
+                    ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "late"), outcome_unknown=False, attempts=2
+                )
             return b""
 
         return SimpleNamespace(call=call)

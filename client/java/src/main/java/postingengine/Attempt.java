@@ -22,10 +22,11 @@ record Attempt(Routers routers, int router, String token, Deadline deadline, int
   /** Sends a request, and waits for its response. */
   <Q extends Message, R> R call(MethodDescriptor<Q, R> method, Q request) throws Fault {
     try (SharedCalls.Request shared = join(method, request)) {
-      if (shared != null && shared.isQueued) {
-        return decode(method, shared.await());
-      }
-      return ClientCalls.blockingUnaryCall(channel(), method, options(), request);
+      R response = shared != null && shared.isQueued
+          ? decode(method, shared.await())
+          : ClientCalls.blockingUnaryCall(channel(), method, options(), request);
+      ServerRelease.requireSupported(request, response);
+      return response;
     } catch (StatusRuntimeException error) {
       throw Fault.ofCall(error.getStatus(), error.getTrailers());
     }

@@ -202,10 +202,10 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   }
 
   private void deliver(SubscribeResponse response) throws Fault {
-    if (request.getEntries() && (!response.getEntries() || 8 * response.getSides().size() != response.getPositions().size())) {
-      throw Fault.ofIgnoredOption("requests for entries");
+    ServerRelease.requireSupported(request.build(), response);
+    if (request.getEntries() && 8 * response.getSides().size() != response.getPositions().size()) {
+      throw Fault.ofMalformedResponse("has incomplete entries");
     }
-    Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getIsFilteredByOwner());
     try {
       List<Event> decoded =
           Event.decodeAll(response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, calls.newDeadline()));

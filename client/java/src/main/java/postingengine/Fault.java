@@ -58,24 +58,6 @@ final class Fault extends Exception {
     return new Fault(Code.UNKNOWN, "the server's response " + problem, null);
   }
 
-  /** Describes a request that an older engine applied without its controls. */
-  static Fault ofIgnoredControls() {
-    return ofOlderServer("CONTROLS_IGNORED", "the engine runs a version without blocks, maximum balances, added balance "
-        + "limits and redaction, and applied this request without them: upgrade the servers, then set them in an update with a new id");
-  }
-
-  /** Describes a request that an older engine applied without its velocity limits. */
-  static Fault ofIgnoredLimits() {
-    return ofOlderServer("LIMITS_IGNORED", "the engine runs a version without velocity limits or their time zones, and "
-        + "applied this request without them: upgrade the servers, then set them in an update with a new id");
-  }
-
-  /** Describes a request that an older engine applied without its owner. */
-  static Fault ofIgnoredOwner() {
-    return ofOlderServer("OWNER_IGNORED", "the engine runs a version without owners, and applied this request without "
-        + "its owner: upgrade the servers, then set the owner in an update with a new id");
-  }
-
   static Fault ofDeclinedCall(boolean hadNoEffect) {
     Fault fault = new Fault(Code.UNAVAILABLE, "the server declined a call that several requests shared", null);
     fault.hadNoEffect = hadNoEffect;
@@ -97,21 +79,11 @@ final class Fault extends Exception {
     return cause instanceof Fault fault ? fault : ofCall(Status.fromThrowable(cause), Status.trailersFromThrowable(cause));
   }
 
-  static Fault ofIgnoredOption(String option) {
-    return ofOlderServer("OPTION_IGNORED",
-        "the server runs an older version that ignores " + option + ": upgrade the server, or connect to an upgraded router");
-  }
-
-  /** Throws the caller's exception if an older server has ignored an option, so that the result would mislead. */
-  static void requireApplied(String option, boolean isRequested, boolean isApplied) {
-    if (isRequested && !isApplied) {
-      throw ofIgnoredOption(option).toException(List.of());
-    }
-  }
-
-  private static Fault ofOlderServer(String reason, String message) {
+  /** Describes a request that the server cannot serve. The outcome is not unknown, because a retry cannot help. */
+  static Fault ofUnsupportedRequest(String reason, String message) {
     Fault fault = new Fault(Code.UNIMPLEMENTED, message, null);
     fault.reason = reason;
+    fault.hadNoEffect = true;
     return fault;
   }
 

@@ -586,8 +586,7 @@ public class PostingClient implements AutoCloseable {
   private List<StoredTransfer> findChain(UUID id, Deadline deadline) {
     try {
       return currentReads.getChain(id, true, deadline);
-    } catch (NotFoundException | NotAllowedException unused) {
-      // Release 0.3.0 denies an unused id to a role for some owners.
+    } catch (NotFoundException unused) {
       return List.of();
     }
   }

@@ -104,7 +104,6 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
     GetBalanceAtRequest request = GetBalanceAtRequest.newBuilder().setAccount(Fields.id("account", account))
         .setTime(Fields.time("time", time)).setBasis(Fields.required("basis", basis)).setConsistency(consistency.encode()).build();
     GetBalanceAtResponse response = calls.read(deadline, attempt -> attempt.call(Methods.GET_BALANCE_AT, request));
-    Fault.requireApplied("the ledger of a past balance", true, response.getLedger() != 0);
     reportUnordered(response.getReadAt().getIsUnordered());
     return ledgers.byNumber(response.getLedger(), false, deadline).decode(response.getBalance().getBalance());
   }
@@ -151,10 +150,6 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
       request.setLedger(ledgers.byCode(ledger, deadline).number());
     }
     GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
-    Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
-    Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getKnowsOwners());
-    boolean usesBooks = request.getWithStatements() || !request.getPeriod().isEmpty() || !request.getMetadataKey().isEmpty();
-    Fault.requireApplied("period, financialReport or totalsByMetadata", usesBooks, response.getKnowsBooks());
     reportUnordered(response.getIsUnordered());
     return response;
   }
@@ -184,7 +179,6 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
       Deadline deadline = calls.newDeadline();
       ListEntriesResponse page =
           calls.read(deadline, attempt -> attempt.call(Methods.LIST_ENTRIES, request.setPageToken(token).build()));
-      Fault.requireApplied("newestFirst", request.getNewestFirst(), page.getIsNewestFirst());
       List<Entry> entries = page.getEntriesList().stream()
           .filter(entry -> !omitsZero || (entry.getAmount().getLow() | entry.getAmount().getHigh()) != 0)
           .map(entry -> Entry.decode(entry, ledgers.byNumber(entry.getLedger(), false, deadline)))
@@ -206,18 +200,13 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
     }
     boolean isAuditSearch = request.getFlagsCount() > 0 || !request.getCaller().isEmpty();
     if (isAuditSearch && request.getFromTime() == 0) {
-      request.setFromTime(1); // Otherwise an older server would claim that the search has no filter.
+      request.setFromTime(1); // A cursor is bound to its request, in which release 0.4.0 set this time.
     }
     request.setConsistency(consistency.encode());
     return token -> {
       Deadline deadline = calls.newDeadline();
       ListTransfersResponse page =
           calls.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
-      Fault.requireApplied("onlyRefusals", request.getOnlyRefusals(), page.getHasOnlyRefusals());
-      Fault.requireApplied("the filters by flag and caller", isAuditSearch, page.getIsAuditSearch());
-      Fault.requireApplied("owners", request.getOwnersCount() > 0, page.getIsFilteredByOwner());
-      Fault.requireApplied("annotations", request.getAnnotationsCount() > 0,
-          page.getTransfersList().stream().allMatch(stored -> stored.getAnnotationsCount() > 0));
       reportUnordered(page.getReadAtList().stream().anyMatch(ReadPoint::getIsUnordered));
       return new ResultPage<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
     };
@@ -247,9 +236,10 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
         }
         return response;
       });
-      Fault.requireApplied("the filters by status and balance", filtersByState, page.getIsFilteredByState());
-      Fault.requireApplied("owners", request.getOwnersCount() > 0, page.getAccountsList().stream()
-          .allMatch(lookup -> request.getOwnersList().contains(lookup.getState().getAccount().getOwner())));
+      if (filtersByState && !page.getIsFilteredByState()) {
+        String message = "a node cannot filter a split account by status or balance: connect to a router";
+        throw Fault.ofUnsupportedRequest("OPTION_IGNORED", message).toException(List.of());
+      }
       List<AccountState> accounts = page.getAccountsList().stream().map(lookup -> decode(lookup, deadline)).toList();
       return new ResultPage<>(accounts, page.getNextPageToken());
     };

@@ -11,6 +11,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.function.BiFunction;
+import java.util.function.Function;
 import postingengine.v1.Outcome;
 import postingengine.v1.TransferResult;
 
@@ -24,17 +25,12 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
   private final List<Item> items = new ArrayList<>();
   private final MethodDescriptor<Q, R> method;
   private final BiFunction<List<I>, Integer, Q> encode;
-  private final BiFunction<R, List<I>, List<Response>> decode;
+  private final Function<R, List<Response>> decode;
   private List<Item> pending = items;
   private boolean hasResponse;
 
-  /**
-   * The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts.
-   *
-   * @param ignoredFields the fault for fields of the request that the engine does not know, or null
-   */
-  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts,
-      Fault ignoredFields) {}
+  /** The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts. */
+  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts) {}
 
   private final class Item {
     final int index = items.size();
@@ -75,10 +71,6 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
         PostingException error = fault.toException(mayHaveTakenEffect ? List.of(id) : List.of()).atItem(index);
         return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
       }
-      if (response.ignoredFields() != null && Outcomes.tookEffect(response.outcome())) {
-        PostingException error = response.ignoredFields().toException(List.of()).atItem(index);
-        return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
-      }
       Outcome outcome = Outcomes.decode(response.outcome());
       PostingException error = null;
       if (Outcomes.isConflict(response.outcome())) {
@@ -93,7 +85,7 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
 
   /** The functions build a request from items and an attempt number, and read the response to those items. */
   WriteCall(
-      MethodDescriptor<Q, R> method, BiFunction<List<I>, Integer, Q> encode, BiFunction<R, List<I>, List<Response>> decode) {
+      MethodDescriptor<Q, R> method, BiFunction<List<I>, Integer, Q> encode, Function<R, List<Response>> decode) {
     this.method = method;
     this.encode = encode;
     this.decode = decode;
@@ -130,7 +122,7 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
 
   @Override
   public List<Result> readResponse(R message) throws Fault {
-    List<Response> responses = decode.apply(message, listPending());
+    List<Response> responses = decode.apply(message);
     if (responses.size() != pending.size()) {
       Fault fault = Fault.ofMalformedResponse("has " + responses.size() + " results for " + pending.size() + " items");
       recordFailure(fault);

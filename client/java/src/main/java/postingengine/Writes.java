@@ -7,8 +7,6 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
-import java.util.function.BiFunction;
-import java.util.stream.IntStream;
 import postingengine.WriteCall.Response;
 import postingengine.v1.AccountResult;
 import postingengine.v1.AccountUpdate;
@@ -28,9 +26,7 @@ record Writes(Calls calls, LedgerCache ledgers) {
     WriteCall<postingengine.v1.Account, CreateAccountsRequest, CreateAccountsResponse> call = new WriteCall<>(
         Methods.CREATE_ACCOUNTS,
         (requests, number) -> CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build(),
-        (response, requests) -> toResponses(response.getResultsList(), requests, (row, account) -> findIgnoredFields(
-            row, setsControls(account), account.hasDebitLimits() || account.hasCreditLimits(), account.getLimitsTimeZone(),
-            account.getOwner())));
+        response -> toResponses(response.getResultsList()));
     int index = 0;
     for (Account account : accounts) {
       try {
@@ -47,12 +43,10 @@ record Writes(Calls calls, LedgerCache ledgers) {
   Result updateAccount(AccountState state, AccountChange change, Deadline deadline) {
     Ledger ledger = ledgers.byCode(state.account().ledger(), deadline);
     AccountUpdate update = change.encode(state, ledger);
-    boolean setsControls = !ControlChanges.decode(update, ledger).equals(ControlChanges.NONE);
     WriteCall<AccountUpdate, UpdateAccountsRequest, UpdateAccountsResponse> call = new WriteCall<>(
         Methods.UPDATE_ACCOUNTS,
         (updates, number) -> UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build(),
-        (response, updates) -> toResponses(response.getResultsList(), updates, (row, sent) -> findIgnoredFields(
-            row, setsControls, sent.hasDebitLimits() || sent.hasCreditLimits(), sent.getLimitsTimeZone(), sent.getOwner())));
+        response -> toResponses(response.getResultsList()));
     call.add(change.id, update, ledger, 0);
     return requireSuccess(calls.exchange(deadline, call)).get(0);
   }
@@ -73,8 +67,8 @@ record Writes(Calls calls, LedgerCache ledgers) {
         Methods.POST_TRANSFERS,
         (requests, number) -> PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number)
             .setWithBalances(transfers.stream().anyMatch(transfer -> transfer.wantsBalances)).setStrictOrder(strictOrder).build(),
-        (response, requests) -> response.getResultsList().stream()
-            .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row, null))
+        response -> response.getResultsList().stream()
+            .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row))
             .toList());
     int index = 0;
     int chain = 0;
@@ -132,29 +126,9 @@ record Writes(Calls calls, LedgerCache ledgers) {
     return error.field().isEmpty() ? 1 : 2;
   }
 
-  private static boolean setsControls(postingengine.v1.Account account) {
-    return !account.getDebitBlock().isEmpty() || !account.getCreditBlock().isEmpty() || account.hasBalanceMax();
-  }
-
-  /** Returns a fault if an older engine applied a request without its controls, limits or owner, or else null. */
-  private static Fault findIgnoredFields(
-      AccountResult row, boolean setsControls, boolean setsLimits, String timeZone, String owner) {
-    if (setsControls && !row.getKnowsControls()) {
-      return Fault.ofIgnoredControls();
-    } else if (!owner.isEmpty() && !row.getKnowsOwners()) {
-      return Fault.ofIgnoredOwner();
-    }
-    boolean ignoresLimits = setsLimits && !row.getKnowsLimits() || !timeZone.isEmpty() && !row.getKnowsLimitsTimeZone();
-    return ignoresLimits ? Fault.ofIgnoredLimits() : null;
-  }
-
-  private static <I> List<Response> toResponses(
-      List<AccountResult> results, List<I> requests, BiFunction<AccountResult, I, Fault> findIgnored) {
-    return IntStream.range(0, results.size()).mapToObj(index -> {
-      AccountResult row = results.get(index);
-      return new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(),
-          TransferResult.getDefaultInstance(), index < requests.size() ? findIgnored.apply(row, requests.get(index)) : null);
-    }).toList();
+  private static List<Response> toResponses(List<AccountResult> results) {
+    return results.stream().map(row -> new Response(
+        row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), TransferResult.getDefaultInstance())).toList();
   }
 
   private static void checkSize(String field, List<?> items) {
