@@ -11,8 +11,7 @@ a slow read delays no other read. Integers are little-endian.
   Each piece but the last has its own frame and the bit `CONTINUED`.
 
 A binary transport connection for posts also carries frames. A result frame there follows the byte `SHARED_TAG`, and a
-request frame follows that byte and its size (`wrap_request`). To a server of an earlier release, such a request is a
-batch with the number 0 and only an unknown field. It responds with a fault, and the client stops sending it reads.
+request frame follows that byte and its size (`wrap_request`).
 """
 
 import struct

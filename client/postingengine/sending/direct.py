@@ -306,7 +306,7 @@ class DirectSender:
             self._disconnect_router()
         elif not isinstance(call, BinaryConnection):
             self._upgrade_transport()
-        elif call.accepts_reads:
+        else:
             limit_s = UNRESPONSIVE_S_MAX if has_other_routers else ATTEMPT_S_MAX
             with suppress(OSError, CallEnded, ValueError):
                 result = call.read(method, request, min(until_s, now_s + limit_s), limit_s)
@@ -372,7 +372,7 @@ class DirectSender:
 
     def _ready_leader_link(self, group: int, now_s: float, *, is_for_read: bool = False) -> BinaryConnection | None:
         link = self._leaders.link_to(group, now_s)
-        if link is None or (is_for_read and not link.accepts_reads):
+        if link is None:
             return None
         idle_s, link.last_used_s = now_s - link.last_used_s, now_s
         if idle_s > IDLE_S_MAX:

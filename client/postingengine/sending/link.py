@@ -21,7 +21,7 @@ from postingengine.sending.connection_policy import UpgradeSchedule
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
 from postingengine.sending.read_batcher import ReadResult, decode_failure
 from postingengine.wire import ACCEPTS_KEY
-from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
+from postingengine.wire.reads import SHARED_TAG, wrap_request
 
 _HAS_DESCRIPTORS: Final = sys.platform != "win32"
 if sys.platform != "win32":  # eventlet replaces the functions of `os` with functions that wait.
@@ -80,8 +80,6 @@ class BinaryConnection:
     """
 
     is_leaving = False
-    accepts_reads = True
-    """False after a server of an earlier release has rejected a read."""
 
     def __init__(self, connection: socket.socket, greeting: bytes, until_s: float) -> None:
         """Take ownership of `connection` and exchange greetings.
@@ -152,12 +150,9 @@ class BinaryConnection:
         self.send(wrap_request(frame), min(until_s, now_s + silence_s_max))
         while True:
             message = self.receive(min(until_s, real_time.monotonic() + silence_s_max))
-            if message.startswith(SHARED_TAG):
+            if message.startswith(SHARED_TAG):  # Any other message is the late response to a post.
                 for number, result in self._decoder.decode(message[1:]):
                     return result if number < read_frames.FAILED else decode_failure(result)
-            elif rejects_reads(message):  # Any other message is the late response to a post.
-                self.accepts_reads = False
-                return None
 
     def look(self) -> None:
         """Read pending input without blocking. Raise `CallEnded` or OSError if the connection is lost."""

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from postingengine.wire.posts import BATCH_NUMBER_TAG
-
 SHARED_TAG: Final = b"\x7a"
 """The protobuf tag of field 15, which the messages of StreamTransfers must never use."""
 SHARED_HEAD_BYTES: Final = 4
@@ -13,8 +11,3 @@ def wrap_request(frame: bytes) -> bytes:
     """Return the message that carries a request frame on a connection for posts. The size is a three-byte varint."""
     size = len(frame)
     return b"%b%c%c%c%b" % (SHARED_TAG, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14, frame)
-
-
-def rejects_reads(response: bytes) -> bool:
-    """Return whether a `StreamTransfersResponse` has no batch number, because an older server took reads for posts."""
-    return not response.startswith(BATCH_NUMBER_TAG)

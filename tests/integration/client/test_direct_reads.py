@@ -13,7 +13,6 @@ from engine.rpc.cross_group import background
 from engine.rpc.reads.streams import ReadStreams
 from engine.rpc.round_time import RoundTime
 from engine.rpc.security.certificates import client_name, spiffe_uri
-from engine.rpc.tcp_transport import caller_connections
 from engine.service.api import direct_reads
 from engine.service.api.direct_reads import DirectReads
 from engine.service.cross_group.writing import transaction_waiters
@@ -214,16 +213,6 @@ async def test_slow_read_stays_with_a_leader_only_while_it_sends_heartbeats(
         monkeypatch.setattr(DirectReads, "_finish", lambda *arguments: loop.call_later(delay_s, finish, *arguments))
         await call("balance", cluster.bank)
         assert bool(call.direct) == is_responsive
-
-
-@pytest.mark.long
-async def test_leader_of_an_earlier_release_keeps_the_posts_and_gets_no_more_reads(cluster, client_type, monkeypatch):
-    monkeypatch.setattr(caller_connections, "SHARED_TAG", b"unknown")
-    async with connect(cluster, client_type) as call:
-        await call.repeat_until_direct("post", cluster.bank, cluster.wallets[0], 1, ledger=1)
-        for account in cluster.bank, cluster.wallets[0]:
-            assert (await call("balance", account)).posted and not call.direct
-            assert (await call("post", cluster.bank, cluster.wallets[0], 1, ledger=1)).posted and call.direct
 
 
 @pytest.mark.long
