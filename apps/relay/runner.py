@@ -166,10 +166,6 @@ class Relay:
         running.
         """
         self._adds_redactions = not (options.get("kinds") or options.get("entries"))
-        self._is_engine_older = False
-        """Whether a replica of an earlier release has rejected the kind REDACT. No transfer can be redacted until that
-        replica is upgraded.
-        """
 
     def run(self, *, once: bool = False, timeout_s: float = math.inf) -> None:
         """Relay events indefinitely or, with `once`, up to the current end of the journal.
@@ -181,8 +177,8 @@ class Relay:
         while True:
             try:
                 with closing(self._sink):
-                    if self._relay_events(once=once):
-                        return
+                    self._relay_events(once=once)
+                    return
             except StreamOutdated as notice:
                 self._report(str(notice))
                 self._last_progress_s = monotonic()
@@ -197,17 +193,13 @@ class Relay:
                     ) from fault
                 if fault.reason == DIFFERS:
                     raise build_binding_error(fault) from fault
-                if fault.field == "kinds" and self._adds_redactions and not self._is_engine_older:
-                    self._is_engine_older = True
-                    sleep(BACKOFF_S_MIN)
-                    continue
                 if not fault.told.is_transient:
                     raise _build_refusal_error(fault) from fault
                 reason = f"cannot read events from the engine: {fault}"
                 self._back_off(reason, self._check_retry_deadline(reason))
 
-    def _relay_events(self, *, once: bool) -> bool:
-        """Relay one stream of events. Return False if the stream must be opened again, with the kind REDACT."""
+    def _relay_events(self, *, once: bool) -> None:
+        """Relay one stream of events."""
         cursor = self._open_sink()
         if not self._sink.source.cluster_id:
             cluster_id = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
@@ -222,7 +214,7 @@ class Relay:
         options = self._event_options | binding.subscription_options
         if once:
             options["wait_s"] = max(self._timeout_s, SUBSCRIPTION_RELEASE_S)
-        if self._adds_redactions and not self._is_engine_older:
+        if self._adds_redactions:
             options["kinds"] = RELAYED_KINDS
         with closing(self._client.event_batches(self._begin if cursor is None else cursor, **options)) as batches:
             for batch in read_batches_until(batches, end, self._timeout_s, INCOMPLETE_RUN_MESSAGE) if once else batches:
@@ -236,10 +228,6 @@ class Relay:
                     or self._sink.has_buffered_events
                     or monotonic() - last_write_s >= IDLE_CHECKPOINT_INTERVAL_S
                 ):
-                    # Check before the cursor is saved, because an upgraded replica may have skipped a redaction.
-                    if self._is_engine_older and batch.as_of and self._accepts_redaction_kind():
-                        self._is_engine_older = False
-                        return False
                     self._write(batch)
                     last_write_s = monotonic()
                     if batch.worked_on is not None:  # The engine stores the cursor.
@@ -249,19 +237,6 @@ class Relay:
                 if is_end:
                     self._sink.finish()
                     break
-        return True
-
-    def _accepts_redaction_kind(self) -> bool:
-        """Return whether the engine now accepts a subscription to redactions. Raises `Fault`."""
-        options = select_scope(self._event_options) | Wanted(kinds=[EventKind.REDACT], wait_s=BACKOFF_S_MAX)
-        batches = self._client.event_batches(**options)
-        try:
-            with closing(batches):
-                return not any(place.was_away for place in next(batches).places.values())
-        except Fault as fault:
-            if fault.field != "kinds":
-                raise
-            return False
 
     def _write(self, batch: EventBatch) -> None:
         delivered_before = self._sink.delivered_count

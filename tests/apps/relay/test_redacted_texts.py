@@ -5,18 +5,12 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
-import grpc
 import pytest
 
-from apps.relay import runner
-from apps.relay.runner import Relay
 from apps.relay.state import open_dead_letters, read_dead_letters
 from engine.exit_codes import ExitCode
-from postingengine import Account, Client, EventBatch, EventKind, new_id
-from postingengine.faults import ErrorStatus, fault_of
-from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
+from postingengine import Account, Client, new_id
 from tests.support.apps.relay_targets import FROM_START, RelayTargets, relay, relay_targets
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 from tests.support.servers.webhook_receiver import receiving
@@ -127,28 +121,3 @@ def test_dead_letters_become_the_events_that_a_later_relay_delivers(
         envelope["id"]: envelope for envelope in targets.webhook(server, "later", *customer.filters, *kinds)
     }
     assert [letter["subject"] for letter in letters.values() if "Dana" in str(letter)] == [str(customer.kept)]
-
-
-def test_relay_reads_an_older_engine_and_misses_no_redaction_after_its_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The engine rejects the kind REDACT until it has served position 2."""
-    monkeypatch.setattr(runner, "sleep", lambda _: None)
-    monkeypatch.setattr(runner, "IDLE_CHECKPOINT_INTERVAL_S", 0)
-    served_position, written = 0, list[tuple[str, bool]]()
-
-    def event_batches(begin: str | None = None, *, kinds: Any = (), **_: Any) -> Iterator[EventBatch]:
-        nonlocal served_position
-        if kinds and served_position < 3:
-            raise fault_of(
-                ErrorStatus(grpc.StatusCode.INVALID_ARGUMENT, "unknown kind", "VALUE_OUT_OF_RANGE", field="kinds"),
-                outcome_unknown=False,
-            )
-        for position in range(int(begin.split(":")[1]) + 1 if begin else 4, 5):
-            served_position = max(served_position, position)
-            sink.has_redactions = EventKind.REDACT in kinds
-            yield EventBatch(SubscribeResponse(next=[GroupPosition(position=position, time=1)], as_of=1), b"", {})
-
-    sink = Mock(target="", delivered_count=0, may_be_ahead_of_cursor=False)
-    sink.open = lambda: written[-1][0] if written else "0:0:0"
-    sink.write = lambda batch: written.append((batch.cursor, sink.has_redactions))
-    Relay(Mock(event_batches=event_batches, granted_owners=list), Mock(), sink, 0, Mock()).run()
-    assert written == [("0:1:1", False), ("0:2:1", False), ("0:3:1", True), ("0:4:1", True)]

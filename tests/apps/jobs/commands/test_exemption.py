@@ -6,12 +6,12 @@ from contextlib import contextmanager
 from datetime import date
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import AsyncMock
 
 import pytest
 
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.rpc.security.access import AccessControl
-from engine.service.api import ledgers
 from operations.common.values import id_text
 from postingengine import NO_LIMIT, Account, AccountFlag, AsyncClient, Flag, Kind, Limits, Outcome, Transfer
 from tests.support.apps.fee_job import charge
@@ -59,15 +59,11 @@ async def bank(tmp_path: Path) -> AsyncIterator[Bank]:
 
 
 @contextmanager
-def older_replica() -> Iterator[None]:
-    """Make every group respond like a release before LIMIT_EXEMPT."""
-    response_type = ledgers.ChangeLedgersResponse
+def without_exemption() -> Iterator[None]:
+    """Make a job post without LIMIT_EXEMPT although limits count its transfers, as earlier releases could."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            ledgers,
-            "ChangeLedgersResponse",
-            lambda **fields: response_type(**fields | {"supports_limit_exempt": False}),
-        )
+        patch.setattr("apps.jobs.runs.exemption.may_exempt", AsyncMock(return_value=False))
+        patch.setattr("apps.jobs.runs.exemption.find_limited_account", AsyncMock(return_value=None))
         yield
 
 
@@ -100,10 +96,10 @@ async def test_fee_job_started_without_velocity_exemption_resumes_without_id_con
 ) -> None:
     state = await bank.client.account(bank.customers[posted_first])
     assert (await bank.client.update_account(state.changed(debit_limits=Limits(FEE, FEE, FEE)))).posted
-    with older_replica():
+    with without_exemption():
         assert await bank.charge_fees() == (1, 0, 0, 1)
     assert await bank.charge_fees() == (1, 1, 0, 0)
-    with older_replica():
+    with without_exemption():
         await bank.charge_fees()
     assert await bank.charge_fees() == (0, 2, 0, 0)
     assert await bank.balances() == [BALANCE - FEE] * 2
