@@ -231,8 +231,6 @@ class DayChanges(SettingsCoordinator):
         """The time at which the first group's log began, or 0 if unknown. It determines the first day to close."""
         self._has_limits = False
         """Whether any group that responded has accounts with velocity limits."""
-        self._supports_limit_exempt = True
-        """Whether every group that responded accepts transfers that are exempt from velocity limits (LIMIT_EXEMPT)."""
 
     async def read(self) -> BusinessDays:
         """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
@@ -434,7 +432,6 @@ class DayChanges(SettingsCoordinator):
         if isinstance(response, Fault):
             return response
         self._has_limits |= response.has_limits
-        self._supports_limit_exempt &= response.supports_limit_exempt
         if group == self._first_group:
             self._log_started_ns = response.begun
         return decode_days(response.days)
@@ -469,7 +466,7 @@ class DayChanges(SettingsCoordinator):
             unreachable=[
                 UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
             ],
-            supports_limit_exempt=self._supports_limit_exempt,
+            supports_limit_exempt=True,  # The jobs of release 0.4.0 require it.
         )
 
 

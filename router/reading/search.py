@@ -182,7 +182,7 @@ class SearchHandlers:
         `is_split` treats the account as split although this router's split map does not list it yet.
         """
         query = deepcopy(request)
-        query.with_refusals |= query.only_refusals  # The page tokens of 0.2.2 are tied to this value.
+        query.with_refusals |= query.only_refusals  # The page tokens of 0.4.0 are tied to this value.
         resolve_search_reference(query)
         require_search_filter(query)  # The groups cannot check this, because their requests end at the snapshot time.
         parse_metadata_filter(query.metadata)
@@ -285,7 +285,7 @@ class SearchHandlers:
         """Return whether the account has been split, so that its home group's page may be missing other groups'
         transfers.
         """
-        if pages and pages[0].HasField("is_split"):  # A replica of an earlier release does not report this.
+        if pages and pages[0].HasField("is_split"):  # The page of an unavailable group does not report this.
             return pages[0].is_split
         split_check = self._reading.is_split(query.account, call_group)
         return bool(await (_none_if_unavailable(split_check) if query.return_partial_success else split_check))

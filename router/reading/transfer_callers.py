@@ -6,7 +6,6 @@ from typing import Final
 
 from engine.core.caller_names import RECOVERY_CALLER_PREFIX
 from engine.peer.v1.peer_service_pb2 import ReadCallersRequest, ReadCallersResponse
-from engine.rpc.faults import CallFailed, Reason
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext, GroupFanOut, gather_or_cancel
@@ -19,8 +18,7 @@ async def read_possible_callers(
 ) -> list[Sequence[str]]:
     """Return the callers that may have sent each transfer, according to its group. Raises `CallFailed`.
 
-    The list is empty if only the transfer's history can tell, because a recovery worker has finished the transfer or
-    the group's leader runs 0.3.0.
+    The list is empty if only the transfer's history can tell, because a recovery worker has finished the transfer.
     """
     items_by_group, name_lists = defaultdict[int, list[int]](list), list[Sequence[str]]([()] * len(transfers))
     for item, stored in enumerate(transfers):
@@ -29,14 +27,7 @@ async def read_possible_callers(
     async def read(group: int, items: list[int]) -> None:
         ids = [transfers[item].transfer.id for item in items]
         request = ReadCallersRequest(cluster_id=directory.config.cluster_id, group=group, ids=ids)
-        try:
-            data = await fan_out.call_leader(
-                group, READ_CALLERS, request.SerializeToString(), CallerContext(deadline_s)
-            )
-        except CallFailed as error:
-            if error.fault.reason == Reason.CALL_UNKNOWN:
-                return
-            raise
+        data = await fan_out.call_leader(group, READ_CALLERS, request.SerializeToString(), CallerContext(deadline_s))
         for item, callers in zip(items, ReadCallersResponse.FromString(data).callers, strict=True):
             if not any(name.startswith(RECOVERY_CALLER_PREFIX) for name in callers.names):
                 name_lists[item] = callers.names[:]

@@ -873,16 +873,15 @@ type AccountResult struct {
 	Group uint32 `protobuf:"varint,5,opt,name=group,proto3" json:"group,omitempty"`
 	// The gapless position of this event in the group's journal. Omitted if nothing was stored.
 	Position *uint64 `protobuf:"varint,6,opt,name=position,proto3,oneof" json:"position,omitempty"`
-	// Set on every outcome by engines that support velocity limits. An older engine applies the request without them.
+	// Set on every outcome, because clients of release 0.4.0 require it.
 	KnowsLimits bool `protobuf:"varint,7,opt,name=knows_limits,json=knowsLimits,proto3" json:"knows_limits,omitempty"`
-	// Set with each outcome by engines that know `limits_time_zone`. An older engine ignores that field.
+	// As `knows_limits`.
 	KnowsLimitsTimeZone bool `protobuf:"varint,8,opt,name=knows_limits_time_zone,json=knowsLimitsTimeZone,proto3" json:"knows_limits_time_zone,omitempty"`
-	// Set with each outcome by engines that know metadata and updates of descriptions. An older engine ignores both.
+	// As `knows_limits`.
 	KnowsMetadata bool `protobuf:"varint,9,opt,name=knows_metadata,json=knowsMetadata,proto3" json:"knows_metadata,omitempty"`
-	// Set with each outcome by engines that know blocks, `balance_max`, `add_balance_limit` and `redact`. An older engine
-	// applies the request without them.
+	// As `knows_limits`.
 	KnowsControls bool `protobuf:"varint,10,opt,name=knows_controls,json=knowsControls,proto3" json:"knows_controls,omitempty"`
-	// Set with each outcome by engines that know `owner`. An older engine applies the request without it.
+	// Set on every outcome. A server that omits it is too old, and may have ignored fields of the request.
 	KnowsOwners bool `protobuf:"varint,11,opt,name=knows_owners,json=knowsOwners,proto3" json:"knows_owners,omitempty"`
 }
 

@@ -198,7 +198,7 @@ type ReplicaDescription struct {
 	ServedAt *ServedAt `protobuf:"bytes,27,opt,name=served_at,json=servedAt,proto3" json:"served_at,omitempty"`
 	// The longest time for which the replica may have been missing a committed record, milliseconds. At most its uptime.
 	StaleMs uint64 `protobuf:"varint,28,opt,name=stale_ms,json=staleMs,proto3" json:"stale_ms,omitempty"`
-	// The highest level of log formats that the replica's release supports. Releases up to 0.1.4 report 0.
+	// The highest level of log formats that the replica's release supports.
 	FormatLevel uint32 `protobuf:"varint,29,opt,name=format_level,json=formatLevel,proto3" json:"format_level,omitempty"`
 	// The age of the running disk sync of the replica's log, milliseconds. 0 unless that age is at least a second.
 	SyncStallMs uint64 `protobuf:"varint,40,opt,name=sync_stall_ms,json=syncStallMs,proto3" json:"sync_stall_ms,omitempty"`
@@ -207,7 +207,7 @@ type ReplicaDescription struct {
 	// The number of ids under which this group and another one have posted different transfers, up to 256.
 	ReusedIds uint32 `protobuf:"varint,50,opt,name=reused_ids,json=reusedIds,proto3" json:"reused_ids,omitempty"`
 	// The time that the latest backup covers, nanoseconds UTC; 0 if no backup has reported to the replica since it
-	// started. Omitted by releases up to 0.2.2.
+	// started.
 	BackupAsOf *uint64 `protobuf:"fixed64,60,opt,name=backup_as_of,json=backupAsOf,proto3,oneof" json:"backup_as_of,omitempty"`
 	// A sentence about accounts that did not balance, which stays until an operator has resolved it. Otherwise empty.
 	BalanceError string `protobuf:"bytes,70,opt,name=balance_error,json=balanceError,proto3" json:"balance_error,omitempty"`
@@ -1011,7 +1011,7 @@ type DescribeClusterRequest struct {
 	// a node reports the last epoch without pinned accounts, so that it rejects the requests of a router that ignores them.
 	KnownPlacementEpoch *uint64 `protobuf:"varint,3,opt,name=known_placement_epoch,json=knownPlacementEpoch,proto3,oneof" json:"known_placement_epoch,omitempty"`
 	// For routers only: the version of the roles that the router has, or -1 for none. A node omits roles that are not
-	// newer. If this field is omitted, the node reports only the grants that release 0.3.0 can read.
+	// newer. If this field is omitted, the node reports the roles in any case.
 	KnownRolesVersion *int64 `protobuf:"zigzag64,4,opt,name=known_roles_version,json=knownRolesVersion,proto3,oneof" json:"known_roles_version,omitempty"`
 	// List the private subscriptions whose stored names end with this text, or all of them if it is empty. If omitted, a
 	// group lists them only while it has at most 100 subscriptions. A limited caller always gets exactly its own.
@@ -1114,7 +1114,7 @@ type DescribeClusterResponse struct {
 	RolesWithOwners []byte `protobuf:"bytes,40,opt,name=roles_with_owners,json=rolesWithOwners,proto3" json:"roles_with_owners,omitempty"`
 	// For routers only: the encoded version and policy of the roles, without any grant.
 	RolesSummary []byte `protobuf:"bytes,41,opt,name=roles_summary,json=rolesSummary,proto3" json:"roles_summary,omitempty"`
-	// The software version of the responding router. Empty from nodes and from older routers.
+	// The software version of the responding router. Empty from nodes.
 	RouterVersion string `protobuf:"bytes,10,opt,name=router_version,json=routerVersion,proto3" json:"router_version,omitempty"`
 	// Whether any responding replica has TLS certificates, even if it still accepts plaintext.
 	HasCertificates bool `protobuf:"varint,11,opt,name=has_certificates,json=hasCertificates,proto3" json:"has_certificates,omitempty"`
@@ -1122,7 +1122,7 @@ type DescribeClusterResponse struct {
 	UniqueIds bool `protobuf:"varint,12,opt,name=unique_ids,json=uniqueIds,proto3" json:"unique_ids,omitempty"`
 	// The progress of RouteChains. Range: 0 if chain routing is off, 1 while it is being turned on, and 2 if it is on.
 	ChainRouting uint32 `protobuf:"varint,13,opt,name=chain_routing,json=chainRouting,proto3" json:"chain_routing,omitempty"`
-	// The limited resources of the responding router. Empty from nodes and from older routers.
+	// The limited resources of the responding router. Empty from nodes.
 	RouterCapacities []*Capacity `protobuf:"bytes,20,rep,name=router_capacities,json=routerCapacities,proto3" json:"router_capacities,omitempty"`
 	// Whether the cluster has had `unique_ids` for as long as it has had several groups. Most lookups of a posted transfer
 	// then visit only one or two groups.
@@ -2427,7 +2427,7 @@ type GroupAudit struct {
 	// of the two is fully reversed or its reservation is released. Detection runs in the background, so a new pair may
 	// take a few seconds to appear.
 	ReusedIds []*ReusedId `protobuf:"bytes,10,rep,name=reused_ids,json=reusedIds,proto3" json:"reused_ids,omitempty"`
-	// Whether the trial balances list their `buckets`. Replicas of earlier releases do not.
+	// Whether the trial balances list their `buckets`.
 	ListsBuckets bool `protobuf:"varint,11,opt,name=lists_buckets,json=listsBuckets,proto3" json:"lists_buckets,omitempty"`
 }
 
@@ -4408,8 +4408,7 @@ type ChangeRolesRequest struct {
 	// The new policy, or empty to keep the current one. With "off", roles are not checked. With "trial", calls without
 	// the required role are served, logged and counted. With "enforced", they are denied.
 	Policy string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The roles to grant for single owners. An earlier release ignores this field, so check `owner_grants` in the
-	// response.
+	// The roles to grant for single owners.
 	GrantForOwners []*OwnerGrant `protobuf:"bytes,4,rep,name=grant_for_owners,json=grantForOwners,proto3" json:"grant_for_owners,omitempty"`
 	// The roles for single owners to revoke.
 	RevokeForOwners []*OwnerGrant `protobuf:"bytes,5,rep,name=revoke_for_owners,json=revokeForOwners,proto3" json:"revoke_for_owners,omitempty"`
@@ -4505,11 +4504,11 @@ type ChangeRolesResponse struct {
 	Unreachable []*UnreachableGroup `protobuf:"bytes,3,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
 	// All grants that are limited to an owner, ordered by name.
 	OwnerGrants []*OwnerGrant `protobuf:"bytes,4,rep,name=owner_grants,json=ownerGrants,proto3" json:"owner_grants,omitempty"`
-	// The number of grants in the cluster. An earlier release returns 0.
+	// The number of grants in the cluster.
 	GrantCount uint32 `protobuf:"varint,5,opt,name=grant_count,json=grantCount,proto3" json:"grant_count,omitempty"`
-	// The roles of which this request has removed a grant, in ascending order. An earlier release returns none.
+	// The roles of which this request has removed a grant, in ascending order.
 	RevokedRoles []string `protobuf:"bytes,6,rep,name=revoked_roles,json=revokedRoles,proto3" json:"revoked_roles,omitempty"`
-	// The name of this request's caller, for which an empty name in a grant stands. Empty from an earlier release.
+	// The name of this request's caller, for which an empty name in a grant stands.
 	Caller string `protobuf:"bytes,7,opt,name=caller,proto3" json:"caller,omitempty"`
 }
 
@@ -4723,7 +4722,6 @@ type ReadJournalRequest struct {
 	// recovering a group that has lost its majority.
 	Logged bool `protobuf:"varint,7,opt,name=logged,proto3" json:"logged,omitempty"`
 	// If the group has cold history, list its objects after `after_log_index` and `position` instead of sending blocks.
-	// Earlier releases ignore this field.
 	ListCold bool `protobuf:"varint,8,opt,name=list_cold,json=listCold,proto3" json:"list_cold,omitempty"`
 }
 
@@ -4897,7 +4895,7 @@ type ReadJournalResponse struct {
 	// If the journal was requested from its start, the group's ancestry: the groups whose journals this journal begins
 	// with, in order, followed by the group itself.
 	Path []uint32 `protobuf:"varint,4,rep,packed,name=path,proto3" json:"path,omitempty"`
-	// The position after the last row that the replica has saved. Earlier releases return 0.
+	// The position after the last row that the replica has saved.
 	SavedPosition uint64 `protobuf:"varint,5,opt,name=saved_position,json=savedPosition,proto3" json:"saved_position,omitempty"`
 	// With `list_cold`, the next page of that list (`engine.storage.archive.cold_prefix`). Empty without cold history.
 	ColdObjects []byte `protobuf:"bytes,6,opt,name=cold_objects,json=coldObjects,proto3" json:"cold_objects,omitempty"`

@@ -1206,8 +1206,7 @@ type SubscribeResponse struct {
 	Cutovers []*GroupPosition `protobuf:"bytes,13,rep,name=cutovers,proto3" json:"cutovers,omitempty"`
 	// The controls of the events that set any, by ascending event.
 	Controls []*EventControls `protobuf:"bytes,14,rep,name=controls,proto3" json:"controls,omitempty"`
-	// Whether this response belongs to a stream of entries. If the request set `entries` and this field is false, the
-	// server runs an earlier release: discard the response, including `next`.
+	// Whether this response belongs to a stream of entries.
 	Entries bool `protobuf:"varint,15,opt,name=entries,proto3" json:"entries,omitempty"`
 	// Only in a stream of entries, one byte per event. Bit 0 is set if the event is an entry of its debit account, and
 	// bit 1 if it is an entry of its credit account. An entry's sequence is twice the position plus that bit's number.
@@ -1216,12 +1215,11 @@ type SubscribeResponse struct {
 	// The change of each ANNOTATE event, by ascending event.
 	Annotations []*EventAnnotation `protobuf:"bytes,17,rep,name=annotations,proto3" json:"annotations,omitempty"`
 	// The origins of the events, by ascending position. An event has the last origin whose position is not greater than
-	// its own. An earlier release sends none, and the ids then have no suffix.
+	// its own.
 	Origins []*EventOrigin `protobuf:"bytes,18,rep,name=origins,proto3" json:"origins,omitempty"`
 	// The owner of each event that creates an account with an owner or gives an account its owner, by ascending event.
 	Owners []*EventOwner `protobuf:"bytes,19,rep,name=owners,proto3" json:"owners,omitempty"`
-	// Whether the server applied SubscribeRequest.owners. If the request has that filter and this field is false, the server
-	// runs an earlier release: discard the response, including `next`.
+	// Whether the server applied SubscribeRequest.owners.
 	IsFilteredByOwner bool `protobuf:"varint,20,opt,name=is_filtered_by_owner,json=isFilteredByOwner,proto3" json:"is_filtered_by_owner,omitempty"`
 	// With `is_filtered_by_owner`, one byte per event. Bit 0 is set if the filter matches the debit account, or the account
 	// of an account event. Bit 1 is set if it matches the credit account.

@@ -395,14 +395,11 @@ type ListTransfersResponse struct {
 	// Set by a replica: whether the account is split, so that other groups have a part of the result. Routers combine
 	// those parts, so their callers can ignore this field.
 	IsSplit *bool `protobuf:"varint,6,opt,name=is_split,json=isSplit,proto3,oneof" json:"is_split,omitempty"`
-	// Whether the server applied `only_refusals`. An earlier release ignores that field.
+	// Whether the server applied `only_refusals`.
 	HasOnlyRefusals bool `protobuf:"varint,7,opt,name=has_only_refusals,json=hasOnlyRefusals,proto3" json:"has_only_refusals,omitempty"`
-	// Whether the server applied `flags` and `caller`, and set each transfer's `asked_by`. If the request has either
-	// filter and this field is false, the server runs an earlier release: discard the page. A router fails with
-	// FAILED_PRECONDITION (reason CALL_UNKNOWN) if a replica of an earlier release serves one of the groups.
+	// Whether the server applied `flags` and `caller`, and set each transfer's `asked_by`.
 	IsAuditSearch bool `protobuf:"varint,8,opt,name=is_audit_search,json=isAuditSearch,proto3" json:"is_audit_search,omitempty"`
-	// Whether the server applied `owners`. If the request has that filter and this field is false, the server runs an
-	// earlier release: discard the page.
+	// Whether the server applied `owners`.
 	IsFilteredByOwner bool `protobuf:"varint,9,opt,name=is_filtered_by_owner,json=isFilteredByOwner,proto3" json:"is_filtered_by_owner,omitempty"`
 }
 
@@ -549,7 +546,7 @@ type ListAccountsRequest struct {
 	// The highest balance, inclusive, as in `balance_min`. If omitted, there is no upper bound.
 	BalanceMax *Int128 `protobuf:"bytes,16,opt,name=balance_max,json=balanceMax,proto3" json:"balance_max,omitempty"`
 	// Only accounts that have one of these owners. At most 1000. For a caller whose role covers only some owners, the
-	// default is those owners. An earlier release ignores this field, so compare Account.owner.
+	// default is those owners.
 	Owners []string `protobuf:"bytes,17,rep,name=owners,proto3" json:"owners,omitempty"`
 }
 
@@ -718,8 +715,8 @@ type ListAccountsResponse struct {
 	// With `return_partial_success`, the groups whose results are missing.
 	Missing []uint32 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	// Whether the server applied `statuses`, `overdrawn`, `balance_min` and `balance_max` to every account of this page.
-	// It is set only if the request has such a filter. An earlier release ignores those fields, and a node cannot apply
-	// them to a split account that has buckets in other groups.
+	// It is set only if the request has such a filter. A node cannot apply those filters to a split account that has
+	// buckets in other groups.
 	IsFilteredByState bool `protobuf:"varint,4,opt,name=is_filtered_by_state,json=isFilteredByState,proto3" json:"is_filtered_by_state,omitempty"`
 }
 

@@ -142,9 +142,9 @@ type TransferEvent struct {
 	BlockHash []byte `protobuf:"bytes,15,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
 	// The description of `transfer_id`.
 	Description string `protobuf:"bytes,16,opt,name=description,proto3" json:"description,omitempty"`
-	// The ledger of `transfer_id`. Earlier releases return 0.
+	// The ledger of `transfer_id`.
 	Ledger uint32 `protobuf:"varint,17,opt,name=ledger,proto3" json:"ledger,omitempty"`
-	// The flags of `transfer_id`. Earlier releases return none.
+	// The flags of `transfer_id`.
 	Flags []TransferFlag `protobuf:"varint,18,rep,packed,name=flags,proto3,enum=postingengine.v1.TransferFlag" json:"flags,omitempty"`
 }
 

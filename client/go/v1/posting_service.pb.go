@@ -1295,7 +1295,7 @@ type ListEntriesResponse struct {
 	// Set by a replica: whether the account is split, so that other groups have a part of the result. Routers combine
 	// those parts, so their callers can ignore this field.
 	IsSplit *bool `protobuf:"varint,6,opt,name=is_split,json=isSplit,proto3,oneof" json:"is_split,omitempty"`
-	// Whether the server applied `newest_first`. An earlier release ignores that field.
+	// Whether the server applied `newest_first`.
 	IsNewestFirst bool `protobuf:"varint,7,opt,name=is_newest_first,json=isNewestFirst,proto3" json:"is_newest_first,omitempty"`
 }
 
@@ -1845,7 +1845,7 @@ type ListLedgersResponse struct {
 	// The token for the next page, or empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The owners for which the caller has the role "read", in ascending order. Empty if it may read all accounts, and
-	// from a node or an earlier release. A program can use it to avoid requests that would be denied.
+	// from a node. A program can use it to avoid requests that would be denied.
 	CallerOwners []string `protobuf:"bytes,10,rep,name=caller_owners,json=callerOwners,proto3" json:"caller_owners,omitempty"`
 }
 

@@ -34,7 +34,7 @@ type PostingServiceClient interface {
 	// Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
 	// moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
 	// caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
-	// change. After any other failure, retry all changes with the same ids. It needs format level 10.
+	// change. After any other failure, retry all changes with the same ids.
 	AnnotateTransfers(ctx context.Context, in *AnnotateTransfersRequest, opts ...grpc.CallOption) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error)
@@ -333,7 +333,7 @@ type PostingServiceServer interface {
 	// Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
 	// moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
 	// caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
-	// change. After any other failure, retry all changes with the same ids. It needs format level 10.
+	// change. After any other failure, retry all changes with the same ids.
 	AnnotateTransfers(context.Context, *AnnotateTransfersRequest) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error)

@@ -40,7 +40,7 @@ type GetTotalsRequest struct {
 	// Whether to also return each account's part.
 	WithAccounts bool `protobuf:"varint,7,opt,name=with_accounts,json=withAccounts,proto3" json:"with_accounts,omitempty"`
 	// If more accounts match, the call fails with FAILED_PRECONDITION (reason TOO_MANY_ACCOUNTS); 0 means no limit. The
-	// limit is at most 8190 with `with_accounts`, and at most 100,000 while a group's leader runs an earlier release.
+	// limit is at most 8190 with `with_accounts`.
 	AccountsMax uint32 `protobuf:"varint,8,opt,name=accounts_max,json=accountsMax,proto3" json:"accounts_max,omitempty"`
 	// As in ListAccountsRequest.
 	VisibleLedgers []uint32 `protobuf:"varint,9,rep,packed,name=visible_ledgers,json=visibleLedgers,proto3" json:"visible_ledgers,omitempty"`
@@ -529,9 +529,9 @@ type GetTotalsResponse struct {
 	Levels []*TotalLine `protobuf:"bytes,5,rep,name=levels,proto3" json:"levels,omitempty"`
 	// Whether `levels` was cut at `levels_max`. `ledgers` and `codes` still cover all matching accounts.
 	HasMoreLevels bool `protobuf:"varint,6,opt,name=has_more_levels,json=hasMoreLevels,proto3" json:"has_more_levels,omitempty"`
-	// Set by servers that know `by_code` and `by_level`. An earlier release ignores both fields.
+	// Always set, because clients of release 0.4.0 require it.
 	KnowsLines bool `protobuf:"varint,7,opt,name=knows_lines,json=knowsLines,proto3" json:"knows_lines,omitempty"`
-	// Set by servers that know `owners`. An earlier release ignores that field, and adds up the accounts of all owners.
+	// As `knows_lines`.
 	KnowsOwners bool `protobuf:"varint,8,opt,name=knows_owners,json=knowsOwners,proto3" json:"knows_owners,omitempty"`
 	// Whether the groups' times are too far apart to share a cutoff. A transfer between groups may then be counted on only
 	// one side, so debits and credits can differ.
@@ -541,7 +541,7 @@ type GetTotalsResponse struct {
 	Statements []*FinancialStatements `protobuf:"bytes,10,rep,name=statements,proto3" json:"statements,omitempty"`
 	// With `metadata_key`, the totals ordered by value, ledger and code.
 	MetadataValues []*TotalLine `protobuf:"bytes,11,rep,name=metadata_values,json=metadataValues,proto3" json:"metadata_values,omitempty"`
-	// Set by servers that know `period`, `with_statements` and `metadata_key`. An earlier release ignores those fields.
+	// Always set. A server that omits it is too old, and may have ignored fields of the request.
 	KnowsBooks bool `protobuf:"varint,12,opt,name=knows_books,json=knowsBooks,proto3" json:"knows_books,omitempty"`
 }
 

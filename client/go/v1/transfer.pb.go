@@ -605,7 +605,7 @@ type TransferResult struct {
 	Group uint32 `protobuf:"varint,6,opt,name=group,proto3" json:"group,omitempty"`
 	// The gapless position of this event in the group's journal. Omitted for a fault or a reused id, which store nothing.
 	Position *uint64 `protobuf:"varint,7,opt,name=position,proto3,oneof" json:"position,omitempty"`
-	// The amount moved, minor units, as in StoredTransfer.moved; 0 if refused. Omitted for a fault and by older servers.
+	// The amount moved, minor units, as in StoredTransfer.moved; 0 if refused. Omitted for a fault.
 	// It is also omitted if the request does not determine the amount and the group that stored it stopped responding
 	// right after the outcome. A retry then returns it.
 	Moved *Uint128 `protobuf:"bytes,8,opt,name=moved,proto3" json:"moved,omitempty"`

@@ -204,7 +204,7 @@ class PostingServiceServicer:
         """Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
         moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
         caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
-        change. After any other failure, retry all changes with the same ids. It needs format level 10.
+        change. After any other failure, retry all changes with the same ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -66,16 +66,6 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.FromString,
                 _registered_method=True)
-        self.AnnounceIds = channel.unary_unary(
-                '/engine.peer.v1.PeerService/AnnounceIds',
-                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.SerializeToString,
-                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.FromString,
-                _registered_method=True)
-        self.ReadFingerprints = channel.unary_unary(
-                '/engine.peer.v1.PeerService/ReadFingerprints',
-                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
-                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
-                _registered_method=True)
         self.ClaimIds = channel.unary_unary(
                 '/engine.peer.v1.PeerService/ClaimIds',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsRequest.SerializeToString,
@@ -164,20 +154,6 @@ class PeerServiceServicer:
     def ReadReusedIds(self, request, context):
         """Reads the leader's progress and findings in comparing its ids with those of other groups. Followers call this, so
         that a new leader can continue the comparison.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AnnounceIds(self, request, context):
-        """Only release 0.3.0 and earlier call this. It is refused with CALL_UNKNOWN, and the sender then uses FindIds.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ReadFingerprints(self, request, context):
-        """Only release 0.3.0 and earlier call this. It is refused with CALL_UNKNOWN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -272,16 +248,6 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ReadReusedIds,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.SerializeToString,
-            ),
-            'AnnounceIds': grpc.unary_unary_rpc_method_handler(
-                    servicer.AnnounceIds,
-                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.FromString,
-                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.SerializeToString,
-            ),
-            'ReadFingerprints': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadFingerprints,
-                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.FromString,
-                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.SerializeToString,
             ),
             'ClaimIds': grpc.unary_unary_rpc_method_handler(
                     servicer.ClaimIds,
@@ -488,60 +454,6 @@ class PeerService:
             '/engine.peer.v1.PeerService/ReadReusedIds',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AnnounceIds(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/engine.peer.v1.PeerService/AnnounceIds',
-            engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.SerializeToString,
-            engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReadFingerprints(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/engine.peer.v1.PeerService/ReadFingerprints',
-            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
-            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
             options,
             channel_credentials,
             insecure,

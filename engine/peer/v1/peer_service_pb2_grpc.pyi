@@ -18,8 +18,6 @@ class PeerServiceStub:
     MergeBuckets: grpc.UnaryUnaryMultiCallable[messages.MergeBucketsRequest, messages.MergeBucketsResponse]
     FindIds: grpc.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
-    AnnounceIds: grpc.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
-    ReadFingerprints: grpc.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     ClaimIds: grpc.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     LogAnnotations: grpc.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
@@ -37,8 +35,6 @@ class PeerServiceAsyncStub:
     MergeBuckets: grpc.aio.UnaryUnaryMultiCallable[messages.MergeBucketsRequest, messages.MergeBucketsResponse]
     FindIds: grpc.aio.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.aio.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
-    AnnounceIds: grpc.aio.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
-    ReadFingerprints: grpc.aio.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     ClaimIds: grpc.aio.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     LogAnnotations: grpc.aio.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
@@ -67,12 +63,6 @@ class PeerServiceServicer:
     def ReadReusedIds(
         self, request: messages.ReadReusedIdsRequest, context: grpc.aio.ServicerContext[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     ) -> Awaitable[messages.ReadReusedIdsResponse]: ...
-    def AnnounceIds(
-        self, request: messages.AnnounceIdsRequest, context: grpc.aio.ServicerContext[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
-    ) -> Awaitable[messages.AnnounceIdsResponse]: ...
-    def ReadFingerprints(
-        self, request: messages.ReadFingerprintsRequest, context: grpc.aio.ServicerContext[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
-    ) -> Awaitable[messages.ReadFingerprintsResponse]: ...
     def ClaimIds(
         self, request: messages.ClaimIdsRequest, context: grpc.aio.ServicerContext[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     ) -> Awaitable[messages.ClaimIdsResponse]: ...

@@ -129,9 +129,6 @@ class TotalsHandler:
         request.query.time = min(query.time, now_ns)
         request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
         responses = await self._sum_groups(request, deadline_s)
-        if query.metadata_key and not all(part.knows_books for part in responses):
-            message = "a group cannot group totals by metadata yet: finish `posting-engine upgrade`, and retry"
-            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, message))
         ledgers = await self._read_ledgers(deadline_s)
 
         def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:

@@ -10,7 +10,7 @@ peer's greeting differs. Little-endian frames follow:
 - In a response: kind (u8, `ResponseKind`), then the response message or a serialized `google.rpc.Status`.
 
 After its greeting, a replica sends an unsolicited response to call 0. Its single byte is the number of `METHODS` that
-the replica supports. Replicas of earlier releases send no such response and support `BASE_METHOD_COUNT` methods.
+the replica supports. Until that response arrives, a caller uses only the first `BASE_METHOD_COUNT` methods.
 
 The messages are byte for byte those of gRPC, which serves the same methods to all other callers. A gRPC stream is not
 used instead because it would still cost half as much as a gRPC call.
@@ -31,9 +31,7 @@ from engine.rpc.messages.message_parts import MessageParts, count_bytes
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
 CLAIM_IDS: Final = "/engine.peer.v1.PeerService/ClaimIds"
-ANNOUNCE_IDS: Final = "/engine.peer.v1.PeerService/AnnounceIds"
-READ_FINGERPRINTS: Final = "/engine.peer.v1.PeerService/ReadFingerprints"
-PEER_METHODS: Final = (STEP, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS)
+PEER_METHODS: Final = (STEP, CLAIM_IDS)
 READ_METHODS: Final = tuple(
     f"/postingengine.v1.PostingService/{name}"
     for name in (
@@ -43,7 +41,9 @@ READ_METHODS: Final = tuple(
 )
 READ_FRAME: Final = "ReadFrame"
 """The method that carries many reads (`postingengine.read_frames`). gRPC does not serve it."""
-METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS, READ_FRAME)
+RETIRED_METHOD: Final = "Retired"
+"""Keeps the number of a method that no supported release calls."""
+METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, RETIRED_METHOD, RETIRED_METHOD, READ_FRAME)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 BASE_METHOD_COUNT: Final = 2
 ANNOUNCEMENT_CALL: Final = 0

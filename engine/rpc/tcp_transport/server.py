@@ -17,6 +17,7 @@ from engine.rpc.tcp_transport.frames import (
     CANCEL,
     FRAME_BYTES_MAX,
     METHODS,
+    RETIRED_METHOD,
     FrameProtocol,
     Metadata,
     RequestFrame,
@@ -87,7 +88,7 @@ class ReplicaTransportServer:
         self._address, self.greets_with, self.calls, self.security = address, greets_with, calls, security
         # The casts are safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
         # provides.
-        self.methods = tuple(cast(_Method, methods[name]) for name in METHODS)
+        self.methods = tuple(None if name == RETIRED_METHOD else cast(_Method, methods[name]) for name in METHODS)
         self.short_handlers = tuple(cast(_ShortMethod | None, (short_handlers or {}).get(name)) for name in METHODS)
         self.links: set[_PeerConnection] = set()
         self._server: sockets.Listener | None = None
@@ -224,6 +225,7 @@ class _PeerConnection(FrameProtocol):
             return
         if (
             request.method >= len(self._server.methods)
+            or (handler := self._server.methods[request.method]) is None
             or request.call in self._calls
             or request.call in self._short_calls
         ):
@@ -232,7 +234,6 @@ class _PeerConnection(FrameProtocol):
             )
         context = TransportCallContext(request, self._loop, self._peer, self)
         if not self._try_short_call(request, context):
-            handler = self._server.methods[request.method]
             self._unstarted_count += 1
             self._calls[request.call] = self._loop.create_task(self._serve(request, handler, context))
             self._loop.call_soon(self._count_started)

@@ -12,7 +12,7 @@ from engine.config import (
     resolve_wildcard,
     settings_differences,
 )
-from engine.core.roles import LEVEL_11_ROLES, Roles, encode_roles
+from engine.core.roles import Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
@@ -191,11 +191,9 @@ The same timeout then applies to learning the new leader's name.
 
 
 def _add_roles(description: DescribeClusterResponse, request: DescribeClusterRequest, roles: Roles) -> None:
-    """Add the roles that a router is missing. A router of 0.3.0 names no version, and cannot decode new roles."""
+    """Add the roles that a router is missing."""
     description.roles_summary = encode_roles(Roles(roles.version, roles.policy))
-    if not request.HasField("known_roles_version"):
-        description.roles = encode_roles(roles.without_role(*LEVEL_11_ROLES))
-    elif request.known_roles_version < roles.version:
+    if not request.HasField("known_roles_version") or request.known_roles_version < roles.version:
         description.roles = encode_roles(roles)
 
 

@@ -6,8 +6,6 @@ from typing import Final, TypeAlias
 
 from engine.core.formats.records import RECORD_BYTES
 from engine.peer.v1.peer_service_pb2 import (
-    AnnounceIdsRequest,
-    AnnounceIdsResponse,
     ChangeLedgersRequest,
     ChangeLedgersResponse,
     ClaimIdsRequest,
@@ -28,8 +26,6 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsResponse,
     ReadCallersRequest,
     ReadCallersResponse,
-    ReadFingerprintsRequest,
-    ReadFingerprintsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
     ReadSnapshotRequest,
@@ -37,7 +33,7 @@ from engine.peer.v1.peer_service_pb2 import (
     SumAccountsRequest,
     SumAccountsResponse,
 )
-from engine.rpc.faults import CallFailed, Reason, refused
+from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.messages.batch import clamp_attempt
 from engine.rpc.messages.texts import read_texts
@@ -73,7 +69,6 @@ _Request: TypeAlias = (
     | ExchangeClocksRequest
 )
 
-_NO_FINGERPRINTS: Final = refused(Reason.CALL_UNKNOWN, "this release keeps no fingerprints of ids: use FindIds")
 RAW_PEER_METHODS: Final = frozenset({"Step"})
 
 
@@ -147,14 +142,6 @@ class PeerServicer:
         if not self._replica.is_leader:
             raise CallFailed(self._replica.not_leader_fault())
         return self._replica.reused_ids.report
-
-    async def AnnounceIds(self, _: AnnounceIdsRequest, __: Context) -> AnnounceIdsResponse:  # noqa: N802
-        """Refuse a call of release 0.3.0, whose leader then looks up its ids with `FindIds`."""
-        raise CallFailed(_NO_FINGERPRINTS)
-
-    async def ReadFingerprints(self, _: ReadFingerprintsRequest, __: Context) -> ReadFingerprintsResponse:  # noqa: N802
-        """Refuse a call of release 0.3.0, whose follower then copies nothing."""
-        raise CallFailed(_NO_FINGERPRINTS)
 
     async def ClaimIds(self, request: ClaimIdsRequest, context: Context) -> ClaimIdsResponse:  # noqa: N802
         """Log id claims, and report those whose id belongs to a different transfer."""

@@ -236,7 +236,7 @@ async def read_buckets(
             return response
 
         return await replica.read(Consistency(), deadline_s, list_page)
-    if not request.copies_blocks:  # Only this field distinguishes the previous release's routers from older routers.
+    if not request.copies_blocks:  # Routers before 0.2.2 omit this field, and would not copy blocks to buckets.
         raise CallFailed(refused(Reason.CALL_UNKNOWN, describe_too_old("the router or replica that sent this request")))
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     require_count(len(ids), "ids")
@@ -264,7 +264,7 @@ async def read_buckets(
             return np.concatenate((unsettled, find_stopped_transactions(replica.machine, rows)))
 
         response = await read_after_transactions(replica, Consistency(), deadline_s, find_open, job)
-    response.allows_marks, response.is_busy = True, is_busy  # Routers of 0.2.2 require `allows_marks`.
+    response.is_busy = is_busy
     return response
 
 

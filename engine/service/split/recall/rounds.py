@@ -303,8 +303,7 @@ class Rounds:
         return bool(moves)
 
     def _build_marks(self, turn: Turn, first: Reading, second: Reading) -> tuple[AccountMark, ...]:
-        responses = (*first.responses.values(), *second.responses.values())
-        if not (first.is_complete and second.is_complete and all(response.supports_recall for response in responses)):
+        if not (first.is_complete and second.is_complete):
             return ()
         is_exclusive = not turn.has_yielded and not any(response.is_busy for response in second.responses.values())
         return tuple(

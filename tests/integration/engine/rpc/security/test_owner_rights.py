@@ -230,14 +230,14 @@ async def test_the_policy_trial_serves_and_counts_what_it_would_deny(cluster, ca
         await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest(policy="enforced"))
 
 
-async def test_a_node_sends_a_router_only_the_roles_that_it_is_missing_and_can_decode(cluster):
+async def test_a_node_sends_a_router_only_the_roles_that_it_is_missing(cluster):
     address = cluster.config.groups[0].replicas[0].grpc
     async with channel_to(address, shown_by(cluster.config, router_name(0)).credentials) as channel:
         describe_cluster = Node(address, channel).admin.DescribeCluster
-        old = await describe_cluster(admin.DescribeClusterRequest())
+        unversioned = await describe_cluster(admin.DescribeClusterRequest())
         roles = decode_roles((await describe_cluster(admin.DescribeClusterRequest(known_roles_version=-1))).roles)
         current = await describe_cluster(admin.DescribeClusterRequest(known_roles_version=roles.version))
-    assert b"manage" not in old.roles and decode_roles(old.roles) == roles.without_role(Role.MANAGE) != roles
+    assert decode_roles(unversioned.roles) == roles and roles.grant_count
     assert not current.roles and decode_roles(current.roles_summary).version == roles.version
 
 

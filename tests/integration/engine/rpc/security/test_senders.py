@@ -121,8 +121,8 @@ def build_read_frame(path: str, request: bytes) -> bytes:
 
 POSTING = "/postingengine.v1.PostingService/"
 PEER_METHODS = (
-    *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds", "AnnounceIds"),
-    *("ReadFingerprints", "ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
+    *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds"),
+    *("ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
     "ReadCallers",
     "LogAnnotations",
 )
@@ -140,9 +140,9 @@ GRPC_METHODS = {
 }
 LINK_METHODS = (
     *("PostTransfers", "Step", "GetAccounts", "GetTransfers", "GetTransferHistory", "GetBalanceAt", "ListEntries"),
-    *("ListTransfers", "ListAccounts", "ClaimIds", "AnnounceIds", "ReadFingerprints", "ReadFrame"),
+    *("ListTransfers", "ListAccounts", "ClaimIds", "Retired", "Retired", "ReadFrame"),
 )
-"""The methods of a node's `link` port, by number. All are for members only."""
+"""The methods of a node's `link` port, by number. All are for members only, and a retired number serves nobody."""
 FRAME_METHODS = (
     *("GetAccounts", "GetTransfers", "GetTransferBalances", "GetBalanceAt", "ListTransfers", "ListEntries"),
     *("ListAccounts", "GetTransferHistory", "GetChain", "ListAccountChanges"),
@@ -407,7 +407,10 @@ async def test_link_port_of_a_node_serves_each_method_only_to_members(servers: S
         for sender in Sender:
             files = servers.find_credentials(sender).files
             response = await asyncio.to_thread(exchange_frames, address, files, greeting, body, skip=1)
-            assert isinstance(response, bytes) == (sender in LISTENERS["node link"]), (name, sender)
+            assert isinstance(response, bytes) == (sender in LISTENERS["node link"] and name != "Retired"), (
+                name,
+                sender,
+            )
 
 
 @pytest.mark.parametrize("listener", ["node metrics", "router metrics"])

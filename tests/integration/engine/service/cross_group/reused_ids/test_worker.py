@@ -19,8 +19,6 @@ from engine.config import ClusterConfig
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import (
-    AnnounceIdsRequest,
-    ReadFingerprintsRequest,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
 )
@@ -205,15 +203,11 @@ def ids_of(words: Words) -> list[bytes]:
     return [one.tobytes() for one in words]
 
 
-async def test_node_deletes_the_fingerprints_of_an_earlier_release_and_refuses_their_calls(tmp_path: Path) -> None:
+async def test_node_deletes_the_fingerprints_of_an_earlier_release(tmp_path: Path) -> None:
     config, leftover = two_groups(tmp_path), tmp_path / "data" / "id-fingerprints"
     async with running(config):
         leftover.write_bytes(bytes(8))
-    async with running(config), grpc.aio.insecure_channel(config.groups[0].replicas[0].grpc) as channel:
-        stub: Any = PeerServiceStub(channel)
-        for call in (stub.AnnounceIds(AnnounceIdsRequest()), stub.ReadFingerprints(ReadFingerprintsRequest())):
-            with pytest.raises(grpc.aio.AioRpcError, match="keeps no fingerprints"):
-                await call
+    async with running(config):
         assert not leftover.exists()
 
 
