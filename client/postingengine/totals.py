@@ -1,7 +1,7 @@
 """Totals over many accounts at one point in time, computed from ordinary reads.
 
-The Python client runs this module for totals that list single accounts, and for servers that cannot add up accounts
-themselves. Routers run it for GetTotals in the same two cases.
+The Python client runs this module for totals that list single accounts, and routers run it for GetTotals with
+`with_accounts`.
 
 Adding up the balances of a search gives a wrong total while payments run, because each page is read at another time. A
 payment between two pages is then counted twice or not at all. By booking time, the reader avoids this as follows:
