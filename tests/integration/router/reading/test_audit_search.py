@@ -133,7 +133,7 @@ async def test_client_reports_servers_that_ignore_the_filters(cluster, monkeypat
     monkeypatch.setattr(ListBatchReader, "_parse", parse_as_earlier_release)
     monkeypatch.setattr("router.reading.search.is_audit_search", lambda _: False)
     async with AsyncClient(cluster.node.address) as client:
-        with pytest.raises(Fault, match="ignores the filters by flag and caller"):
+        with pytest.raises(Fault, match="runs a release before"):
             await anext(client.find_transfers(flags=Flag.FORCE))
 
 
