@@ -31,6 +31,7 @@ from typing import Final, NamedTuple, TypeAlias
 import grpc
 
 from postingengine.faults import ErrorStatus, Fault, NotAdmitted
+from postingengine.sending.full_collections import FULL_COLLECTIONS
 
 BACKLOG_CALLS_MIN: Final = 256
 """A shorter backlog neither starts shedding nor rejects a call, because the cluster needs full batches."""
@@ -120,9 +121,11 @@ class LoadShedder:
         """
         if len(self._backlog) < BACKLOG_CALLS_MIN:
             return False
-        if deadline_s != self._rejected_deadline_s and not self._is_overloaded(deadline_s, ignored_count):
-            return False
-        self._rejected_deadline_s = deadline_s
+        if deadline_s != self._rejected_deadline_s:
+            if not self._is_overloaded(deadline_s, ignored_count):
+                return False
+            self._rejected_deadline_s = deadline_s
+            FULL_COLLECTIONS.defer()
         if (caller := asyncio.current_task(self._loop)) is not self._last_caller:
             self._last_caller, self._rejections_left = caller, CONSECUTIVE_REJECTIONS_MAX
         if not self._rejections_left:
