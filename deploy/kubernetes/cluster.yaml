@@ -14,7 +14,7 @@ data:
     unique_ids: true
     security:
       folder: /etc/posting-engine-certificates
-      token_issuer: "https://issuer.invalid" # To accept tokens, write the `iss` claim of your identity provider.
+      token_issuer: "https://issuer.example" # To accept tokens, write the `iss` claim of your identity provider.
     ledgers:
       - {ledger: 1, code: EUR, scale: 2}
     groups:

@@ -203,7 +203,9 @@ def test_all_transfers_and_steps_use_the_newest_log_format(layout: Layout) -> No
         await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
         assert (await post_fee(running)).outcome == Outcome.POSTED
         await right(player, "read card => posted 10/0, left 4")
-        assert all(logged_versions(running, group) == {NEWEST_VERSION} for group in ({0} if layout is TOGETHER else {0, 1}))
+        assert all(
+            logged_versions(running, group) == {NEWEST_VERSION} for group in ({0} if layout is TOGETHER else {0, 1})
+        )
 
     live(layout, story)
 

@@ -27,10 +27,10 @@ PUBLIC_SUFFIX: Final = re.compile(r"\.(com|org|net|io|dev|cloud|corp|lan)\b", re
 HOST_NAME: Final = re.compile(rf"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*{PUBLIC_SUFFIX.pattern}", re.I)
 NO_HOSTS: Final = re.compile(
     r"(topology|statefulset)?\.?kubernetes\.io/(zone|hostname|pod-name)|\b(one|line|row|payment)\.net\b"
-    r"|pod-security\.kubernetes\.io/"
+    r"|pod-security\.kubernetes\.io/|networking\.k8s\.io/v1|http://schemas\.openid\.net/event/backchannel-logout"
     r"|https?://([^\s/\"']*@)?([\w.-]+\.example\b|127\.0\.0\.1\b|[{*])"
 )
-"""Text that names no real host: Kubernetes labels, a net amount, and URLs with a reserved, local or omitted host."""
+"""Text that names no host to contact: identifiers of standards, a net amount, and reserved, local or omitted hosts."""
 MACHINE_PATH: Final = re.compile(r"(?<![\w.])/(root|home|work|Users)/")
 
 

@@ -16,6 +16,7 @@ from postingengine import AsyncClient, Fault, NotAdmitted, Outcome, Transfer, ne
 from postingengine.results import PACKED_RESULT
 from postingengine.sending import retry
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.full_collections import FULL_COLLECTIONS
 from postingengine.sending.stream import BATCH_TIMED_OUT, AttemptFailed
 from postingengine.transfers import RECORD
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse, PostTransfersRequest, PostTransfersResponse
@@ -123,6 +124,14 @@ def test_most_of_the_capacity_succeeds_under_overload_and_every_call_succeeds_af
     assert during["succeeded"] >= 0.7 * 10 * capacity_per_s, during
     assert during["rejected"] > 2 * during["failed"], during
     assert after.keys() == {"succeeded"}
+
+
+@pytest.mark.parametrize(("share", "defers"), [(0.5, False), (3, True)])
+def test_only_an_overload_defers_full_garbage_collections(monkeypatch, share, defers):
+    deferrals = []
+    monkeypatch.setattr(FULL_COLLECTIONS, "defer", lambda: deferrals.append(1))
+    run(load(pay, share * CAPACITY_PER_S, 0, 5))
+    assert bool(deferrals) == defers
 
 
 def test_rejected_post_is_never_sent_and_its_fault_allows_a_retry(cluster):
