@@ -30,8 +30,8 @@ from bench.harness.usage import read_cpu_s
 from bench.options import at_least, create_parser
 from engine.config import REPLICAS_MAX, load_config
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, spiffe_uri
 from engine.rpc.sockets import open_blocking_channel
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name, spiffe_uri
 from operations.common.cluster_file import FILE_NAME
 from postingengine import Account, AsyncClient, Outcome
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, OwnerGrant

@@ -121,7 +121,7 @@ INTERRUPTED_MESSAGE: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVER_COMMANDS: Final = frozenset({"up", "node", "router", "demo"})
-"""Long-running server commands. They convert gRPC's own output into log lines (`engine.rpc.process.logs`)."""
+"""Long-running server commands. They convert gRPC's own output into log lines (`engine.process.logs`)."""
 SETUP_COMMANDS: Final = frozenset({"init", "certs", "targets", "warm-up"})
 """The commands that write files for other users, and no ledger data. The files of all other commands are private."""
 WINDOWS_COMMANDS: Final = frozenset(

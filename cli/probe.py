@@ -8,7 +8,7 @@ import click
 from engine.config import load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.grpc.server import CAUGHT_UP
-from engine.rpc.security.certificates import load_security, node_name
+from engine.rpc.tls.certificates import load_security, node_name
 from operations.common.connection import check_health
 from operations.options.common import process_config_option
 

@@ -31,7 +31,7 @@ NEVER: Final[Switch] = repeat(False).__next__
 is_taken: Switch = ALWAYS
 """Returns whether the calling step may take the short path. Any thread may call it."""
 forces_load: Switch = NEVER
-"""Returns whether a leader counts as loaded (`engine.rpc.turns`), however little work it has."""
+"""Returns whether a leader counts as loaded (`engine.pacing.turns`), however little work it has."""
 
 ignores_disk_speed = False
 """Whether the short path also runs while syncs are slow, so that tests cover it on a busy machine."""

@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
+from engine.access.callers import require_annotatable
 from engine.config import LimitsConfig
+from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status
-from engine.rpc.messages.annotations import build_unknown_transfer_fault, require_valid_changes
-from engine.rpc.security.callers import require_annotatable
 from postingengine.v1.annotation_pb2 import (
     AnnotateTransfersRequest,
     AnnotateTransfersResponse,

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from prometheus_client.metrics_core import Metric
 
+from engine.messages.responses import Results
 from engine.rpc.faults import Fault
 from engine.rpc.grpc.server import Context, RequestObserver
-from engine.rpc.messages.responses import Results
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, RequestMetrics
 

@@ -21,9 +21,9 @@ from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.groups.group_client import SEARCHES_ORIGINALS, GroupClient, create_group_client
-from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.upgrade_gate.levels import describe_too_old, is_too_old
+from engine.rpc.tls.certificates import Security
+from engine.upgrade_gate.levels import describe_too_old, is_too_old
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
 from router.admin.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_roles
 from router.reading.fan_out import cancel_on_exit, retry_on_placement_change

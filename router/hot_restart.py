@@ -23,7 +23,7 @@ from engine.config import RouterConfig, metrics_address, split_address
 from engine.exit_codes import ExitCode, require
 from engine.host.files import list_open_descriptors
 from engine.host.process_handles import HAS_PROCESS_HANDLES, open_process, send_signal
-from engine.rpc.security.tls_listener import bind_sockets
+from engine.rpc.tls.tls_listener import bind_sockets
 
 SHARE_PORTS_SIGNAL: Final = signal.SIGUSR2
 """The signal that asks a router to share its ports with its successor."""

@@ -7,14 +7,14 @@ from typing import Final
 import numpy as np
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
+from engine.commit_driver.background import BackgroundCommits
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.value_counts import count_distinct_values
-from engine.rpc.cross_group.background import BackgroundCommits
+from engine.messages.responses import Results, empty_results
+from engine.process.metrics import PREFIX, counter, gauge
 from engine.rpc.faults import INTERNAL_ERROR, Fault, Reason, fault_from_status
 from engine.rpc.grpc.server import CallLimiter
-from engine.rpc.messages.responses import Results, empty_results
-from engine.rpc.process.metrics import PREFIX, counter, gauge
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance

@@ -14,6 +14,9 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words
+from engine.messages.batch import read_batch
+from engine.process.logs import LogRateLimiter
+from engine.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.faults import (
     ABORTED,
     CALLER_CANCELLED,
@@ -28,11 +31,8 @@ from engine.rpc.faults import (
 )
 from engine.rpc.groups.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC0414
 from engine.rpc.grpc.server import Context, RequestObserver
-from engine.rpc.messages.batch import read_batch
-from engine.rpc.process.logs import LogRateLimiter
-from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
-from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
 from engine.rpc.tcp_transport.frames import Metadata
+from engine.telemetry.tracing import CURRENT_SPAN, TRACEPARENT
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext

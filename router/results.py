@@ -11,20 +11,20 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
+from engine.access.callers import denied_read, get_owner_scope
+from engine.access.owner_rules import hide_balances
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words, copy_word_pairs
 from engine.core.roles import Role
+from engine.messages.message_codec import ID_BYTES
+from engine.messages.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
+from engine.messages.responses import BatchResponse
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.reading.totals import TotalsHandler
+from engine.reading.transfer_balances import add_balances
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.messages.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
-from engine.rpc.messages.responses import BatchResponse
-from engine.rpc.messages.totals import TotalsHandler
-from engine.rpc.messages.transfer_balances import add_balances
-from engine.rpc.reads.internal_reads import InternalContext, Response
-from engine.rpc.reads.queue import LOOKUPS
-from engine.rpc.security.callers import denied_read, get_owner_scope
-from engine.rpc.security.owner_rules import hide_balances
+from engine.rpc.read_batches.internal_reads import InternalContext, Response
+from engine.rpc.read_batches.queue import LOOKUPS
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
@@ -47,7 +47,7 @@ async def look_up_moved_amounts(
     is_open: npt.NDArray[np.bool_] | None,
     deadline_s: float,
 ) -> Words:
-    """Return the amounts, shape (n, 2), that the transfers `rows` moved (see `engine.rpc.messages.moved_amounts`).
+    """Return the amounts, shape (n, 2), that the transfers `rows` moved (see `engine.messages.moved_amounts`).
 
     An open amount is read from the group that stored the outcome. If that fails, it is left unknown, because the caller
     must still get its outcome.

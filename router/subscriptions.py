@@ -16,13 +16,13 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Final
 
+from engine.access.callers import find_limited_caller
+from engine.access.owner_directory import OwnerDirectory
 from engine.config import LimitsConfig
+from engine.reading.read_checks import find_owners_fault
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
 from engine.rpc.groups.group_client import LIMITED_CALLER
-from engine.rpc.reads.read_checks import find_owners_fault
-from engine.rpc.security.callers import find_limited_caller
-from engine.rpc.security.owner_directory import OwnerDirectory
 from engine.rpc.stream_budget import StreamBudget
 from postingengine.v1.event_pb2 import (
     GroupPosition,

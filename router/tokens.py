@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 import jwt
 import msgspec
 
+from engine.access.callers import TokenClaims
+from engine.access.start_checks import TOKEN_ISSUER_MISSING
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason
-from engine.rpc.security.callers import TokenClaims
-from engine.rpc.security.certificates import Security
-from engine.rpc.security.start_checks import TOKEN_ISSUER_MISSING
+from engine.rpc.tls.certificates import Security
 
 logger = logging.getLogger(__name__)
 

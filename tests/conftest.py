@@ -58,7 +58,7 @@ def keep_stopped_servers_collectable():
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gc, "freeze", lambda: None)
-        patch.setattr("engine.rpc.process.process.freeze_live_objects", lambda: None)
+        patch.setattr("engine.process.process.freeze_live_objects", lambda: None)
         yield
 
 

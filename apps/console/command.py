@@ -10,8 +10,8 @@ import click
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.allocator import ONE_HEAP, configure_allocator
-from engine.rpc.process.process import ProcessLifetime
-from engine.rpc.security.certificates import is_loopback
+from engine.process.process import ProcessLifetime
+from engine.rpc.tls.certificates import is_loopback
 from operations.common.chart import load_chart
 from operations.common.extras import import_extra
 from operations.common.output import print_line

@@ -18,16 +18,16 @@ from apps.console.live import LiveFeed, ServerPool
 from apps.console.live_chart import LiveChart
 from apps.console.queries import PageQueries
 from apps.console.visitors import VISITOR_SCOPE_KEY, VisitorAuthenticator
+from engine.access.callers import AUTHORIZATION
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from engine.process.process import ProcessLifetime
 from engine.rpc.faults import CallFailed
-from engine.rpc.process.process import ProcessLifetime
-from engine.rpc.security.callers import AUTHORIZATION
-from engine.rpc.security.certificates import CONSOLE, Security, load_security
-from engine.rpc.security.tls_listener import bind_sockets
 from engine.rpc.sockets import address_in_use
 from engine.rpc.tcp_transport.caller_connections import build_auth_context
+from engine.rpc.tls.certificates import CONSOLE, Security, load_security
+from engine.rpc.tls.tls_listener import bind_sockets
 from operations.cluster_watch.watch import open_poller
 from operations.common.chart import ChartOfAccounts
 from operations.common.cluster_file import FILE_NAME, load_folder_config

@@ -12,16 +12,16 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from engine.access.authorization import ROLE_REQUIREMENTS, AccessControl, OwnerRights
+from engine.access.callers import AUTHORIZATION, CallerAuthenticator, TokenVerifier
+from engine.access.owner_directory import OwnerDirectory
+from engine.access.owner_rules import OWNER_RULES, OwnerCheck
+from engine.access.owner_scope import OwnerScope
 from engine.core.roles import ALL_LEDGERS, Grant, OwnerGrant, Policy, Role, Roles, parse_grant
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context
-from engine.rpc.security.access import ROLE_REQUIREMENTS, AccessControl, OwnerRights
-from engine.rpc.security.callers import AUTHORIZATION, CallerAuthenticator, TokenVerifier
-from engine.rpc.security.certificates import Security
-from engine.rpc.security.owner_directory import OwnerDirectory
-from engine.rpc.security.owner_rules import OWNER_RULES, OwnerCheck
-from engine.rpc.security.owner_scope import OwnerScope
+from engine.rpc.tls.certificates import Security
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import Server
 from postingengine.shared import run_without_loop

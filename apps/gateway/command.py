@@ -9,7 +9,7 @@ import click
 
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import is_loopback
+from engine.rpc.tls.certificates import is_loopback
 from operations.common.child_process import exit_with_parent
 from operations.common.cluster_file import load_folder_config
 from operations.common.connection import Server, check_routers
@@ -113,8 +113,8 @@ def gateway(
         exit_with_parent(parent)
     # Imported late so that `--help` does not load the HTTP server.
     from apps.gateway.server import EngineAddress, ServerCertificate
-    from engine.rpc.process.logs import set_up_logs
-    from engine.rpc.process.process import run_process
+    from engine.process.logs import set_up_logs
+    from engine.process.process import run_process
     from postingengine.sending.endpoints import parse_addresses
 
     if (tls_cert is None) != (tls_key is None):
@@ -164,9 +164,9 @@ async def _serve(
     tokens_max: int,
 ) -> None:
     from apps.gateway.server import Listener, serve
-    from engine.rpc.process.process import ProcessLifetime, finish_startup
-    from engine.rpc.security.tls_listener import bind_sockets
+    from engine.process.process import ProcessLifetime, finish_startup
     from engine.rpc.sockets import address_in_use
+    from engine.rpc.tls.tls_listener import bind_sockets
 
     def announce() -> None:
         finish_startup()

@@ -23,7 +23,7 @@ from bench.harness.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from engine.core.formats.records import Kind, Words, extract_kinds
-from engine.rpc.security.certificates import certificate_paths
+from engine.rpc.tls.certificates import certificate_paths
 from operations.common.cluster_file import LOOPBACK, find_free_ports
 from operations.local_cluster.certificates import CertificateSpec, issue_certificates
 

@@ -28,7 +28,7 @@ from bench.peers.peer import Certificates
 from bench.peers.postgres import FOLDER_MODE, Postgres
 from bench.uniform_load import account_groups
 from engine.config import SecurityConfig
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
 from operations.common.cluster_file import load_folder_config
 from operations.common.credentials import OPERATOR
 

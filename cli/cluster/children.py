@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from engine.exit_codes import ExitCode
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 
 _LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
 """Environment setting that disables gRPC's EventEngine listener in grpcio 1.85.

@@ -22,7 +22,7 @@ from engine.config import (
 from engine.exit_codes import EngineStopped
 from engine.host.paths import exists
 from engine.rpc.grpc.server import NEEDS_REPLICA_PREFIX
-from engine.rpc.security.certificates import load_security, node_name, router_name
+from engine.rpc.tls.certificates import load_security, node_name, router_name
 from engine.service.health.data_marker import has_data
 from engine.storage.cold.object_stores import open_object_store
 from engine.storage.environment import disk_bytes_free

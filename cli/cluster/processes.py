@@ -6,12 +6,12 @@ from pathlib import Path
 import click
 
 from cli.cluster.server_imports import import_without_collections
+from engine.access.start_checks import require_safe_config
 from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import follow_test_clock
-from engine.rpc.process.logs import set_up_logs, start_stderr_filter
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
-from engine.rpc.security.start_checks import require_safe_config
+from engine.process.logs import set_up_logs, start_stderr_filter
+from engine.process.new_groups import RELOAD_SIGNAL
 from operations.local_cluster.kernels import compile_with_progress, write_byte_code
 from operations.options.common import process_config_option
 
@@ -44,7 +44,7 @@ def node(config_path: Path, group: int, replica: str, prepare: bool) -> None:
         return
     # Imported late so that `--help` does not load the compiled kernels.
     with import_without_collections():
-        from engine.rpc.process.process import run_process
+        from engine.process.process import run_process
         from engine.service.node import run_node
         from router.direct_post_metrics import DirectPostMetrics
 
@@ -93,7 +93,7 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     with import_without_collections():
-        from engine.rpc.process.process import run_process
+        from engine.process.process import run_process
         from router.server import run_router
         from router.workers.supervisor import WorkerSupervisor
 

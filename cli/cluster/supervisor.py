@@ -39,6 +39,7 @@ from cli.cluster.preflight import (
     list_router_addresses,
     wait_until_spare,
 )
+from engine.access.start_checks import find_start_problems
 from engine.config import (
     ClusterConfig,
     GroupConfig,
@@ -51,10 +52,9 @@ from engine.config import (
 )
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
+from engine.process.new_groups import file_health_name, groups_health_name, only_adds_groups
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.grpc.server import CAUGHT_UP, LEADS
-from engine.rpc.process.new_groups import file_health_name, groups_health_name, only_adds_groups
-from engine.rpc.security.start_checks import find_start_problems
 from engine.service.health.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably

@@ -27,13 +27,13 @@ from cli.cluster.supervisor import (
     record_bootstrapped_groups,
     run_supervisor,
 )
+from engine.access.start_checks import require_own_cluster_id, require_safe_config
 from engine.config import ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.host.clock_offset import create_offset_file, has_test_clock
 from engine.host.paths import exists
-from engine.rpc.process.logs import format_utc_time
-from engine.rpc.security.start_checks import require_own_cluster_id, require_safe_config
+from engine.process.logs import format_utc_time
 from engine.service.health.data_marker import has_data
 from operations.common.child_process import exit_with_parent
 from operations.common.cluster_file import (

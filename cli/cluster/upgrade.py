@@ -20,10 +20,10 @@ from cli.cluster.upgrade_steps import find_required_steps, list_advice, read_pol
 from engine.config import ClusterConfig, split_address
 from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.process.process import installed_version
 from engine.rpc.grpc.server import CAUGHT_UP
-from engine.rpc.process.process import installed_version
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.service.health.store_size import is_store_limit
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from operations.common.cluster_file import load_folder_config
 from operations.common.cluster_reader import cluster_reader
 from operations.common.connection import Server, wait_until_serving

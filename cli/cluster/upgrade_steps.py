@@ -7,18 +7,18 @@ from typing import Final
 from msgspec import UNSET
 
 from cli.security.roles import POLICY_SETTING
-from engine.config import ClusterConfig, SecurityConfig
-from engine.core.roles import Policy
-from engine.exit_codes import EngineStopped
-from engine.host.paths import exists
-from engine.rpc.security.start_checks import (
+from engine.access.start_checks import (
     PUBLISHED_CLUSTER_IDS,
     TOKEN_ISSUER_MISSING,
     find_network_address,
     find_policy_problem,
     find_start_problems,
 )
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.config import ClusterConfig, SecurityConfig
+from engine.core.roles import Policy
+from engine.exit_codes import EngineStopped
+from engine.host.paths import exists
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from operations.common.cluster_reader import ClusterReader
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReadSettingsRequest
 from router.tokens import KEYS_FILE

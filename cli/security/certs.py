@@ -11,7 +11,7 @@ import click
 
 from engine.config import NAME_PATTERN, ClusterConfig, PlainTextMode, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import AUTHORITY_FILE
+from engine.rpc.tls.certificates import AUTHORITY_FILE
 from operations.common.cluster_file import FILE_NAME, load_folder_config
 from operations.common.credentials import OPERATOR
 from operations.common.output import print_line

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import click
 
+from engine.access.callers import encode_granted_name
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role, parse_grant
 from engine.core.roles import OwnerGrant as StoredOwnerGrant
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.callers import encode_granted_name
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import unreachable_group_json
 from operations.common.output import json_option, print_json, print_line, print_table

@@ -10,15 +10,15 @@ from typing import Final
 import yaml
 
 from docs.generator.markdown import ROOT, escape_prose, format_code, format_table
-from engine.rpc.process.metrics import PREFIX
+from engine.process.metrics import PREFIX
 
 SOURCES: Final = {
     "Replicas": ["engine/service/metrics/exposition.py"],
     "Routers": ["router/metrics.py", "router/request_context.py", "router/workers/metrics.py"],
     "Replicas and routers": [
-        "engine/rpc/process/capacities.py",
-        "engine/rpc/process/metrics.py",
-        "engine/rpc/security/caller_limits.py",
+        "engine/process/capacities.py",
+        "engine/telemetry/metrics_server.py",
+        "engine/access/caller_limits.py",
     ],
     "`match --follow`": ["apps/matching/session/metrics.py"],
 }

@@ -1,1 +1,1 @@
-"""RPC code that nodes and routers share: batch parsing, responses, faults, servers, group clients and logging."""
+"""The transport that replicas and routers share: gRPC, the binary transport, TLS, streams, faults and group clients."""

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 import grpc
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.tls_listener import TlsListener, bind_sockets
+from engine.rpc.tls.tls_listener import TlsListener, bind_sockets
 
 UNACKNOWLEDGED_MS_MAX: Final = 5000
 """The kernel closes a connection if sent data stays unacknowledged for this long, because the peer's machine is
@@ -173,7 +173,7 @@ STREAM_OPTIONS: Final = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_byt
 
 @runtime_checkable
 class ChannelOpener(Protocol):
-    """Credentials that open their channels themselves (`engine.rpc.security.tls_tunnel`)."""
+    """Credentials that open their channels themselves (`engine.rpc.tls.tls_tunnel`)."""
 
     def open_channel(self, address: str, options: tuple[tuple[str, int], ...]) -> grpc.aio.Channel:
         """Open a channel to host:port, without connecting."""

@@ -7,7 +7,7 @@ from engine.core.bounds import GROUPS_MAX, LEDGERS_MAX
 from engine.core.business_days import HOLIDAYS_MAX
 from engine.core.roles import GRANTS_MAX
 from engine.core.settings_change import PRIVATE_SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_MAX, list_shared_cursors
-from engine.rpc.process.capacities import Capacity
+from engine.process.capacities import Capacity
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.table_limits import TableRows
 

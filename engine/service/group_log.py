@@ -14,7 +14,7 @@ from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
-from engine.rpc.security.certificates import certificate_uris, node_name, spiffe_uri
+from engine.rpc.tls.certificates import certificate_uris, node_name, spiffe_uri
 from engine.service.backups.standby import ArchiveLog
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.snapshots import StoreSnapshots

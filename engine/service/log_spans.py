@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.replication.interface import LogStatus
 from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.process.tracing import CURRENT_SPAN, Span, Tracing, get_traceparent
 from engine.rpc.short_calls import ShortHandler
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
+from engine.telemetry.tracing import CURRENT_SPAN, Span, Tracing, get_traceparent
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 SAMPLE_INTERVAL_S: Final = 0.001

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable
 from typing import Final
 
+from engine.access.start_checks import find_policy_problem, require_own_cluster_id
 from engine.config import SecurityConfig, get_effective_roles, initial_settings
 from engine.core.format_pin import find_pinned_level
 from engine.core.formats.log_record import RecordKind
@@ -17,13 +18,12 @@ from engine.formatting import NS_PER_S
 from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.rpc.faults import CallFailed
-from engine.rpc.security.start_checks import find_policy_problem, require_own_cluster_id
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
 from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compute_aligned_delay_s
 from engine.service.health.health_monitors import QuorumMonitor
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from engine.storage.store import StoreSpace
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -9,6 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
+from engine.access.authorization import DESCRIBE_CLUSTER, AccessControl
+from engine.access.caller_limits import CallerLimits, CallerRules
+from engine.access.callers import make_server
+from engine.access.start_checks import find_policy_problem, require_safe_config
 from engine.config import (
     ClusterConfig,
     get_effective_roles,
@@ -25,6 +29,10 @@ from engine.host.clock_offset import has_test_clock
 from engine.host.memory import read_used_memory_bytes
 from engine.host.threads import deprioritize_process
 from engine.peer.v1 import peer_service_pb2
+from engine.process.capacities import Capacity, measure_connections
+from engine.process.new_groups import GroupConfigReloader
+from engine.process.process import ProcessLifetime, finish_startup
+from engine.reading.subscriptions import Subscriptions
 from engine.replication.interface import LogStatus, Role
 from engine.replication.raft.follower_acks import StalenessTracker
 from engine.rpc.faults import MILLISECOND_NS
@@ -39,18 +47,7 @@ from engine.rpc.grpc.server import (
     build_bytes_handler,
     method_handlers,
 )
-from engine.rpc.process.capacities import Capacity, measure_connections
-from engine.rpc.process.metrics import MetricsServer
-from engine.rpc.process.new_groups import GroupConfigReloader
-from engine.rpc.process.process import ProcessLifetime, finish_startup
-from engine.rpc.process.tracing import set_up_tracing
-from engine.rpc.security.access import DESCRIBE_CLUSTER, AccessControl
-from engine.rpc.security.caller_limits import CallerLimits, CallerRules
-from engine.rpc.security.callers import make_server
-from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
-from engine.rpc.security.start_checks import find_policy_problem, require_safe_config
 from engine.rpc.streams import Streams
-from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP, ClientTransportServer, Handler
 from engine.rpc.tcp_transport.frames import (
     PEER_METHODS,
@@ -61,6 +58,7 @@ from engine.rpc.tcp_transport.frames import (
     encode_greeting,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
+from engine.rpc.tls.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
 from engine.service.activity import IdleSleep, sleep_aligned
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import build_owner_fault, with_placement_check
@@ -105,6 +103,8 @@ from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.cross_group.open_transactions import OpenTransaction as Found
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder, record_fatal_errors
 from engine.storage.recovery import StoreLimits, open_state_machine
+from engine.telemetry.metrics_server import MetricsServer
+from engine.telemetry.tracing import set_up_tracing
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from postingengine.wire import leader_greeting_number
 

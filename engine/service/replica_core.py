@@ -11,9 +11,11 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.host.memory import find_memory_bytes_max
+from engine.messages.texts import Texts
+from engine.pacing.deadlines import DeadlineWatch
 from engine.peer.v1.peer_service_pb2 import TransitReport
+from engine.process.capacities import Capacity
 from engine.replication.interface import ReplicatedLog, Role
-from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import (
     MONEY_MAY_HAVE_MOVED,
     CallFailed,
@@ -24,9 +26,6 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.rpc.messages.texts import Texts
-from engine.rpc.process.capacities import Capacity
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import INLINE_ROWS_MAX, ThawingBatcher
 from engine.service.consistent_reads import ConsistentReader
@@ -47,6 +46,7 @@ from engine.service.writing.table_budget import TableBudget, mask_known_ids
 from engine.service.writing.table_limits import choose_table_limits
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.map_size import MAPS_PER_REPLICA
+from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")

@@ -17,11 +17,11 @@ from engine.config import (
     metrics_address,
     split_address,
 )
+from engine.messages.responses import Results
 from engine.replication.transport.transport import PeerAddress
 from engine.rpc.faults import Fault
 from engine.rpc.grpc.server import Context, RequestObserver
-from engine.rpc.messages.responses import Results
-from engine.rpc.security.certificates import Security, is_loopback
+from engine.rpc.tls.certificates import Security, is_loopback
 
 # Replica addresses come from cluster.yml until each replica announces its own.
 

@@ -23,8 +23,8 @@ from engine.core.settings import SCALE_MAX, Settings
 from engine.core.settings import Ledger as LedgerSetting
 from engine.core.settings_change import AnnounceLedger, OpenLedger, RenameLedger, SettingsChange, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
+from engine.reading.page_tokens import make_token, read_token, resolve_page_size
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason, fault_to_status, invalid, overloaded, refused
-from engine.rpc.messages.page_tokens import make_token, read_token, resolve_page_size
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerRequest,
     AddLedgerResponse,

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from engine.access.callers import CallerIdentity, encode_caller_name, encode_granted_name
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.roles import (
     ALL_LEDGERS,
@@ -45,7 +46,6 @@ from engine.rpc.faults import (
     overloaded,
     refused,
 )
-from engine.rpc.security.callers import CallerIdentity, encode_caller_name, encode_granted_name
 from engine.settings.ledgers import ROUNDS_MAX, SendSettingsRequest, SettingsCoordinator
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup

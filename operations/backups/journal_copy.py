@@ -20,7 +20,6 @@ import msgspec
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.groups.group_client import GroupClient
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.rpc.wire.journal import decode_page
 from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
@@ -28,6 +27,7 @@ from engine.storage.archive.tail import TailRecord, log_progress
 from engine.storage.archive.writer import ArchiveWriter, GroupArchiveWriter, build_diverged_error
 from engine.storage.journal.block_span import scan_blocks
 from engine.storage.journal.pages import JournalCopyCursor
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,

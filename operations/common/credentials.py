@@ -11,7 +11,7 @@ from engine.config import OPERATOR as OPERATOR  # noqa: PLC0414 - commands take 
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from operations.common.cluster_file import FILE_NAME
 from postingengine.certificates import Shown, chosen, token_credentials
 

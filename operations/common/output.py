@@ -15,7 +15,7 @@ import click
 from rich.cells import cell_len
 
 from engine.formatting import escape_for_terminal, escape_json_for_terminal
-from engine.rpc.process.logs import format_utc_time
+from engine.process.logs import format_utc_time
 from operations.common.account_names import with_names
 from postingengine.v1.outcomes import Outcome
 

@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from engine.rpc.messages.texts import MessageWithTexts
+from engine.messages.texts import MessageWithTexts
 from operations.common.values import id_text
 from postingengine.text_rules import fault_in
 from postingengine.texts import REFERENCE_BYTES_MAX

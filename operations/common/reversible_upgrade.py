@@ -4,7 +4,7 @@ import secrets
 
 from engine.core.format_pin import PIN_PREFIX, find_pinned_level, is_pin
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.rpc.upgrade_gate.levels import PREVIOUS_RELEASE, describe_too_old, is_too_old
+from engine.upgrade_gate.levels import PREVIOUS_RELEASE, describe_too_old, is_too_old
 from operations.common.connection import Server
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,

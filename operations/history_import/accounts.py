@@ -19,7 +19,7 @@ from engine.core.formats.record_objects import NO_ID, unpack
 from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, Kind, Words, as_records
 from engine.core.formats.texts import ResolvedReference, encode_texts, resolve_reference
 from engine.host.paths import exists
-from engine.rpc.messages.account_codec import AccountCommands, encode_accounts, encode_updates
+from engine.messages.account_codec import AccountCommands, encode_accounts, encode_updates
 from operations.history_import.mapping import METADATA_PREFIX
 from operations.history_import.rows import OPEN_STATE, AccountState, EncodedRows
 from operations.history_import.spool import BatchFiles, read_sections, write_sections

@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from engine.config import ClusterConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir, list_matching
-from engine.rpc.security.certificates import (
+from engine.rpc.tls.certificates import (
     AUTHORITY_FILE,
     CONSOLE,
     REVOKED_FILE,
@@ -59,7 +59,7 @@ class CertificateSpec(NamedTuple):
     """The identity and host names for which a certificate is to be issued."""
 
     name: str
-    """The identity, such as node/0/a, in the format of `engine.rpc.security.certificates`."""
+    """The identity, such as node/0/a, in the format of `engine.rpc.tls.certificates`."""
     hosts: tuple[str, ...] = ()
     """The host names and addresses at which the process serves. Empty for a client."""
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, load_config, parse_config, resolve_config_folder
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import AUTHORITY_FILE
+from engine.rpc.tls.certificates import AUTHORITY_FILE
 from operations.common.cluster_file import append_security_section
 from operations.common.credentials import OPERATOR
 from operations.local_cluster.up_state import write_atomically

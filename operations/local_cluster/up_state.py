@@ -16,7 +16,7 @@ import msgspec
 from engine.config import GroupConfig, ReplicaConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.unix import fcntl
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from engine.rpc.sockets import address_in_use
 from operations.common.cluster_file import is_port_free
 

@@ -7,13 +7,13 @@ from typing import Final
 
 import grpc
 
+from engine.access.callers import get_caller_identity
 from engine.config import LimitsConfig
+from engine.process.capacities import Capacity, build_capacity_messages
+from engine.process.process import installed_version
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.groups.group_client import GroupClient
-from engine.rpc.process.capacities import Capacity, build_capacity_messages
-from engine.rpc.process.process import installed_version
-from engine.rpc.security.callers import get_caller_identity
 from postingengine.v1 import admin_service_pb2 as messages
 from router.admin.cluster_status import ClusterStatusReader
 from router.admin.replicas import add_private_cursors, now_s

@@ -14,10 +14,10 @@ from typing import Final
 
 import grpc
 
+from engine.reading.split_advice import withdraw_advice_for_tested_codes
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.group_client import GroupClient
-from engine.rpc.messages.split_advice import withdraw_advice_for_tested_codes
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse

@@ -6,10 +6,10 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
+from engine.access.callers import CallerIdentity
 from engine.config import ClusterConfig, requires_tls
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
-from engine.rpc.security.callers import CallerIdentity
 from engine.settings.books import BookChanges
 from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges

@@ -21,6 +21,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.commit_driver.items import QueriesItem
+from engine.commit_driver.lanes import Lane, Lanes
+from engine.commit_driver.origin import Origin
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, join_excerpts
 from engine.core.cross_group.move_legs import read_caller_rows
@@ -33,9 +36,6 @@ from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Wor
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.routing.id_span import IdSpan, find_id_span
 from engine.core.routing.id_tables import CLAIM_REFUSED, ClaimedIds
-from engine.rpc.cross_group.items import QueriesItem
-from engine.rpc.cross_group.lanes import Lane, Lanes
-from engine.rpc.cross_group.origin import Origin
 from router.posting.classify import RowIndexes
 from router.posting.network import BatchContext
 

@@ -10,20 +10,20 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.cross_group.move_legs import read_caller_rows
-from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
-from engine.core.cross_group.states import REFUSED_STATES, Step, StepCommand
-from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import RECORD_BYTES, Words
-from engine.rpc.cross_group.lanes import Lanes
-from engine.rpc.cross_group.origin import Origin
-from engine.rpc.cross_group.transaction import (
+from engine.commit_driver.lanes import Lanes
+from engine.commit_driver.origin import Origin
+from engine.commit_driver.transaction import (
     BucketUnderfunded,
     OriginalElsewhere,
     PlanWithdrawn,
     RouteDoubted,
     TransactionDriver,
 )
+from engine.core.cross_group.move_legs import read_caller_rows
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
+from engine.core.cross_group.states import REFUSED_STATES, Step, StepCommand
+from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import RECORD_BYTES, Words
 from engine.rpc.faults import CallFailed, Fault, after_unknown
 from router.cross_group.claims import look_up_ids
 from router.cross_group.lookups import send_step

@@ -30,10 +30,10 @@ import hashlib
 from collections.abc import Mapping
 from typing import Final
 
+from engine.commit_driver.items import SearchClaimsItem
+from engine.commit_driver.origin import Origin
 from engine.core.cross_group.id_claims import CLAIM_BYTES
 from engine.core.formats.records import Words
-from engine.rpc.cross_group.items import SearchClaimsItem
-from engine.rpc.cross_group.origin import Origin
 from engine.rpc.faults import CallFailed, stale_placement
 from router.cross_group.lookups import start_lookups
 from router.cross_group.planner import TransactionPlanner

@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.commit_driver.items import OriginalsItem
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT
 from engine.core.cross_group.move_legs import read_caller_rows
@@ -32,7 +33,6 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.buckets import choose_anchor_account
-from engine.rpc.cross_group.items import OriginalsItem
 from engine.rpc.faults import (
     invalid,
 )

@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.commit_driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
 from engine.core.conditions import has_conditions
 from engine.core.cross_group.move_legs import list_caller_legs
@@ -21,9 +22,8 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import TransactionState
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.routing.id_tables import RecentIds
-from engine.rpc.cross_group.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, invalid, outcome_unknown, refused
-from engine.rpc.upgrade_gate.levels import LEVEL_11
+from engine.upgrade_gate.levels import LEVEL_11
 from router.cross_group.claims import find_id_conflicts
 from router.cross_group.coordinator_choice import choose_coordinator, order_groups
 from router.cross_group.lookups import groups_allow, query_groups, read_account_flags

@@ -5,6 +5,15 @@ from contextlib import suppress
 
 import numpy as np
 
+from engine.commit_driver.lanes import Lanes
+from engine.commit_driver.origin import Origin
+from engine.commit_driver.transaction import (
+    BucketUnderfunded,
+    OriginalElsewhere,
+    RouteDoubted,
+    TransactionDriver,
+    mark_in_progress,
+)
 from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import first_refusal, leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
@@ -20,15 +29,6 @@ from engine.core.cross_group.step_replies import StepReply
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import AMOUNT_ALL, LAST_WORD, LINKED_BIT, Kind, Words
 from engine.core.outcomes import Outcome
-from engine.rpc.cross_group.lanes import Lanes
-from engine.rpc.cross_group.origin import Origin
-from engine.rpc.cross_group.transaction import (
-    BucketUnderfunded,
-    OriginalElsewhere,
-    RouteDoubted,
-    TransactionDriver,
-    mark_in_progress,
-)
 from engine.rpc.faults import CallFailed, Fault, Reason
 from router.cross_group.lookups import send_step
 from router.posting.batch_results import BatchResults

@@ -16,6 +16,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.commit_driver.items import QueriesItem
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT
 from engine.core.cross_group.plan import find_first_differences
@@ -25,9 +26,8 @@ from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepRespon
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.routing.row_copies import mask_undecided
-from engine.rpc.cross_group.items import QueriesItem
+from engine.messages.responses import Results, empty_results
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages.responses import Results, empty_results
 from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes
 from router.posting.network import BatchContext

@@ -16,6 +16,14 @@ from typing import Any, Final
 
 import numpy as np
 
+from engine.commit_driver.transaction import (
+    BucketUnderfunded,
+    Ending,
+    OriginalElsewhere,
+    PlanWithdrawn,
+    RouteDoubted,
+    TransactionDriver,
+)
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.cross_group.excerpts import SHORT_CHAIN_LEGS_MAX
 from engine.core.cross_group.move_legs import read_caller_rows
@@ -31,14 +39,6 @@ from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import KIND_BYTE, Kind
 from engine.core.outcomes import Outcome, is_conflict
-from engine.rpc.cross_group.transaction import (
-    BucketUnderfunded,
-    Ending,
-    OriginalElsewhere,
-    PlanWithdrawn,
-    RouteDoubted,
-    TransactionDriver,
-)
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
 from router.cross_group.claims import name_reused_legs
 from router.cross_group.planner import TransactionPlanner

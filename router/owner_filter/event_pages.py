@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.access.owner_directory import OWNER_SHIFT, Keys, OwnerDirectory
 from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
@@ -21,7 +22,6 @@ from engine.core.formats.records import (
     as_words,
     extract_kinds,
 )
-from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys, OwnerDirectory
 from engine.rpc.wire.journal import encode_events
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from postingengine.wire.events import view_answer

@@ -33,11 +33,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.access.owner_directory import OWNER_SHIFT, OwnerDirectory
+from engine.reading.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER, GroupClient
-from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
 from engine.rpc.stream_budget import StreamBudget
-from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.group_events import CLOCK_SKEW_NS, GroupEventStream

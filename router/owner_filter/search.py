@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.access.owner_directory import OWNER_SHIFT, OwnerDirectory
+from engine.messages.message_codec import ids_to_words
+from engine.reading.page_tokens import make_token, read_token, resolve_page_size, token_arguments
+from engine.reading.read_checks import find_owners_fault
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages.message_codec import ids_to_words
-from engine.rpc.messages.page_tokens import make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.reads.read_checks import find_owners_fault
-from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.reading.paging import TokenCount, convert_token_state

@@ -9,10 +9,12 @@ from typing import Final, NamedTuple
 import numpy as np
 from google.rpc.status_pb2 import Status
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import Words
+from engine.messages.batch import Batch
+from engine.messages.texts import packed_texts, select_referenced_texts
 from engine.rpc import faults
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, Reason
 from engine.rpc.groups.group_client import (
     RESENDS_WAITING,
@@ -21,10 +23,8 @@ from engine.rpc.groups.group_client import (
     GroupClient,
     epoch_metadata,
 )
-from engine.rpc.messages.batch import Batch
-from engine.rpc.messages.message_parts import MessageParts, join_parts
-from engine.rpc.messages.texts import packed_texts, select_referenced_texts
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
+from engine.rpc.wire.message_parts import MessageParts, join_parts
 from engine.rpc.wire.post_requests import encode_packed_request
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.posting.network import LocalPostResponse

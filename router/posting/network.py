@@ -8,6 +8,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.commit_driver.lanes import Lanes
+from engine.commit_driver.origin import Origin
+from engine.commit_driver.steps import StepRequestOptions
 from engine.config import LimitsConfig
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
 from engine.core.cross_group.move_legs import LimitedAccount
@@ -16,11 +19,8 @@ from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts
 from engine.core.routing.batch_routing import locate_transfers
 from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting
 from engine.core.split.pools import AccountSide
-from engine.rpc.cross_group.lanes import Lanes
-from engine.rpc.cross_group.origin import Origin
-from engine.rpc.cross_group.steps import StepRequestOptions
+from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import Fault
-from engine.rpc.messages.texts import NO_TEXTS, Texts
 from router.split.split_map import SplitMap
 
 SMALL_CALL_ROWS_MAX: Final = 1000

@@ -7,12 +7,12 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
+from engine.commit_driver.items import STEP_LOAD, AwaitedItem, Buffers, OriginalsItem
+from engine.commit_driver.lanes import Lanes
+from engine.commit_driver.origin import Origin
+from engine.commit_driver.sender import PART_SIZE_MAX
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, Words
-from engine.rpc.cross_group.items import STEP_LOAD, AwaitedItem, Buffers, OriginalsItem
-from engine.rpc.cross_group.lanes import Lanes
-from engine.rpc.cross_group.origin import Origin
-from engine.rpc.cross_group.sender import PART_SIZE_MAX
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import Fault
 from router.directory import Placement
 from router.posting.network import SMALL_CALL_ROWS_MAX

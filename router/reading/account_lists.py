@@ -13,9 +13,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, Fault
-from engine.rpc.groups.outages import is_outage
-from engine.rpc.reads.home_records import (
+from engine.reading.home_records import (
     build_home_request,
     denies_split,
     is_known_at_home,
@@ -23,7 +21,9 @@ from engine.rpc.reads.home_records import (
     list_remote,
     replace_page_token,
 )
-from engine.rpc.reads.queue import Read, ReadResult
+from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.groups.outages import is_outage
+from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.amounts import unsigned
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse

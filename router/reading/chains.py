@@ -8,9 +8,9 @@
 from collections.abc import Iterable
 
 from engine.core.cross_group.move_legs import is_move_leg
+from engine.reading.read_checks import require_transfer_id
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed
-from engine.rpc.reads.read_checks import require_transfer_id
 from postingengine.v1.posting_service_pb2 import (
     GetChainRequest,
     GetChainResponse,

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar, get_args
 import msgspec
 
 from engine.core.bounds import GROUPS_MAX
-from engine.rpc.messages.page_tokens import invalid_token_error
+from engine.reading.page_tokens import invalid_token_error
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 

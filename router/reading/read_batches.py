@@ -11,7 +11,7 @@ from engine.config import LimitsConfig
 from engine.rpc.faults import CallFailed, Fault, Reason, unreadable
 from engine.rpc.groups.group_client import epoch_metadata
 from engine.rpc.grpc.server import Context
-from engine.rpc.reads.queue import SCANS, QueueLimits, Read, ReadQueue, ReadResult, await_read, serve_each
+from engine.rpc.read_batches.queue import SCANS, QueueLimits, Read, ReadQueue, ReadResult, await_read, serve_each
 from engine.rpc.tcp_transport.frames import Metadata
 from router.directory import ClusterDirectory, Placement
 from router.reading.fan_out import POSTING_METHOD_PREFIX, CallerContext

@@ -14,13 +14,13 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from engine.config import LimitsConfig
+from engine.messages.message_codec import ID_BYTES
+from engine.reading.home_records import denies_split, is_complete_account
+from engine.reading.large_responses import append_with_yields
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.messages.large_responses import append_with_yields
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.reads.home_records import denies_split, is_complete_account
-from engine.rpc.reads.near_replicas import reading_from_leaders
-from engine.rpc.reads.queue import LOOKUPS, PAGES, Read, ReadResult
+from engine.rpc.groups.near_replicas import reading_from_leaders
+from engine.rpc.read_batches.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2 import (

@@ -16,18 +16,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from engine.rpc.faults import Reason
-from engine.rpc.messages.transfer_balances import (
+from engine.access.callers import denied_read, may_read_all_ledgers
+from engine.reading.home_records import denies_split
+from engine.reading.transfer_balances import (
     Point,
     Receipts,
     build_point_request,
     check_balances_request,
     get_transfer_balances,
 )
-from engine.rpc.reads.home_records import denies_split
-from engine.rpc.reads.internal_reads import ReadRpc
-from engine.rpc.reads.queue import Read, ReadResult
-from engine.rpc.security.callers import denied_read, may_read_all_ledgers
+from engine.rpc.faults import Reason
+from engine.rpc.read_batches.internal_reads import ReadRpc
+from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.types_pb2 import Consistency
 from router.admin.merge_responses import to_group_record

@@ -14,17 +14,17 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from engine.access.owner_directory import OwnerDirectory
 from engine.config import LimitsConfig
 from engine.core.outcomes import took_effect
+from engine.messages.texts import parse_metadata_filter, resolve_search_reference
+from engine.reading.home_records import CLOCK_SKEW_NS_MAX, has_passed, is_known_at_home
+from engine.reading.page_tokens import make_token, read_token, resolve_page_size, token_arguments
+from engine.reading.read_checks import require_search_filter
+from engine.reading.state_filter import parse_state_filter
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.messages.page_tokens import make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.messages.texts import parse_metadata_filter, resolve_search_reference
-from engine.rpc.reads.home_records import CLOCK_SKEW_NS_MAX, has_passed, is_known_at_home
-from engine.rpc.reads.queue import PAGES
-from engine.rpc.reads.read_checks import require_search_filter
-from engine.rpc.reads.state_filter import parse_state_filter
-from engine.rpc.security.owner_directory import OwnerDirectory
+from engine.rpc.read_batches.queue import PAGES
 from postingengine.amounts import uint128, unsigned
 from postingengine.finding import is_audit_search, keep_filtered
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2

@@ -20,10 +20,10 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
+from engine.messages.message_codec import ID_BYTES
+from engine.reading.home_records import find_named_coordinator, is_final_lookup
 from engine.rpc.faults import Fault, Reason, invalid
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.reads.home_records import find_named_coordinator, is_final_lookup
-from engine.rpc.reads.queue import Read, ReadResult
+from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from router.directory import ClusterDirectory
 from router.reading.fan_out import SLOW_GROUP_WAIT_S

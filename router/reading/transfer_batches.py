@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from engine.rpc.faults import Fault, fault_to_status, with_item_index
 from engine.rpc.groups.outages import is_outage
-from engine.rpc.reads.queue import Read, ReadResult
+from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from router.admin.merge_responses import (
     merge_transfer_records,

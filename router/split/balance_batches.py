@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from engine.rpc.faults import Fault
-from engine.rpc.reads.queue import Read, ReadResult
+from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from router.directory import ClusterDirectory

@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final
 
+from engine.commit_driver.transaction import BucketUnderfunded, TransactionDriver
 from engine.core.bounds import CHAIN_LEGS_MAX
 from engine.core.cross_group.move_legs import (
     Effect,
@@ -27,7 +28,6 @@ from engine.core.cross_group.required_funds import legs_in_group, prepared_by_ac
 from engine.core.cross_group.states import State, TransactionState
 from engine.core.outcomes import Outcome
 from engine.core.split.pools import AccountSide
-from engine.rpc.cross_group.transaction import BucketUnderfunded, TransactionDriver
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault
 from router.cross_group.lookups import query_groups
 from router.cross_group.planner import TransactionPlanner

@@ -13,8 +13,8 @@ import numpy as np
 
 from engine.config import HotAccountsPolicy
 from engine.core.split.bucket_digests import SECTIONS, find_differing_sections, find_sections, hash_buckets
+from engine.reading.split_advice import withdraw_advice_for_tested_codes
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.messages.split_advice import withdraw_advice_for_tested_codes
 from postingengine.v1.admin_service_pb2 import GroupHeat, HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
 from router.split.buckets import BUCKETS_PER_REQUEST_MAX, CALLER, BucketManager

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from typing import Final
 
+from engine.messages.message_codec import encode_available
 from engine.rpc.faults import Fault, fault_to_status, with_item_index
-from engine.rpc.messages.message_codec import encode_available
-from engine.rpc.reads.near_replicas import reading_from_leaders
+from engine.rpc.groups.near_replicas import reading_from_leaders
 from postingengine.amounts import int128, signed, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS, AccountAnswer, Balances
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse

@@ -26,9 +26,9 @@ import msgspec
 from google.protobuf.message import Message
 
 from engine.core.split.pools import AccountCounters
-from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
-from engine.rpc.messages.message_codec import encode_available
-from engine.rpc.messages.page_tokens import (
+from engine.messages.message_codec import encode_available
+from engine.reading.home_records import has_passed
+from engine.reading.page_tokens import (
     PAGE_SIZE_MAX,
     invalid_token_error,
     make_token,
@@ -36,7 +36,7 @@ from engine.rpc.messages.page_tokens import (
     resolve_page_size,
     statement_token_arguments,
 )
-from engine.rpc.reads.home_records import has_passed
+from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse

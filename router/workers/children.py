@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.config import ClusterConfig, RouterConfig, metrics_address
-from engine.rpc.process.metrics import MetricsServer
-from engine.rpc.process.process import ProcessLifetime, finish_startup
-from engine.rpc.security.certificates import load_security, router_name, watch_certificates
+from engine.process.process import ProcessLifetime, finish_startup
+from engine.rpc.tls.certificates import load_security, router_name, watch_certificates
+from engine.telemetry.metrics_server import MetricsServer
 from router.hot_restart import SHARE_PORTS_SIGNAL, attract_connections, find_listening_sockets, share_ports
 from router.server import Router
 from router.workers.metrics import CombinedMetrics, MetricsChannel

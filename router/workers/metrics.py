@@ -17,7 +17,8 @@ from prometheus_client import ProcessCollector
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 from prometheus_client.samples import Sample
 
-from engine.rpc.process.metrics import PREFIX, MetricsSource, counter, gauge
+from engine.process.metrics import PREFIX, counter, gauge
+from engine.telemetry.metrics_server import MetricsSource
 from router.workers.shared_state import SharedState
 
 RESPONSE_S_MAX: Final = 1.0

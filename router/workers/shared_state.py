@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 import xxhash
 
+from engine.access.caller_limits import CallerLimits, _CallerUsage
 from engine.config import LimitsConfig
 from engine.rpc.grpc.server import Server
-from engine.rpc.security.caller_limits import CallerLimits, _CallerUsage
 
 WORD_BYTES: Final = 8
 CALLER_SLOTS: Final = 1 << 14

@@ -27,11 +27,11 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE
 from engine.host.parent_exit import signal_on_parent_exit
 from engine.host.process_title import add_role_to_title
-from engine.rpc.process.logs import add_log_fields
-from engine.rpc.process.new_groups import RELOAD_SIGNAL, only_adds_groups
-from engine.rpc.process.process import freeze_live_objects, run_process
-from engine.rpc.security.certificates import unprotected_port_warnings
+from engine.process.logs import add_log_fields
+from engine.process.new_groups import RELOAD_SIGNAL, only_adds_groups
+from engine.process.process import freeze_live_objects, run_process
 from engine.rpc.sockets import reserve_port
+from engine.rpc.tls.certificates import unprotected_port_warnings
 from router.hot_restart import ACCEPT_GRACE_S, SHARE_PORTS_SIGNAL, Predecessor, list_addresses
 from router.server import EXIT_MARGIN_S
 from router.workers.children import TAKE_OVER_SIGNAL, RouterSetup, check_certificate, run_metrics_process, run_worker

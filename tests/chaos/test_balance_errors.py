@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import pytest
 
 from engine.exit_codes import ExitCode
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from engine.storage.balance_errors import BALANCE_ERRORS_FILE
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.planted import TRIGGER_FILE

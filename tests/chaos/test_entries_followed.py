@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 import pytest
 
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from postingengine import Account, AsyncClient, EventKind, Outcome, id_of_name
 from tests.support.processes.cluster import ASK_EVERY_S, Cluster, run
 from tests.support.processes.load import WAIT_S_MAX

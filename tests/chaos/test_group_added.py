@@ -16,7 +16,7 @@ from engine.core.placement import compute_account_slot
 from engine.core.settings import NEWEST_HASH_VERSION
 from engine.core.settings_change import encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from engine.settings.ledgers import CHANGE_LEDGERS
 from postingengine import AsyncClient, Outcome, new_id
 from tests.support.processes.cluster import Cluster, run

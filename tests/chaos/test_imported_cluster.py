@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from postingengine import Client, Outcome, id_of_name
 from tests.support.apps.old_books import ACCOUNTS, CUSTOMERS, START, format_payments, generate_payments, import_books
 from tests.support.processes.cluster import Cluster, run

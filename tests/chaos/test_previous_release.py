@@ -25,12 +25,12 @@ from chaos.workload.callers import FEES, PAYROLL
 from chaos.workload.runner import RunPlan
 from chaos.workload.runner import run as run_workload
 from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
-from engine.rpc.process.process import installed_version
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_11
+from engine.process.process import installed_version
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
+from engine.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_11
 from postingengine import Account, AsyncClient, Client, Result, Transfer, id_of_name
 from postingengine.annotations import AnnotationResult
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain

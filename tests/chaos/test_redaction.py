@@ -24,7 +24,7 @@ import pytest
 from apps.console.application import Console
 from apps.gateway.application import OPERATIONS
 from apps.relay.command import relay as relay_commands
-from engine.rpc.process.new_groups import RELOAD_SIGNAL
+from engine.process.new_groups import RELOAD_SIGNAL
 from postingengine import Account, AnnotationChange, Client, Event, EventKind, Flag, Kind, Transfer, id_of_name
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from engine.config import load_config, split_address
 from engine.exit_codes import ExitCode
-from engine.rpc.process.new_groups import groups_health_name
+from engine.process.new_groups import groups_health_name
 from operations.common.connection import wait_until_serving
 from postingengine import Account, AsyncClient, Transfer, new_id
 from tests.support.processes.cluster import Cluster, run

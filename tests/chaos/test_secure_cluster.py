@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from engine.config import load_config
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from operations.common.cluster_file import FILE_NAME
 from operations.local_cluster.certificates import AUTHORITY_KEY, build_client_specs, issue_certificates
 from operations.local_cluster.up_state import LOGS_FOLDER

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from engine.rpc.cross_group.lanes import Lane
-from engine.rpc.turns import Turns
+from engine.commit_driver.lanes import Lane
+from engine.pacing.turns import Turns
 from tests.checker.modes import MODES
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds

@@ -21,7 +21,7 @@ WHO_ASK: Final = {
     "router/split/maintenance.py": "reports hot accounts",
     "router/split/splitting.py": "merges buckets",
 }
-"""The files of the router that send to a group's client other than through `engine/rpc/cross_group/steps.py`."""
+"""The files of the router that send to a group's client other than through `engine/commit_driver/steps.py`."""
 
 
 def test_architecture_invariants_are_numbered_without_gaps() -> None:

@@ -8,7 +8,7 @@ from apps.gateway.application import OPERATIONS
 from apps.gateway.openapi import build_document
 from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.reference_page import render_reference_page
-from engine.rpc.security.callers import STREAM_RECHECK_INTERVAL_S
+from engine.access.callers import STREAM_RECHECK_INTERVAL_S
 from operations.options.common import DEADLINE_S_DEFAULT
 from router.tokens import CLOCK_SKEW_S
 from tests.support.paths import ROOT

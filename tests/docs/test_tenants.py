@@ -22,7 +22,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 import postingengine
 from cli.main import posting_engine
 from engine.config import load_config
-from engine.rpc.security.certificates import client_name
+from engine.rpc.tls.certificates import client_name
 from postingengine import Account, AccountFlag, Client, Flag, Transfer, as_id
 from postingengine.testing import executable
 from tests.support.manual.example_cluster import COMMAND_S_MAX, ExampleCluster

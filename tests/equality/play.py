@@ -15,7 +15,7 @@ from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.core.formats.records import AccountFlag, Flag
 from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.faults import Fault, fault_from_rpc_error, fault_from_status
-from engine.rpc.messages.message_codec import LIMIT_FIELDS
+from engine.rpc.wire.accounts import LIMIT_FIELDS
 from postingengine import wire
 from postingengine.amounts import uint128
 from postingengine.v1 import (

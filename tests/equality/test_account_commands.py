@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from engine.core.outcomes import Outcome
+from engine.messages.account_codec import encode_updates
+from engine.messages.message_codec import transfers_to_rows
 from engine.rpc.faults import fault_from_status
-from engine.rpc.messages.account_codec import encode_updates
-from engine.rpc.messages.message_codec import transfers_to_rows
 from engine.service.api import account_commands
 from engine.service.api.post_requests import post
 from engine.service.writing.submission import Caller

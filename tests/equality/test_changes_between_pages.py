@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from engine.rpc.messages.page_tokens import make_token, read_token, token_arguments
+from engine.reading.page_tokens import make_token, read_token, token_arguments
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (

@@ -3,7 +3,7 @@
 import pytest
 
 from engine.core.conditions import AT_MOST, AVAILABLE, CONDITION_CODE_MIN
-from engine.rpc.upgrade_gate.levels import LEVEL_11
+from engine.upgrade_gate.levels import LEVEL_11
 from tests.checker.runner import sweep
 from tests.checker.scenario import parse_script
 from tests.support.router.split_cluster import SplitCluster, run_scenario

@@ -6,8 +6,8 @@ import grpc
 import msgspec
 import pytest
 
+from engine.reading import page_tokens
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages import page_tokens
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,

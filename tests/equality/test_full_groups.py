@@ -76,7 +76,7 @@ def test_chain_with_a_full_participant_is_withdrawn_and_posts_later(
 ) -> None:
     chain = "reserve a e 5 id=t1 + reserve c e 5 id=t2"
     if not does_router_withdraw:  # A router of an earlier release does not know the reason, and stops like this.
-        monkeypatch.setattr("engine.rpc.cross_group.transaction.Reason", _ReasonsOfEarlierRelease())
+        monkeypatch.setattr("engine.commit_driver.transaction.Reason", _ReasonsOfEarlierRelease())
 
     async def story(cluster: Cluster) -> None:
         assert await perform(cluster, "reserve a b 5 id=h0 ; reserve c d 5 id=h1") == [POSTED] * 2

@@ -220,7 +220,7 @@ def test_levels_follow_the_prefix_and_stop_at_the_limit():
 
 
 def test_a_level_that_spans_several_batches_of_names_counts_once_toward_the_limit(monkeypatch):
-    monkeypatch.setattr("engine.rpc.messages.totals.INLINE_LINES_MAX", 0)
+    monkeypatch.setattr("engine.reading.totals.INLINE_LINES_MAX", 0)
 
     async def test(player: Player) -> None:
         totals = await compare_with_each_account(player, name="*", levels_max=3)

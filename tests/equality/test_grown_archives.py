@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.process import ProcessLifetime
+from engine.process.process import ProcessLifetime
 from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
 from engine.storage.archive.manifest import read_manifest

@@ -9,7 +9,7 @@ import pytest
 
 from engine.core.formats.record_objects import unpack
 from engine.rpc.faults import Reason
-from engine.rpc.reads.queue import Read
+from engine.rpc.read_batches.queue import Read
 from engine.service.reading.transfers import build_transfers_handler
 from engine.storage.reading.ending_events import complete_ending_events, find_ending_events, read_ended_reservations
 from engine.storage.reading.events import EventReader, JournalEventCursor, JournalEventFilter

@@ -12,7 +12,7 @@ import pytest
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import BecomeCluster, encode_change
-from engine.rpc.messages.batch import batch_from_request
+from engine.messages.batch import batch_from_request
 from engine.service.writing.batcher import Batcher
 from engine.storage.sums.settings_changes import was_restored
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse

@@ -2,7 +2,7 @@
 
 import pytest
 
-from engine.rpc.cross_group.transaction import TransactionDriver
+from engine.commit_driver.transaction import TransactionDriver
 from tests.equality.cluster import ROUTER
 from tests.support.router.split_cluster import run_scenario
 

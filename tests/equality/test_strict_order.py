@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
+from engine.messages.batch import read_batch
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages.batch import read_batch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, run_scenario
@@ -60,7 +60,7 @@ def test_strict_batch_equals_one_group_with_split_accounts():
 
 
 def test_strict_batch_stops_if_a_final_step_is_left_to_recovery(monkeypatch):
-    monkeypatch.setattr("engine.rpc.cross_group.background.ROWS_MAX", 0)
+    monkeypatch.setattr("engine.commit_driver.background.ROWS_MAX", 0)
     batch = "post bank shop 5 id=a ;; post bank dan 5 id=b"
     assert "POSTED" not in run_scenario(HOMES, ACCOUNTS, lambda cluster: cluster.send(batch))
 

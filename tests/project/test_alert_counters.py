@@ -20,8 +20,8 @@ from engine.config import RouterConfig
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
+from engine.process.metrics import Histogram
 from engine.rpc.faults import Reason
-from engine.rpc.process.metrics import Histogram
 from tests.support.clusters.metrics_scrape import fetch, with_metrics
 from tests.support.clusters.running_cluster import routing
 from tests.support.clusters.running_node import cluster, running_node

@@ -22,11 +22,11 @@ from click.testing import CliRunner
 from apps.gateway.command import gateway
 from cli.cluster.children import FATAL_EXIT_CODES
 from cli.main import posting_engine
+from engine.access.start_checks import find_start_problems
 from engine.config import ClusterConfig, parse_config, replica_config, requires_tls, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.groups.group_client import create_group_client
-from engine.rpc.security.certificates import Security, node_name, router_name
-from engine.rpc.security.start_checks import find_start_problems
+from engine.rpc.tls.certificates import Security, node_name, router_name
 from router.tokens import TokenVerifier
 from tests.support.manual.placeholders import fill_in
 from tests.support.paths import ROOT

@@ -19,7 +19,7 @@ PRODUCT: Final = (
     "bench/commands/",
 )
 WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire/")
-GATE: Final = "engine/rpc/upgrade_gate/"
+GATE: Final = "engine/upgrade_gate/"
 OTHER_VARINTS: Final = ("bench/harness/histograms.py", "client/postingengine/sending/http2.py")
 """HdrHistogram and HPACK have varints too."""
 LEVEL: Final = r"(LEVEL_\d+|(FORMAT|CLOCKS|VOTERS|ADDRESSES)_LEVEL|format_level)\b"

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from engine.core.roles import Role
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import Account, AccountFlag, AsyncClient, Client, Fault, Flag, Kind, Result, Transfer, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant

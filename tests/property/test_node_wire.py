@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.apply.batch_io import NO_POSITION, RESULT_DTYPE
+from engine.messages.batch import ATTEMPT_MAX, batch_from_request, read_batch
+from engine.messages.responses import BatchResponse, serialize_post_response
+from engine.process.logs import JsonFormatter
+from engine.reading.page_tokens import make_token, read_token
 from engine.rpc.faults import CallFailed, invalid
-from engine.rpc.messages.batch import ATTEMPT_MAX, batch_from_request, read_batch
-from engine.rpc.messages.page_tokens import make_token, read_token
-from engine.rpc.messages.responses import BatchResponse, serialize_post_response
-from engine.rpc.process.logs import JsonFormatter
 from engine.rpc.streams import TIMEOUT_MS_MAX, read_numbered_batch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse, StreamTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer

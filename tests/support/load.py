@@ -1,4 +1,4 @@
-"""Makes small test clusters behave like loaded ones (`engine.rpc.turns`)."""
+"""Makes small test clusters behave like loaded ones (`engine.pacing.turns`)."""
 
 from unittest import mock
 

@@ -13,7 +13,8 @@ from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
 from apps.matching.session.aging import AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN, get_age_column
 from apps.matching.session.reconciliation import Reconciliation
-from engine.rpc.process.metrics import PREFIX, MetricsServer
+from engine.process.metrics import PREFIX
+from engine.telemetry.metrics_server import MetricsServer
 from operations.common.values import id_text
 
 METRICS_START_TIMEOUT_S: Final = 10.0

@@ -18,7 +18,7 @@ import msgspec
 from cli.cluster.children import SERVER_ENVIRONMENT, ProcessLauncher
 from engine.exit_codes import ExitCode, require
 from engine.host.local_messages import open_socket_pair, send_message
-from engine.rpc.process.logs import rename_if_full
+from engine.process.logs import rename_if_full
 from operations.local_cluster.hosts import Host
 
 # The request format. An older supervisor may send it to a newer fork server, so its fields must not change.

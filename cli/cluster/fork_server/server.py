@@ -23,7 +23,7 @@ from engine.host.forking import IS_FORK_SAFE
 from engine.host.local_messages import receive_message
 from engine.host.parent_exit import signal_on_parent_exit
 from engine.host.process_title import set_process_title
-from engine.rpc.process import logs as log_file
+from engine.process import logs as log_file
 from operations.common.child_process import exit_with_parent
 
 

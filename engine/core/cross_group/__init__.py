@@ -1,7 +1,7 @@
 """The rules of cross-group commit, which posts transfers atomically if their accounts are in different groups.
 
 docs/internals/cross-group.md describes the protocol: its steps, its recovery after a crash and its limits. Read that
-page first. This package has no I/O. `engine.rpc.cross_group` sends the steps, and `engine.service.cross_group` logs
+page first. This package has no I/O. `engine.commit_driver` sends the steps, and `engine.service.cross_group` logs
 them.
 
 A *transaction* is one transfer or one chain, and each of its transfers is a *leg*. RESERVE, COMMIT and RELEASE name

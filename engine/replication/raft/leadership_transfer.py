@@ -19,7 +19,7 @@ from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, RaftSettings
 from engine.replication.transport.messages import ReplicaProgress, TimeoutNow
 from engine.replication.transport.transport import Transport
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 
 # Apply progress. A replica that has the whole log but a large apply backlog could win an election and then be unable to
 # serve. Replicas therefore report their progress and health to each other, and both leadership transfers and elections

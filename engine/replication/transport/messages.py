@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from engine.rpc.upgrade_gate.levels import describe_too_old
+from engine.upgrade_gate.levels import describe_too_old
 
 PROTOCOL_VERSION: Final = 1
 """The peer protocol version. Other versions are refused, so a release that raises it must support both."""

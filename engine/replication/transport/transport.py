@@ -24,7 +24,7 @@ from engine.replication.transport.messages import (
     build_too_old_refusal,
 )
 from engine.rpc import sockets
-from engine.rpc.upgrade_gate.levels import is_too_old
+from engine.upgrade_gate.levels import is_too_old
 from postingengine.certificates import why
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0

@@ -18,6 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from engine.process import process as open_files
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     INTERNAL_ERROR,
@@ -30,9 +31,8 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.grpc.call_acceptors import CallAcceptors
-from engine.rpc.process import process as open_files
-from engine.rpc.security.mixed_tls_port import MixedTlsPort
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_use
+from engine.rpc.tls.mixed_tls_port import MixedTlsPort
 from postingengine.wire import POST_TRANSFERS
 
 LOG: Final = logging.getLogger(__name__)

@@ -22,13 +22,13 @@ from typing import Any, Final, TypeAlias, cast
 import grpc
 
 from engine.config import split_address
+from engine.process import process as open_files
+from engine.process.capacities import Capacity
 from engine.rpc import sockets
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context
-from engine.rpc.process import process as open_files
-from engine.rpc.process.capacities import Capacity
-from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
+from engine.rpc.tls.certificates import Security
 from postingengine.read_frames import READS_MAGIC
 from postingengine.wire.reads import SHARED_HEAD_BYTES, SHARED_TAG
 

@@ -15,7 +15,6 @@ from google.rpc.status_pb2 import Status
 from engine.config import split_address
 from engine.rpc import sockets
 from engine.rpc.faults import Fault, fault_from_status
-from engine.rpc.messages.message_parts import MessageParts
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
     BASE_METHOD_COUNT,
@@ -29,6 +28,7 @@ from engine.rpc.tcp_transport.frames import (
     decode_response,
     encode_request,
 )
+from engine.rpc.wire.message_parts import MessageParts
 from postingengine.certificates import why
 
 LOG: Final = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ import msgspec
 import numpy as np
 
 from engine.rpc import sockets
-from engine.rpc.messages.message_parts import MessageParts, count_bytes
+from engine.rpc.wire.message_parts import MessageParts, count_bytes
 
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"

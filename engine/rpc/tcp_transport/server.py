@@ -10,7 +10,6 @@ from engine.config import split_address
 from engine.rpc import sockets
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown, time_to_answer_s
 from engine.rpc.grpc.server import CallLimiter, UnaryHandler
-from engine.rpc.security.certificates import Security, certificate_uris
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
@@ -27,6 +26,7 @@ from engine.rpc.tcp_transport.frames import (
     encode_response,
     request_data_offset,
 )
+from engine.rpc.tls.certificates import Security, certificate_uris
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -12,7 +12,6 @@ from engine.core.accounts import velocity_limits
 from engine.core.formats.records import AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
-from engine.rpc.messages.message_codec import LIMIT_FIELDS
 from engine.rpc.wire.fields import encode_varint
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
@@ -20,6 +19,7 @@ from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse
 from postingengine.v1.types_pb2 import ReadPoint
 
+LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 _NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
 _REDACTED: Final = AccountState(redacted=True).SerializeToString()
 _AVAILABLE_MAX: Final = (1 << 127) - 1

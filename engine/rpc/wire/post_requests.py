@@ -3,13 +3,13 @@
 from typing import Final
 
 from engine.core.formats.records import RECORD_BYTES, Words
-from engine.rpc.messages.message_parts import MessageParts
 from engine.rpc.wire.fields import (
     decode_varint,
     encode_varint,
     prepend_field,
     read_fields,
 )
+from engine.rpc.wire.message_parts import MessageParts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 

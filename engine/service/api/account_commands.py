@@ -6,10 +6,10 @@ import msgspec
 
 from engine.core.formats.records import RECORD_BYTES
 from engine.core.formats.tagged_settings import OWNER
+from engine.messages.account_codec import AccountCommands
+from engine.messages.checks import find_item_faults
+from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, with_item_index
-from engine.rpc.messages.account_codec import AccountCommands
-from engine.rpc.messages.checks import find_item_faults
-from engine.rpc.messages.responses import BatchResponse, empty_results
 from engine.service.api.account_owners import find_owner_faults, report_other_owners
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item, post
 from engine.service.replica import Replica

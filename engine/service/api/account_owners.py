@@ -16,9 +16,9 @@ from engine.core.accounts.metadata import NO_METADATA
 from engine.core.formats.records import ACCOUNT_DTYPE, DEBIT, ID, LAST_WORD, LEDGER, Kind, Words, extract_kinds
 from engine.core.formats.tagged_settings import OWNER
 from engine.core.outcomes import took_effect
+from engine.messages.account_codec import AccountCommands
+from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, Reason, refused, with_item_index
-from engine.rpc.messages.account_codec import AccountCommands
-from engine.rpc.messages.responses import BatchResponse, empty_results
 from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica
 from postingengine.v1.types_pb2 import Consistency

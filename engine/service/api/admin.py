@@ -4,6 +4,7 @@ from collections.abc import Callable
 from math import ceil
 from typing import Final
 
+from engine.access.callers import get_caller_identity
 from engine.config import (
     ReplicaConfig,
     SecurityConfig,
@@ -15,6 +16,8 @@ from engine.config import (
 from engine.core.roles import Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
+from engine.process.capacities import build_capacity_messages
+from engine.process.process import installed_version
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import (
@@ -30,11 +33,7 @@ from engine.rpc.faults import (
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
 from engine.rpc.groups.group_client import epoch_metadata as by_epoch
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.process.capacities import build_capacity_messages
-from engine.rpc.process.process import installed_version
-from engine.rpc.security.callers import get_caller_identity
-from engine.rpc.security.certificates import unprotected_port_warnings
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.rpc.tls.certificates import unprotected_port_warnings
 from engine.service.api.callers import caller_identity
 from engine.service.backups.standby import STANDBY_FAULT, ArchiveLog
 from engine.service.capacities import list_capacities
@@ -61,6 +60,7 @@ from engine.settings.ledgers import (
     unopened_ledger_warnings,
 )
 from engine.settings.roles import RoleChanges
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import (
     AcceptTimeRequest,
     AcceptTimeResponse,

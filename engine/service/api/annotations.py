@@ -9,16 +9,16 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
+from engine.access.callers import require_annotatable
 from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners, owns_all_slots
+from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
+from engine.messages.message_codec import ids_to_words
+from engine.messages.responses import log_indexes
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.grpc.server import Context
-from engine.rpc.messages.annotations import build_unknown_transfer_fault, require_valid_changes
-from engine.rpc.messages.message_codec import ids_to_words
-from engine.rpc.messages.responses import log_indexes
-from engine.rpc.security.callers import require_annotatable
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.api.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
 from engine.service.reading.accounts import SHORT_IDS_MAX

@@ -6,8 +6,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from engine.access.callers import get_caller_identity
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import ChainRouting, owns_all_slots
+from engine.reading.home_records import needs_other_groups
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     IDS_NOT_CLAIMED,
@@ -28,8 +30,6 @@ from engine.rpc.groups.group_client import (
     is_read_only,
 )
 from engine.rpc.grpc.server import Context, HandlerDecorator, UnaryHandler
-from engine.rpc.reads.home_records import needs_other_groups
-from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.service.replica import Replica

@@ -25,9 +25,9 @@ from engine.core.formats.records import (
     AccountFlag,
 )
 from engine.core.outcomes import Outcome
+from engine.messages.account_codec import AccountCommands
+from engine.messages.responses import BatchResponse
 from engine.rpc.faults import with_item_index
-from engine.rpc.messages.account_codec import AccountCommands
-from engine.rpc.messages.responses import BatchResponse
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica

@@ -10,9 +10,9 @@ import numpy as np
 from engine.core.accounts.controls import HAS_BALANCE_MAX, STATUS_WORD
 from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.formats.records import FLAGS_WORD, Words
+from engine.messages.batch import require_count
+from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
-from engine.rpc.messages.batch import require_count
-from engine.rpc.messages.message_codec import ID_BYTES
 from engine.service.api.callers import require_epoch
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, MustWait

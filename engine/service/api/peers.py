@@ -5,6 +5,8 @@ lookups and settings changes.
 from typing import Final, TypeAlias
 
 from engine.core.formats.records import RECORD_BYTES
+from engine.messages.batch import clamp_attempt
+from engine.messages.texts import read_texts
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
     ChangeLedgersResponse,
@@ -35,8 +37,6 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.messages.batch import clamp_attempt
-from engine.rpc.messages.texts import read_texts
 from engine.service.api.callers import (
     caller_identity,
     parse_request_metadata,

@@ -8,18 +8,18 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.access.callers import denied_transfers
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.formats.records import Words
 from engine.core.settings import owns_all_slots
+from engine.messages.batch import Batch, read_batch
+from engine.messages.checks import find_item_faults, refuse_commands
+from engine.messages.moved_amounts import mask_open_amounts
+from engine.messages.responses import BatchResponse, Results, empty_results, serialize_post_response
+from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import CallFailed, Fault, with_item_index
 from engine.rpc.groups.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
 from engine.rpc.grpc.server import Context
-from engine.rpc.messages.batch import Batch, read_batch
-from engine.rpc.messages.checks import find_item_faults, refuse_commands
-from engine.rpc.messages.moved_amounts import mask_open_amounts
-from engine.rpc.messages.responses import BatchResponse, Results, empty_results, serialize_post_response
-from engine.rpc.messages.texts import NO_TEXTS, Texts
-from engine.rpc.security.callers import denied_transfers
 from engine.service.api.callers import (
     RequestMetadata,
     bind_to_placement,

@@ -10,11 +10,18 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
+from engine.access.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.core.accounts.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
 from engine.core.settings import owns_all_slots
+from engine.messages.account_codec import AccountCommands, encode_accounts, encode_updates
+from engine.messages.batch import clamp_attempt, require_count
+from engine.messages.near_ids import make_ids
+from engine.messages.responses import BatchResponse, account_results, empty_results, log_indexes
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.reading.totals import TotalsHandler
+from engine.reading.transfer_balances import add_balances
 from engine.rpc.faults import (
     CallFailed,
     Fault,
@@ -25,15 +32,8 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.messages.account_codec import AccountCommands, encode_accounts, encode_updates
-from engine.rpc.messages.batch import clamp_attempt, require_count
-from engine.rpc.messages.near_ids import make_ids
-from engine.rpc.messages.responses import BatchResponse, account_results, empty_results, log_indexes
-from engine.rpc.messages.totals import TotalsHandler
-from engine.rpc.messages.transfer_balances import add_balances
-from engine.rpc.reads.internal_reads import InternalContext, Response
-from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
-from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
+from engine.rpc.read_batches.internal_reads import InternalContext, Response
+from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.service.api.account_updates import post_updates
 from engine.service.api.annotations import annotate_transfers

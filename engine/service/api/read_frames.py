@@ -7,8 +7,8 @@ from typing import cast
 
 from engine.rpc.faults import CallFailed, Reason, invalid, time_to_answer_s
 from engine.rpc.grpc.server import CallLimiter, Context
-from engine.rpc.reads.queue import Read, ReadQueue, ReadResult
-from engine.rpc.reads.results import DECLINED, ResultWriter
+from engine.rpc.read_batches.queue import Read, ReadQueue, ReadResult
+from engine.rpc.read_batches.results import DECLINED, ResultWriter
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.service.api.callers import parse_request_metadata
 from engine.service.replica import Replica

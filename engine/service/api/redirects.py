@@ -5,8 +5,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.outcomes import ResultFlag
+from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import FAILED_PRECONDITION, IDS_NOT_CLAIMED, CallFailed, Fault, Reason, with_item_index
-from engine.rpc.messages.responses import BatchResponse, empty_results
 from engine.service.api.callers import build_router_fault
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller

@@ -13,10 +13,10 @@ from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.host.shared_tasks import start_shared_task
+from engine.messages.checks import spread_over_chains
+from engine.messages.texts import NO_TEXTS, Texts
 from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed
-from engine.rpc.messages.checks import spread_over_chains
-from engine.rpc.messages.texts import NO_TEXTS, Texts
 from engine.service.cold.fetching import fetch_chunks, require_bounded_size
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher

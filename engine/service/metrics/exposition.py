@@ -14,16 +14,16 @@ import numpy as np
 import numpy.typing as npt
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from engine.access.caller_limits import CallerRules
 from engine.core.format_pin import is_pin
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
+from engine.process.capacities import build_capacity_metrics
+from engine.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
 from engine.replication.interface import Role
 from engine.replication.wal.disk import Disk
 from engine.rpc.grpc.server import CallLimiter
-from engine.rpc.process.capacities import build_capacity_metrics
-from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
-from engine.rpc.security.caller_limits import CallerRules
 from engine.service.api.admin import VERSION
 from engine.service.capacities import list_capacities
 from engine.service.cold.mover import HistoryMover

@@ -14,7 +14,7 @@ from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE, Ste
 from engine.core.formats.records import LAST_WORD, Kind, Words
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.value_counts import count_distinct_values
-from engine.rpc.process.metrics import Histogram
+from engine.process.metrics import Histogram
 from engine.service.writing.submission import Results, words_of_results
 
 BUFFERED_ROWS_MAX: Final = 1 << 14

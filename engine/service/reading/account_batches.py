@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from engine.core.formats.records import AccountFlag
 from engine.host.shared_tasks import join_shared_task
-from engine.rpc.reads.queue import LOOKUPS, DivideBatch, Read, ReadQueue
+from engine.rpc.read_batches.queue import LOOKUPS, DivideBatch, Read, ReadQueue
 from engine.rpc.wire.accounts import AccountSnapshot, encode_accounts
 from engine.service.reading.accounts import (
     BATCH_IDS_MAX,

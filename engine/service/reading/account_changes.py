@@ -18,17 +18,17 @@ from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
 from engine.core.formats.tagged_settings import BY_OWNER, NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
 from engine.host.threads import TimeSlicer
-from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.messages.account_codec import decode_command_settings, write_settings
-from engine.rpc.messages.message_codec import id_or_empty, ids_to_words
-from engine.rpc.messages.page_tokens import (
+from engine.messages.account_codec import decode_command_settings, write_settings
+from engine.messages.message_codec import id_or_empty, ids_to_words
+from engine.reading.page_tokens import (
     invalid_token_error,
     make_token,
     read_token,
     resolve_page_size,
     token_arguments,
 )
-from engine.rpc.messages.redacted_texts import REDACTED_FIELDS, hide_account_texts
+from engine.reading.redacted_texts import REDACTED_FIELDS, hide_account_texts
+from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE

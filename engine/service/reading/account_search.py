@@ -36,19 +36,19 @@ from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import owns_all_slots
-from engine.rpc.faults import CallFailed, deadline_passed
-from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.messages.page_tokens import (
+from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.texts import parse_metadata_filter, resolve_search_reference
+from engine.reading.page_tokens import (
     invalid_token_error,
     make_token,
     read_token,
     resolve_page_size,
     token_arguments,
 )
-from engine.rpc.messages.texts import parse_metadata_filter, resolve_search_reference
-from engine.rpc.reads.queue import Read
-from engine.rpc.reads.read_checks import find_owners_fault, select_accounts_with_pairs
-from engine.rpc.reads.state_filter import StateFilter, is_split, parse_state_filter
+from engine.reading.read_checks import find_owners_fault, select_accounts_with_pairs
+from engine.reading.state_filter import StateFilter, is_split, parse_state_filter
+from engine.rpc.faults import CallFailed, deadline_passed
+from engine.rpc.read_batches.queue import Read
 from engine.service.reading import state_scan
 from engine.service.reading.accounts import BATCH_IDS_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE

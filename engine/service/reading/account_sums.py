@@ -20,8 +20,8 @@ from engine.core.accounts.metadata import normalize_account_name
 from engine.core.books import encode_books
 from engine.host.threads import TimeSlicer, set_batch_scheduling
 from engine.peer.v1.peer_service_pb2 import AccountSums, SumAccountsRequest, SumAccountsResponse
+from engine.reading.totals import TOTALS_LATE
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
-from engine.rpc.messages.totals import TOTALS_LATE
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import codes_fault, to_monotonic
 from engine.service.reading.snapshot_reads import advance_log_time

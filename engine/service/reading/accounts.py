@@ -23,15 +23,15 @@ from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import AccountCounters
+from engine.messages.batch import require_count
+from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.texts import expand_texts
+from engine.reading.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.faults import (
     CallFailed,
     Reason,
     invalid,
 )
-from engine.rpc.messages.batch import require_count
-from engine.rpc.messages.large_responses import MESSAGES_PER_YIELD
-from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.messages.texts import expand_texts
 from engine.rpc.wire.accounts import AccountSnapshot, LimitPeriods, encode_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_atomically
 from engine.service.replica import Replica

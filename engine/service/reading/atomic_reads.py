@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.texts import may_have_text
-from engine.rpc.messages.texts import MessageWithTexts, expand_texts
+from engine.messages.texts import MessageWithTexts, expand_texts
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.types_pb2 import Consistency

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError, Message
 
 from engine.rpc.faults import CallFailed, unreadable
 from engine.rpc.groups.group_client import SNAPSHOT_TIME_KEY
-from engine.rpc.reads.queue import BatchHandler, DivideBatch, Read, serve_batch
+from engine.rpc.read_batches.queue import BatchHandler, DivideBatch, Read, serve_batch
 from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing
 from postingengine.v1.types_pb2 import Consistency

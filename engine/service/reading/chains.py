@@ -10,10 +10,10 @@ from itertools import islice
 import numpy as np
 
 from engine.core.formats.records import ID, LAST_WORD, Words, copy_word_pairs
+from engine.messages.message_codec import ids_to_words
+from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason
-from engine.rpc.messages.message_codec import ids_to_words
-from engine.rpc.reads.queue import BatchHandler, Read
-from engine.rpc.reads.read_checks import require_transfer_id
+from engine.rpc.read_batches.queue import BatchHandler, Read
 from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import relax_after_barrier
 from engine.service.reading.batches import parse_batches, serve_together

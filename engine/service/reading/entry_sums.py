@@ -16,8 +16,8 @@ from engine.core.business_days import ClosedDay, format_day_ordinal
 from engine.core.formats.records import ID, Words
 from engine.core.settings import Settings
 from engine.formatting import EPOCH
+from engine.reading.page_tokens import invalid_token_error, make_token, read_token, token_arguments
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
-from engine.rpc.messages.page_tokens import invalid_token_error, make_token, read_token, token_arguments
 from engine.service.reading.account_sums import wait_until_decided
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.day_report import require_closed_day

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD, LEDGER_WORD, AccountFlag, Words
-from engine.rpc.messages.message_codec import ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.replica import Replica

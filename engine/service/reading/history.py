@@ -28,9 +28,9 @@ from engine.core.formats.records import (
     extract_outcomes,
 )
 from engine.core.outcomes import Outcome, took_effect
+from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import CallFailed, fault_from_status
-from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.reads.read_checks import require_transfer_id
 from engine.service.reading.annotations import list_revisions
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import still_indexing_error

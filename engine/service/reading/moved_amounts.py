@@ -1,5 +1,5 @@
 """Looks up the amounts that this group's transfers moved, for their results (see
-`engine.rpc.messages.moved_amounts`).
+`engine.messages.moved_amounts`).
 """
 
 import asyncio
@@ -13,9 +13,9 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import FOLLOWED, ID, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
 from engine.exit_codes import EngineStopped
+from engine.messages.moved_amounts import AMOUNT_WORDS, ItemIndexes, copy_stored_amounts, start_moved_amounts
+from engine.messages.responses import Results
 from engine.rpc.faults import CallFailed
-from engine.rpc.messages.moved_amounts import AMOUNT_WORDS, ItemIndexes, copy_stored_amounts, start_moved_amounts
-from engine.rpc.messages.responses import Results
 from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import read_transfers

@@ -16,8 +16,8 @@ from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.reservations import POSITION
 from engine.core.kernel.u128 import TOP_BIT
 from engine.core.ledger_state import LedgerState
-from engine.rpc.messages.message_codec import id_or_empty
-from engine.rpc.messages.page_tokens import (
+from engine.messages.message_codec import id_or_empty
+from engine.reading.page_tokens import (
     PAGE_SIZE_MAX,
     invalid_token_error,
     make_token,

@@ -4,8 +4,8 @@ from functools import partial
 from typing import Final
 
 from engine.core.formats.record_objects import NO_ID
+from engine.messages.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.wire.balances import encode_past_balances
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes

@@ -10,7 +10,7 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import FLAGS_WORD, AccountFlag
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.tables import find_local_accounts
-from engine.rpc.messages.message_codec import ID_BYTES
+from engine.messages.message_codec import ID_BYTES
 from engine.rpc.wire.accounts import encode_plain_account
 from engine.service.reading.accounts import BATCH_IDS_MAX
 from engine.service.reading.atomic_reads import find_undecided

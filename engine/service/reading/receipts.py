@@ -7,16 +7,16 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from engine.access.callers import denied_read
 from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import CALLER_TRANSFER_KINDS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.messages.message_codec import ids_to_words
+from engine.reading.transfer_balances import Point, Receipts, check_balances_request, get_transfer_balances
 from engine.rpc.faults import CallFailed, unreadable
-from engine.rpc.messages.message_codec import ids_to_words
-from engine.rpc.messages.transfer_balances import Point, Receipts, check_balances_request, get_transfer_balances
-from engine.rpc.reads.internal_reads import ReadRpc
-from engine.rpc.reads.queue import DivideBatch, Read
-from engine.rpc.security.callers import denied_read
+from engine.rpc.read_batches.internal_reads import ReadRpc
+from engine.rpc.read_batches.queue import DivideBatch, Read
 from engine.service.reading.accounts import BATCH_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import run_shared_job

@@ -17,11 +17,11 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.ledger_state import LedgerState
+from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.texts import parse_metadata_filter
+from engine.reading.page_tokens import invalid_token_error, read_token, resolve_page_size
+from engine.reading.read_checks import require_search_filter
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
-from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.messages.page_tokens import invalid_token_error, read_token, resolve_page_size
-from engine.rpc.messages.texts import parse_metadata_filter
-from engine.rpc.reads.read_checks import require_search_filter
 from engine.service.reading.statements import require_found
 from engine.storage.views.queries.query_types import TIME_MAX
 from engine.storage.views.queries.transfer_search import (

@@ -24,8 +24,8 @@ from engine.core.outcomes import took_effect
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.host.eager_tasks import enter_task
+from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
-from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.wire.accounts import AccountSnapshot
 from engine.service.cross_group.controls import mask_stopped
 from engine.service.reading.accounts import (

@@ -23,7 +23,7 @@ from engine.core.accounts.controls import (
 from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.ledger_state import LedgerState
-from engine.rpc.reads.state_filter import BALANCE_MAX, BALANCE_MIN, StateFilter
+from engine.reading.state_filter import BALANCE_MAX, BALANCE_MIN, StateFilter
 from postingengine.v1.finding_pb2 import AccountStatus
 
 ROWS_PER_JOB: Final = 1 << 12

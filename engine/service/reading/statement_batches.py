@@ -9,7 +9,7 @@ from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import LAST_WORD, LEDGER, REFERENCE, Words
 from engine.core.formats.texts import ResolvedReference, list_text_keys, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
-from engine.rpc.messages.page_tokens import (
+from engine.reading.page_tokens import (
     invalid_token_error,
     make_token,
     read_token,

@@ -17,6 +17,7 @@ from engine.core.formats.record_objects import NO_ID
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.formatting import NS_PER_S
 from engine.host.threads import count_disk_reads
+from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import (
     NOT_FOUND,
     CallFailed,
@@ -28,7 +29,6 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.rpc.messages.message_codec import ID_BYTES
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
 from engine.service.replica import Replica

@@ -5,8 +5,8 @@ from functools import partial
 import numpy as np
 
 from engine.core.formats.records import Words
+from engine.messages.message_codec import ids_to_words
 from engine.peer.v1.peer_service_pb2 import PossibleCallers, ReadCallersRequest, ReadCallersResponse
-from engine.rpc.messages.message_codec import ids_to_words
 from engine.service.reading.accounts import require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import BATCH_IDS_MAX

@@ -32,11 +32,11 @@ from engine.core.formats.status_columns import (
 )
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.u128 import ALL_ONES
+from engine.messages.message_codec import ids_to_words
+from engine.reading.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.groups.group_client import ROUTER_CALLER
-from engine.rpc.messages.large_responses import MESSAGES_PER_YIELD
-from engine.rpc.messages.message_codec import ids_to_words
-from engine.rpc.reads.queue import BatchHandler, DivideBatch, Read
+from engine.rpc.read_batches.queue import BatchHandler, DivideBatch, Read
 from engine.rpc.wire.transfers import TransferColumns, encode_records, encode_result_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.annotations import add_annotations

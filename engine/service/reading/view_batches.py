@@ -19,7 +19,7 @@ from engine.core.formats.record_objects import NO_ID
 from engine.core.kernel.u128 import ALL_ONES
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.rpc.faults import CallFailed, Fault
-from engine.rpc.reads.queue import Read, ReadResult
+from engine.rpc.read_batches.queue import Read, ReadResult
 from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import get_snapshot_ns, parse_batches

@@ -48,6 +48,10 @@ from engine.core.split.buckets import (
 )
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.value_counts import count_distinct_values
+from engine.messages.batch import require_count
+from engine.messages.checks import spread_over_chains
+from engine.messages.message_codec import ID_BYTES
+from engine.messages.responses import BatchResponse, Results
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import (
     CallFailed,
@@ -56,11 +60,6 @@ from engine.rpc.faults import (
     invalid,
     refused,
 )
-from engine.rpc.messages.batch import require_count
-from engine.rpc.messages.checks import spread_over_chains
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.messages.responses import BatchResponse, Results
-from engine.rpc.upgrade_gate.levels import describe_too_old
 from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.replica import Replica
@@ -69,6 +68,7 @@ from engine.service.split.recall.turns import TURN_S_MAX
 from engine.service.writing.submission import Caller, RouteCheck, Submission, words_of_results
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
+from engine.upgrade_gate.levels import describe_too_old
 from postingengine.amounts import uint128
 from postingengine.v1.types_pb2 import Consistency
 

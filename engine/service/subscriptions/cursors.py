@@ -29,6 +29,7 @@ from engine.core.settings_change import (
     find_cursor_index,
     list_shared_cursors,
 )
+from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     CallFailed,
@@ -38,9 +39,8 @@ from engine.rpc.faults import (
     invalid,
     overloaded,
 )
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.upgrade_gate.levels import LEVEL_12
 from engine.service.replica import Replica
+from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 from postingengine.v1.types_pb2 import Consistency
 

@@ -19,14 +19,14 @@ from engine.core.accounts.velocity_limits import sets_controls
 from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
+from engine.messages.account_codec import build_control_changes, decode_command_settings, write_settings
+from engine.messages.message_codec import ID_BYTES
+from engine.reading.redacted_texts import hide_account_texts
+from engine.reading.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import Context
-from engine.rpc.messages.account_codec import build_control_changes, decode_command_settings, write_settings
-from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.messages.redacted_texts import hide_account_texts
 from engine.rpc.stream_budget import SHARE_BYTES_MAX, StreamBudget, StreamShare
-from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.wire.journal import encode_events
 from engine.service.api.callers import build_router_fault
 from engine.service.reading.annotations import build_revision

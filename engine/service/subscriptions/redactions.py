@@ -14,10 +14,10 @@ import numpy as np
 
 from engine.core.formats.records import DEBIT, ID, LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.texts import ResolvedReference
+from engine.messages.message_codec import ids_to_words
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
-from engine.rpc.messages.message_codec import ids_to_words
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.reading.events import JournalEvents

@@ -5,7 +5,7 @@ Syncing and replicating each transfer separately would be too slow, so many call
 1. Transfers (`transfer_queue`) and cross-group steps (`engine.service.cross_group.writing.step_queue`) enter bounded
    queues (`request_queue`). A full queue refuses a request before any of it is logged. Steps of open transactions go
    first.
-2. In each turn (`engine.rpc.turns`), the leader's `batcher` queues the batches of its `inbox`, packs the queued rows
+2. In each turn (`engine.pacing.turns`), the leader's `batcher` queues the batches of its `inbox`, packs the queued rows
    into a record, timestamps it (`clock`) and proposes it to the log.
 3. After a majority has synced the record, every replica applies it in log order (`applier`).
 4. The leader returns the results. Each replica saves them to its store in the background.

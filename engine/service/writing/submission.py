@@ -26,9 +26,9 @@ from engine.core.formats.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.formats.log_record import Caller as RecordCaller
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Kind, Words, extract_kinds
 from engine.core.outcomes import ResultFlag
+from engine.messages.texts import Texts
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown
-from engine.rpc.messages.texts import Texts
 from engine.service.writing.call_settings import CallSettings
 
 LOG: Final = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from typing import Final
 from engine.core.formats.combined_record import TEXTS_BYTES_MAX, attach_texts
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.texts import encode_texts
+from engine.messages.texts import Texts
 from engine.rpc.faults import CallFailed, Fault, overloaded
-from engine.rpc.messages.texts import Texts
 from engine.service.writing.submission import Proposal, join_proposals
 
 RECORD_BYTES_TARGET: Final = 256 << 10

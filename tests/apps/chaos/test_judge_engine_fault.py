@@ -9,7 +9,7 @@ import pytest
 from chaos.history import read_history
 from chaos.judge import Promise, judge
 from chaos.workload.runner import RunPlan, run
-from engine.rpc.cross_group.background import BackgroundCommits
+from engine.commit_driver.background import BackgroundCommits
 from engine.service.reading import account_batches, atomic_reads
 from postingengine import AsyncClient
 from tests.support.clusters.running_cluster import running, two_groups

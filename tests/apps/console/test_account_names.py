@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from engine.config import SecurityConfig
-from engine.rpc.security.certificates import client_name
+from engine.rpc.tls.certificates import client_name
 from operations.common.credentials import OPERATOR
 from operations.common.values import id_text
 from operations.local_cluster.certificates import build_client_specs, issue_certificates

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from apps.console.visitors import Visitor, parse_roles
+from engine.access.authorization import AccessControl
 from engine.config import SecurityConfig
 from engine.core.roles import Grant, Policy, Role, Roles, describe_roles
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.access import AccessControl
-from engine.rpc.security.certificates import client_name
+from engine.rpc.tls.certificates import client_name
 from operations.common.credentials import OPERATOR
 from operations.common.values import id_text
 from operations.local_cluster.certificates import build_client_specs, issue_certificates

@@ -12,8 +12,8 @@ from unittest import mock
 
 import numpy as np
 
+from engine.messages.batch import read_batch
 from engine.rpc.faults import Fault, Reason, fault_from_status
-from engine.rpc.messages.batch import read_batch
 from engine.service.writing.table_budget import Refusal, TableBudget
 from engine.service.writing.table_limits import TableRows
 from engine.service.writing.table_needs import RESERVATIONS, TableNeeds, count_transfer_needs

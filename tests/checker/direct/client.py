@@ -6,9 +6,9 @@ from typing import Any
 
 import grpc
 
+from engine.messages.batch import read_batch
 from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import Logged, fault_from_rpc_error, fault_from_status
-from engine.rpc.messages.batch import read_batch
 from postingengine.faults import decode_status
 from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX

@@ -16,6 +16,6 @@ def _submit_without_confirmation(direct_reads, rpc, reads):
 
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "direct-read-is-stale": {"engine.service.api.direct_reads.DirectReads.submit": _submit_without_confirmation},
-    "direct-read-shows-one-bucket": {"engine.rpc.reads.home_records.is_complete_account": lambda _: True},
+    "direct-read-shows-one-bucket": {"engine.reading.home_records.is_complete_account": lambda _: True},
 }
 """The replacements that plant each fault, by the dotted name of their target."""

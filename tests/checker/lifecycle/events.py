@@ -11,7 +11,7 @@ from apps.relay.runner import EventMerger, SinkUnavailable
 from chaos.generator.operations import Update, parse_metadata
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from engine.rpc.messages.redacted_texts import REDACTED_TEXT
+from engine.reading.redacted_texts import REDACTED_TEXT
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine import AccountFlag, ControlChanges

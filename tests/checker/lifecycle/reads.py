@@ -11,8 +11,8 @@ from chaos.generator.operations import Leg, parse_metadata
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
+from engine.messages.message_codec import ids_to_words
 from engine.rpc.groups.group_client import ROUTER_CALLER
-from engine.rpc.messages.message_codec import ids_to_words
 from postingengine.annotations import decode_annotation_revision
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api

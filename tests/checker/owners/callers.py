@@ -23,16 +23,16 @@ from unittest import mock
 
 import grpc
 
+from engine.access.authorization import POSTING_PREFIX, AccessControl
+from engine.access.caller_limits import CallerLimits, CallerRules
+from engine.access.callers import CallerIdentity, _SecuredMethod
+from engine.access.owner_directory import OwnerDirectory
 from engine.core.formats.record_objects import pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, Flag, Kind
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.roles import CREDIT_ROLES, PER_OWNER_ROLES, Grant, OwnerGrant, Policy, Role, Roles
+from engine.messages.batch import read_batch
 from engine.rpc.faults import NOT_FOUND, CallFailed, Reason, fault_from_rpc_error, fault_from_status
-from engine.rpc.messages.batch import read_batch
-from engine.rpc.security.access import POSTING_PREFIX, AccessControl
-from engine.rpc.security.caller_limits import CallerLimits, CallerRules
-from engine.rpc.security.callers import CallerIdentity, _SecuredMethod
-from engine.rpc.security.owner_directory import OwnerDirectory
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.annotation_pb2 import (
     ANNOTATION_OUTCOME_APPLIED,

@@ -10,9 +10,9 @@ import grpc
 import numpy as np
 
 from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.messages.batch import batch_from_request
+from engine.messages.responses import BatchResponse, transfer_results
 from engine.rpc.faults import fault_from_status
-from engine.rpc.messages.batch import batch_from_request
-from engine.rpc.messages.responses import BatchResponse, transfer_results
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED, TRANSFER_KIND_POST, Transfer, TransferResult
 from router.post_handlers import PostHandlers

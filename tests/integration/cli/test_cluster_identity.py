@@ -27,7 +27,7 @@ async def run(config: ClusterConfig, folder: Path, command: str) -> int:
 async def test_commands_reject_the_routers_and_nodes_of_another_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.rpc.process.process.run_process", lambda gateway: gateway.close())
+    monkeypatch.setattr("engine.process.process.run_process", lambda gateway: gateway.close())
     config, payee = two_groups(tmp_path), as_id(id_of_name("b"))
     other = replace(config, cluster_id="5" * 32)
     async with running(config) as cluster:

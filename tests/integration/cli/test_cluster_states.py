@@ -19,8 +19,8 @@ from click.testing import CliRunner, Result
 from cli.main import posting_engine
 from engine.config import ClusterConfig, GroupConfig, PlainTextMode, ReplicaConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.process.process import ProcessLifetime
 from engine.rpc.faults import CallFailed
-from engine.rpc.process.process import ProcessLifetime
 from engine.service.api.admin import VERSION
 from engine.service.health import disk_monitor
 from engine.service.metrics import exposition

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from cli.cluster.upgrade import check_upgrade
+from engine.access.authorization import ROLE_REQUIREMENTS
 from engine.core.format_pin import PIN_PREFIX
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped
-from engine.rpc.security.access import ROLE_REQUIREMENTS
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
+from engine.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from operations.common.reversible_upgrade import choose_pin_level, describe_pin, list_finalizable_pins, pin_formats
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription
 from postingengine.v1.event_pb2 import KeepPlaceRequest

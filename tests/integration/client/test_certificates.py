@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
 from operations.common.connection import Server
 from operations.common.direct_nodes import DirectNodeClient
 from operations.common.target import ClusterTarget

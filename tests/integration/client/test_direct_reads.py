@@ -9,10 +9,10 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from engine.rpc.cross_group import background
-from engine.rpc.reads.streams import ReadStreams
-from engine.rpc.round_time import RoundTime
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.commit_driver import background
+from engine.pacing.round_time import RoundTime
+from engine.reading.streams import ReadStreams
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.api import direct_reads
 from engine.service.api.direct_reads import DirectReads
 from engine.service.cross_group.writing import transaction_waiters

@@ -14,7 +14,7 @@ import pytest
 
 from engine.config import RouterConfig, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.tls_listener import bind_sockets
+from engine.rpc.tls.tls_listener import bind_sockets
 from router import hot_restart
 from router.hot_restart import Predecessor, find_listening_sockets, share_ports
 from router.server import run_router

@@ -9,10 +9,10 @@ import pytest
 from engine.config import ClusterConfig, RouterConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.process.logs import LogRateLimiter
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, Reason, invalid, unavailable, with_item_index
 from engine.rpc.groups import group_client as silence
 from engine.rpc.groups.group_client import ResponsivenessTracker
-from engine.rpc.process.logs import LogRateLimiter
 from postingengine import AsyncClient, Transfer
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import (

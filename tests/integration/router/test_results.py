@@ -14,9 +14,9 @@ import pytest_asyncio
 
 import postingengine
 from engine.config import RouterConfig
+from engine.messages.message_codec import transfers_to_rows
+from engine.messages.texts import Texts
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
-from engine.rpc.messages.message_codec import transfers_to_rows
-from engine.rpc.messages.texts import Texts
 from engine.service.api.posting import PostingServicer
 from engine.service.reading import moved_amounts
 from engine.service.reading import transfers as transfer_reads

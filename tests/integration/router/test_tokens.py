@@ -16,13 +16,13 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from cli.main import posting_engine
+from engine.access import callers as proven
+from engine.access.authorization import ROLE_REQUIREMENTS
+from engine.access.callers import CallerAuthenticator
 from engine.config import ClusterConfig, SecurityConfig, parse_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
-from engine.rpc.security import callers as proven
-from engine.rpc.security.access import ROLE_REQUIREMENTS
-from engine.rpc.security.callers import CallerAuthenticator
-from engine.rpc.security.certificates import load_security
+from engine.rpc.tls.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
 from router.tokens import KEYS_FILE, TokenVerifier
 from tests.support.clusters.running_cluster import running, two_groups
@@ -249,7 +249,7 @@ async def test_stream_ends_when_its_token_expires_and_posting_resumes_with_a_new
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = ExpiryClock(monkeypatch)
-    monkeypatch.setattr("engine.rpc.security.callers.STREAM_RECHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr("engine.access.callers.STREAM_RECHECK_INTERVAL_S", 0.05)
     ended: list[str] = []
     fail = proven.abort
     monkeypatch.setattr(proven, "abort", lambda call, fault: (ended.append(fault.message), fail(call, fault))[1])

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from engine.config import ClusterConfig, SecurityConfig, parse_config
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
-from engine.rpc.security.certificates import load_security
+from engine.rpc.tls.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, token_credentials
 from router.server import Router
 from router.tokens import KEYS_FILE, TokenVerifier, load_tokens

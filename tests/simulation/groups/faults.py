@@ -8,6 +8,7 @@ from unittest import mock
 
 import numpy as np
 
+from engine.commit_driver.items import RunsItem
 from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, next_steps
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.runs.results import NONE_SKIPPED, RunResults
@@ -16,7 +17,6 @@ from engine.core.cross_group.step_record import StepRecord, build_steps, decode_
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
-from engine.rpc.cross_group.items import RunsItem
 from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission, slice_steps

@@ -6,6 +6,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+from engine.access.caller_limits import CallerLimits
+from engine.access.owner_directory import OwnerDirectory, OwnerNumbers
 from engine.config import ClusterConfig, group_config, replica_config
 from engine.core.formats.records import Words
 from engine.core.reshard_history import list_group_lineage
@@ -21,9 +23,7 @@ from engine.rpc.grpc.server import (
     method_handlers,
     wrap_unary_handler,
 )
-from engine.rpc.reads.queue import await_read
-from engine.rpc.security.caller_limits import CallerLimits
-from engine.rpc.security.owner_directory import OwnerDirectory, OwnerNumbers
+from engine.rpc.read_batches.queue import await_read
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer

@@ -6,8 +6,8 @@ from typing import Any
 import grpc
 
 from engine import failpoints
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.service.resharding.cutover_driver import BACKGROUND_TIMEOUT_S
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.simulation.groups.clients import Clients
 from tests.simulation.groups.misfortunes import Misfortunes

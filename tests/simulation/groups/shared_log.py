@@ -21,7 +21,7 @@ from engine.replication.interface import (
     ReplicaStatus,
     Role,
 )
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from tests.simulation.groups.process import CURRENT, Process
 
 COMMIT_S_MAX = 0.004

@@ -14,7 +14,7 @@ CLOCKED = (
     "router.posting.local_posts",
     "router.post_handlers",
     "engine.rpc.groups.group_client",
-    "engine.rpc.reads.home_records",
+    "engine.reading.home_records",
     "engine.service.resharding.journal_copy",
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",

@@ -9,7 +9,7 @@ from engine import failpoints
 from engine.config import initial_settings
 from engine.core.settings import Settings, list_slot_owners
 from engine.exit_codes import EngineStopped
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL
 from tests.simulation.disk import Crash
 from tests.simulation.groups.layout import CLUSTER_ID, configs, id_of, names_in
 from tests.simulation.groups.node import Node, RouterNode

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from apps.console.server import ConsoleEndpoint, serve
-from engine.rpc.process.process import ProcessLifetime
+from engine.process.process import ProcessLifetime
 from operations.common.chart import load_chart
 from operations.common.target import ClusterTarget
 from tests.support.ports import LOOPBACK, free_port

@@ -1,6 +1,6 @@
 """Fixtures for visiting the console of a secure cluster."""
 
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from operations.common.credentials import OPERATOR
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.clusters.running_cluster import Running

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from engine.config import ClusterConfig
-from engine.rpc.process.process import ProcessLifetime
+from engine.process.process import ProcessLifetime
 from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest

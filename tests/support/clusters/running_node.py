@@ -12,7 +12,7 @@ import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
 from engine.core.settings import Ledger
-from engine.rpc.process.process import ProcessLifetime
+from engine.process.process import ProcessLifetime
 from engine.service.node import serve_node
 from engine.service.replica_identity import DirectPostRecorder, NullPostRecorder, ReplicaIdentity
 from postingengine.v1.account_pb2 import Account

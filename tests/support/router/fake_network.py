@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from engine.commit_driver.lanes import Lanes
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import SLOTS
 from engine.core.cross_group.driver import DriverContext, leg_outcomes, next_steps
@@ -34,13 +35,12 @@ from engine.core.cross_group.step_responses import (
 from engine.core.formats.records import RECORD_BYTES, Flag, Words, as_words
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slot
+from engine.messages.responses import BatchResponse, empty_results, serialize_post_response
+from engine.pacing.round_time import create_load_time
 from engine.peer.v1 import peer_service_pb2 as peer
-from engine.rpc.cross_group.lanes import Lanes
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, outcome_unknown, unavailable
 from engine.rpc.groups.group_client import LeaderResponse
-from engine.rpc.messages.message_parts import join_parts
-from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
-from engine.rpc.round_time import create_load_time
+from engine.rpc.wire.message_parts import join_parts
 from router.post_handlers import FAILPOINTS
 from router.posting.network import GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.split.split_map import SplitEntry, SplitMap

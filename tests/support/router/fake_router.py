@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import Words, as_words
-from engine.rpc.cross_group.steps import StepRequestOptions
 from router.posting.batch_results import BatchResults
 from router.posting.dispatch import BatchDispatcher
 from router.posting.network import GroupNetwork

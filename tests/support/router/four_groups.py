@@ -4,7 +4,7 @@ import asyncio
 import random
 from itertools import permutations
 
-from engine.rpc.cross_group.steps import StepRequestOptions
+from engine.commit_driver.steps import StepRequestOptions
 from router.posting.dispatch import BatchDispatcher
 from router.posting.state import PostingState
 from tests.model.ledger import DEBITS_LIMITED, Account

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from engine.rpc.security import callers
+from engine.access import callers
 
 
 class ExpiryClock:

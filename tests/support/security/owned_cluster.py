@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cli.main import posting_engine
 from engine.core.roles import PER_OWNER_ROLES
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from operations.common.credentials import OPERATOR
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, OwnerGrant, RoleGrant

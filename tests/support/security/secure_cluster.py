@@ -8,7 +8,7 @@ import grpc
 import msgspec
 
 from engine.config import ClusterConfig, SecurityConfig
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, node_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name, node_name
 from operations.local_cluster.certificates import (
     AUTHORITY_KEY,
     CertificateSpec,

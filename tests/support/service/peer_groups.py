@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from engine.commit_driver.steps import StepRequestOptions, send_steps
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.runs.request import RunRequest, encode_runs
@@ -19,7 +20,6 @@ from engine.core.cross_group.step_replies import read_states
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
-from engine.rpc.cross_group.steps import StepRequestOptions, send_steps
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest

@@ -2,7 +2,7 @@
 
 import pytest
 
-from engine.rpc.reads.results import ResultWriter
+from engine.rpc.read_batches.results import ResultWriter
 from engine.rpc.tcp_transport.caller_connections import MESSAGE_BYTES_MAX
 from postingengine import read_frames as frames
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
-from engine.rpc.messages.responses import BatchResponse, serialize_post_response
+from engine.messages.responses import BatchResponse, serialize_post_response
 from engine.rpc.wire.fields import encode_varint
 from postingengine.results import PACKED_RESULT
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse

@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from engine.formatting import escape_json_for_terminal
-from engine.rpc.process.logs import JsonFormatter
+from engine.process.logs import JsonFormatter
 from operations.common.output import print_json
 from operations.files.spreadsheet import COLUMNS, escape_cell, render_entries_csv
 from postingengine.v1.statement_pb2 import Entry, EntrySide

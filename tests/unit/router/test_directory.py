@@ -15,7 +15,7 @@ from engine.core.roles import Roles, decode_roles, encode_roles
 from engine.core.settings import Ledger
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import ResponsivenessTracker
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SlotRange
 from router.admin.merge_responses import ReplicaStatus, merge_descriptions
 from router.directory import ClusterDirectory

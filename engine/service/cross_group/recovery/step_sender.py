@@ -1,4 +1,4 @@
-"""Sends the recovery worker's steps through the lanes that routers use (`engine.rpc.cross_group`).
+"""Sends the recovery worker's steps through the lanes that routers use (`engine.commit_driver`).
 
 Each step is sent once, because the next scan repeats it. An unresponsive group gets only a few probes until it
 responds, so that its transactions delay no others.
@@ -11,6 +11,11 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Final, TypeAlias
 
+from engine.commit_driver.items import StepItem, select_texts
+from engine.commit_driver.lanes import Lanes
+from engine.commit_driver.origin import Origin
+from engine.commit_driver.sender import StepFailpoints, may_be_item_specific
+from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.core.caller_names import name_recovery_worker
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
 from engine.core.cross_group.step_replies import StepReply
@@ -19,15 +24,10 @@ from engine.core.formats.records import as_words
 from engine.core.formats.texts import list_text_keys
 from engine.core.outcomes import Outcome
 from engine.failpoints import Failpoint
-from engine.rpc.cross_group.items import StepItem, select_texts
-from engine.rpc.cross_group.lanes import Lanes
-from engine.rpc.cross_group.origin import Origin
-from engine.rpc.cross_group.sender import StepFailpoints, may_be_item_specific
-from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions
+from engine.messages.texts import Texts
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason
 from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
-from engine.rpc.messages.texts import Texts
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -29,11 +29,11 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
+from engine.messages.texts import Texts
 from engine.replication.interface import LogStatus
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
 from engine.rpc.groups.outages import build_blocked_fault, has_blocked_wait_ended
-from engine.rpc.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
-from engine.rpc.messages.texts import Texts
 from engine.service.cross_group.writing.prepare_gate import PrepareGate, find_briefly_locked, mask_waiting_controls
 from engine.service.cross_group.writing.transaction_waiters import TransactionWaiter
 from engine.service.split.marked_queue import MarkedSubmission

@@ -16,7 +16,7 @@ from engine.core.accounts.controls import has_controls
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import is_internal_id
-from engine.rpc.messages.split_advice import SPLIT_OBJECTION
+from engine.reading.split_advice import SPLIT_OBJECTION
 from engine.service.split.hot_accounts.sketch import COUNTERS_MAX, MANY_COUNTERS_MAX, AccountActivity, HeavyHitterSketch
 
 # Measurement windows.

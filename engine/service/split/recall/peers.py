@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 
+from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
 from engine.core.cross_group.driver import next_steps
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
@@ -18,11 +19,10 @@ from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
 from engine.core.split.pools import AccountSide, BucketBalances
+from engine.messages.message_codec import ID_BYTES
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
-from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, epoch_metadata
-from engine.rpc.messages.message_codec import ID_BYTES
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import Caller
 

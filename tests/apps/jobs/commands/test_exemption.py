@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from engine.access.authorization import AccessControl
 from engine.core.roles import Grant, Policy, Role, Roles
-from engine.rpc.security.access import AccessControl
 from operations.common.values import id_text
 from postingengine import NO_LIMIT, Account, AccountFlag, AsyncClient, Flag, Kind, Limits, Outcome, Transfer
 from tests.support.apps.fee_job import charge

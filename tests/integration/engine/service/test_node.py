@@ -18,7 +18,7 @@ import pytest
 from engine.config import ClusterConfig
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.process import installed_version
+from engine.process.process import installed_version
 from engine.service.health.disk_monitor import is_same_file
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
 from tests.support.clusters.running_node import (
@@ -181,7 +181,7 @@ async def test_node_refuses_to_start_on_another_clusters_data_and_leaves_its_ide
 def test_exit_code_is_preserved_if_the_final_message_cannot_be_written() -> None:
     script = """
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.process import run_process
+from engine.process.process import run_process
 async def fill():
     raise EngineStopped(ExitCode.DISK_FULL, "no room")
 run_process(fill())

@@ -14,8 +14,8 @@ from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, ReadBucketsRequest,
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP
-from engine.rpc.upgrade_gate import log_gate
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
+from engine.upgrade_gate import log_gate
+from engine.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from operations.common.connection import Server
 from operations.common.reversible_upgrade import find_router_problem
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MarkTimeRequest, NoteBackupRequest

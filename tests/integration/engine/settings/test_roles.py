@@ -17,7 +17,7 @@ from engine.core.settings_change import SetRoles, encode_change
 from engine.exit_codes import ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import fault_from_status
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.settings.ledgers import CHANGE_LEDGERS
 from operations.common.connection import status_of
 from operations.local_cluster.certificates import build_client_specs, issue_certificates

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
 from engine.core.routing.id_tables import CLAIM_REFUSED, ClaimedIds, RecentIds
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import Logged
 from router.cross_group import claims as chains_claims
 from router.cross_group.claims import IdClaimRegistry

@@ -7,9 +7,9 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from engine.rpc.cross_group.background import BackgroundCommits
-from engine.rpc.reads.sender import ReadSender
-from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.commit_driver.background import BackgroundCommits
+from engine.rpc.groups.read_sender import ReadSender
+from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.consistent_reads import ConsistentReader
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.reading import accounts

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from bench.contention.journals import JournalRowCounter, JournalRows
+from engine.commit_driver.steps import StepRequestOptions, send_steps
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, plan_transaction
@@ -23,7 +24,6 @@ from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.split.buckets import AccountPresence
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
-from engine.rpc.cross_group.steps import StepRequestOptions, send_steps
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.groups.group_client import SEARCHES_ORIGINALS
 from operations.common.values import id_text

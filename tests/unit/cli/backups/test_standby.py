@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
+from engine.access.start_checks import find_policy_problem
 from engine.config import ColdHistoryConfig, load_config
 from engine.core.roles import Policy
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import load_security, node_name
-from engine.rpc.security.start_checks import find_policy_problem
+from engine.rpc.tls.certificates import load_security, node_name
 from engine.service.backups import restore, standby
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import is_secure, read_manifest

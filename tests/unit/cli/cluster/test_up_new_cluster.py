@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from cli.cluster.up import init
 from engine.config import initial_settings, load_config
 from engine.exit_codes import EngineStopped
-from engine.rpc.process.new_groups import only_adds_groups
+from engine.process.new_groups import only_adds_groups
 from operations.common.group_sections import add_group
 
 

@@ -22,8 +22,8 @@ from cli.cluster.upgrade import (
 from cli.main import posting_engine
 from engine.config import GroupConfig, ReplicaConfig
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process import process
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL
+from engine.process import process
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL
 from operations.common.target import ClusterTarget
 from operations.local_cluster.up_state import PROCESSES_FILE, ReloadState, hold_supervisor_lock, write_reload_state
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
@@ -157,7 +157,7 @@ def test_replica_with_uptime_longer_than_the_upgrade_counts_as_not_restarted() -
 def test_replica_with_the_same_version_number_but_different_code_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process, "__file__", str(tmp_path / "engine/rpc/process/process.py"))
+    monkeypatch.setattr(process, "__file__", str(tmp_path / "engine/process/process.py"))
     (tmp_path / "router").mkdir()
     running = ReplicaDescription(replica="b", version=process.installed_version())
     require_version(running, 1, process.installed_version())

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cli.main import posting_engine
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import (
+from engine.rpc.tls.certificates import (
     CONSOLE,
     certificate_paths,
     client_name,

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, router_name
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, router_name
 from operations.local_cluster.certificates import CertificateSpec, issue_certificates
 from tests.support.clients.fakes import FakePosting, ServingStreams
 

@@ -8,7 +8,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.reads.internal_reads import InternalContext
+from engine.rpc.read_batches.internal_reads import InternalContext
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from engine.access.owner_directory import OWNER_SHIFT, OwnerDirectory, OwnerNumbers
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, RECORD_WORDS, Kind
-from engine.rpc.security.owner_directory import OWNER_SHIFT, OwnerDirectory, OwnerNumbers
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse
 from router.owner_filter import event_pages, events

@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
+from engine.commit_driver.transaction import RECALL_UNAVAILABLE
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.routing.id_tables import RecentIds
-from engine.rpc.cross_group.steps import StepRequestOptions
-from engine.rpc.cross_group.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import Logged, cold_history_unavailable
 from router.posting import background_work as chains_unfinished
 from router.posting.background_work import BackgroundWork, RunningPart

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.rpc.cross_group.steps import StepRequestOptions
 from router.posting.dispatch import BatchDispatcher
 from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row

@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
+from engine.commit_driver.transaction import RECALL_UNAVAILABLE
 from engine.core.formats.records import Flag, Kind, Words
 from engine.core.outcomes import ResultFlag
-from engine.rpc.cross_group.transaction import RECALL_UNAVAILABLE
+from engine.messages.responses import empty_results
 from engine.rpc.faults import Logged
-from engine.rpc.messages.responses import empty_results
 from router.posting.batch_results import BatchResults
 from router.posting.classify import ClassifiedBatch, classify_batch, split_by_group_pair
 from router.posting.network import LocalPostResponse

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
@@ -19,7 +20,6 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
 from router.posting.batch_results import BatchResults
 from router.posting.dispatch import BatchDispatcher

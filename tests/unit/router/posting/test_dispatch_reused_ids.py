@@ -7,10 +7,10 @@ import asyncio
 import numpy as np
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
 from engine.core.routing.id_tables import RecentIds
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import stale_placement
 from router.posting.batch_results import BatchResults
 from router.posting.dispatch import BatchDispatcher

@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
+from engine.access.callers import CallerIdentity
 from engine.core.outcomes import Outcome
+from engine.messages.batch import Batch, read_batch
+from engine.messages.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable, with_item_index
-from engine.rpc.messages.batch import Batch, read_batch
-from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
-from engine.rpc.security.callers import CallerIdentity
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from router.posting import gathered_calls

@@ -6,10 +6,11 @@ import random
 import numpy as np
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import Flag, Words, as_words
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.messages.responses import BatchResponse, empty_results, serialize_post_response
 from engine.peer.v1.peer_service_pb2 import PART_KIND_TRANSFERS
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import (
     CallFailed,
     Fault,
@@ -21,7 +22,6 @@ from engine.rpc.faults import (
     stale_placement,
     with_item_index,
 )
-from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
 from router.posting import dispatch
 from router.posting.batch_results import BatchResults
 from router.posting.dispatch import FEW_TRANSACTIONS_MAX, BatchDispatcher
@@ -252,7 +252,7 @@ def test_router_coalesces_bulk_calls_up_to_a_size_limit_and_separately_from_smal
 
     monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
     monkeypatch.setattr("router.posting.rounds.TABLE_ROWS_MAX", 89)
-    monkeypatch.setattr("engine.rpc.cross_group.sender.PART_SIZE_MAX", 89)
+    monkeypatch.setattr("engine.commit_driver.sender.PART_SIZE_MAX", 89)
     run(work())
 
 

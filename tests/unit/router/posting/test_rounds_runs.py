@@ -5,11 +5,11 @@ import random
 
 import pytest
 
+from engine.commit_driver.steps import StepRequestOptions
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.peer.v1.peer_service_pb2 import PART_KIND_RUNS
-from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.faults import Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
 from router.posting import dispatch
 from router.posting.batch_results import BatchResults

@@ -5,13 +5,13 @@ import random
 
 import pytest
 
+from engine.commit_driver.items import OriginalsItem
 from engine.core.cross_group.states import State, Step
 from engine.core.formats.records import AMOUNT_ALL, Kind
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.pacing.round_time import LOADED_ROUND_S_MAX, STALL_ROUNDS
 from engine.peer.v1.peer_service_pb2 import PART_KIND_ORIGINALS, PART_KIND_STEPS, PART_KIND_TRANSFERS
-from engine.rpc.cross_group.items import OriginalsItem
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
-from engine.rpc.round_time import LOADED_ROUND_S_MAX, STALL_ROUNDS
 from router.cross_group import planning, transactions
 from router.posting.rounds import ROUND_WAIT_S_MAX
 from tests.model.group import freeze

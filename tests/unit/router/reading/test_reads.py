@@ -9,10 +9,10 @@ import pytest
 
 from engine.config import LimitsConfig
 from engine.core.settings import Settings, SlotRange
+from engine.reading.large_responses import MESSAGES_PER_YIELD
+from engine.reading.page_tokens import make_token
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.messages.large_responses import MESSAGES_PER_YIELD
-from engine.rpc.messages.page_tokens import make_token
 from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountAnswer, AccountState, Balances
 from postingengine.v1.posting_service_pb2 import (

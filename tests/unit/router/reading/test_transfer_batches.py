@@ -10,7 +10,7 @@ import numpy as np
 from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.rpc import faults
-from engine.rpc.reads.queue import Read
+from engine.rpc.read_batches.queue import Read
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.admin.merge_responses import merge_transfer_records, select_settled_result

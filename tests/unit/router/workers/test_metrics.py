@@ -4,7 +4,7 @@ from unittest import mock
 
 from prometheus_client.metrics_core import Metric
 
-from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric, render_metrics
+from engine.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric, render_metrics
 from router.workers.metrics import CombinedMetrics, _Snapshot, sum_metrics
 from router.workers.shared_state import SharedState
 

@@ -10,12 +10,12 @@ import msgspec
 import numpy as np
 import pytest
 
+from engine.messages.batch import read_batch
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Logged, Reason
 from engine.rpc.groups import group_client
 from engine.rpc.groups.group_client import GroupClient, create_group_client
 from engine.rpc.grpc.server import CallLimiter
-from engine.rpc.messages.batch import read_batch
 from engine.rpc.tcp_transport import server as link_server
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import (

@@ -10,12 +10,12 @@ import grpc
 import msgspec
 import pytest
 
+from engine.commit_driver.steps import ANY_PLACEMENT
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.formats.records import Kind
 from engine.core.settings import Settings
-from engine.rpc.cross_group.steps import ANY_PLACEMENT
 from engine.rpc.faults import ABORTED, FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault
 from engine.rpc.groups.group_client import EPOCH_KEY, GroupClient
 from engine.service.reading.audit import legs_in_group, sum_legs

@@ -15,11 +15,11 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import Flag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
+from engine.messages.message_codec import transfers_to_rows
+from engine.messages.texts import Texts
 from engine.replication.wal.disk import Disk
 from engine.replication.worker import DiskSpeedTracker
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
-from engine.rpc.messages.message_codec import transfers_to_rows
-from engine.rpc.messages.texts import Texts
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
 from postingengine.v1.account_pb2 import AccountFlag

@@ -10,9 +10,9 @@ from engine import short_path
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.log_record import decode_log_record
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.messages.message_codec import transfers_to_rows
+from engine.messages.texts import Texts
 from engine.rpc.faults import CALLER_CANCELLED, Logged, fault_from_status
-from engine.rpc.messages.message_codec import transfers_to_rows
-from engine.rpc.messages.texts import Texts
 from engine.rpc.streams import SHORT_ROWS_MAX
 from engine.service.api import single_posts
 from engine.service.api.single_posts import SinglePostHandler

@@ -11,10 +11,11 @@ from cli.main import posting_engine
 from engine.config import metrics_address, parse_config
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.metrics import Histogram, MetricsServer
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.process.metrics import Histogram
 from engine.service.metrics import exposition
 from engine.service.metrics import exposition as many_rows
+from engine.telemetry.metrics_server import MetricsServer
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, NoteBackupRequest
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction

@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from engine.core.outcomes import Outcome
+from engine.reading.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
-from engine.rpc.messages.large_responses import MESSAGES_PER_YIELD
 from engine.service.reading import accounts as account_reads
 from engine.service.reading import transfers as transfer_reads
 from engine.storage.views.indexer import ViewsIndexer

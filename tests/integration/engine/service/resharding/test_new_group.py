@@ -26,9 +26,9 @@ from engine.core.settings_change import (
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.process.process import ProcessLifetime
 from engine.replication.new_group_log import first_index
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
-from engine.rpc.process.process import ProcessLifetime
 from engine.service.api.ledgers import change_ledgers
 from engine.service.cross_group.writing.cross_group_pause import PAUSE_S_MAX, CrossGroupPause
 from engine.service.node import serve_node

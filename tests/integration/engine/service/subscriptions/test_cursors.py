@@ -610,7 +610,7 @@ async def test_cursor_gets_its_binding_only_after_the_upgrade_is_final(
 
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         with monkeypatch.context() as upgrading:
-            upgrading.setattr("engine.rpc.upgrade_gate.log_gate.UpgradeGate.allows", lambda *_: False)
+            upgrading.setattr("engine.upgrade_gate.log_gate.UpgradeGate.allows", lambda *_: False)
             await follow("first:filter")
         await follow("second:filter")
         with pytest.raises(Fault, match="belongs to another target") as refusal:

@@ -18,7 +18,7 @@ from engine.replication.transport.messages import (
     VoterAnnouncement,
     VoteRequest,
 )
-from engine.rpc.upgrade_gate.levels import UPGRADE_ADVICE
+from engine.upgrade_gate.levels import UPGRADE_ADVICE
 from tests.support.replication.raft_harness import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
 
 

@@ -26,7 +26,7 @@ from engine.replication.transport.messages import (
     build_too_old_refusal,
 )
 from engine.replication.transport.transport import AsyncioTransport, PeerAddress, PeerSecurity
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL, describe_too_old
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL, describe_too_old
 from tests.support.replication.peer_connections import Pair, Side, free_peer, until
 from tests.support.security.certificates import certificate
 

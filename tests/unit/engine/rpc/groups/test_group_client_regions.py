@@ -13,8 +13,8 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Logged, Reason
 from engine.rpc.groups import group_client
 from engine.rpc.groups.group_client import DESCRIBE_CLUSTER, GroupClient
-from engine.rpc.reads.near_replicas import reading_from_leaders
-from engine.rpc.reads.queue import await_read
+from engine.rpc.groups.near_replicas import reading_from_leaders
+from engine.rpc.read_batches.queue import await_read
 from engine.rpc.tcp_transport.client import TransportCallFailed
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse

@@ -10,8 +10,8 @@ from engine.core.formats.record_objects import NO_ID, Event, pack
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.formats.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.core.outcomes import Outcome, took_effect
-from engine.rpc.messages.message_codec import id_or_empty
-from engine.rpc.messages.texts import expand_texts
+from engine.messages.message_codec import id_or_empty
+from engine.messages.texts import expand_texts
 from engine.rpc.wire.transfers import TRANSFER_BYTES_MAX, TransferColumns, encode_records
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import TransferAnswer

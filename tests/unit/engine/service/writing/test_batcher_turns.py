@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
-from engine.rpc import turns
-from engine.rpc.messages.texts import NO_TEXTS
-from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
+from engine.messages.texts import NO_TEXTS
+from engine.pacing import turns
+from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
 from engine.service.writing.request_queue import SLOW_COMMIT_S
 from engine.service.writing.submission import Caller, RecordResults, SingleSubmission
 from tests.support.fake_time import let_pass, standing_still

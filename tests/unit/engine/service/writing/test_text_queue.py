@@ -9,9 +9,9 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import Words
 from engine.core.formats.texts import decode_texts, encode_reference_text
+from engine.messages.texts import GroupTexts, Texts
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
-from engine.rpc.messages.texts import GroupTexts, Texts
 from engine.service.writing import text_queue
 from engine.service.writing.submission import Caller, RecordResults
 from postingengine.texts import reference_of

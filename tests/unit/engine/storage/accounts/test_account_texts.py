@@ -13,9 +13,9 @@ from engine.core.formats.records import RECORD_DTYPE
 from engine.core.formats.tagged_settings import SettingsPayload, encode_settings_payload, encode_tagged_settings
 from engine.core.formats.texts import TextKind, encode_texts
 from engine.exit_codes import EngineStopped
-from engine.rpc.messages.account_codec import AccountCommands, encode_accounts, encode_updates
-from engine.rpc.messages.message_codec import transfers_to_rows
-from engine.rpc.messages.texts import Texts
+from engine.messages.account_codec import AccountCommands, encode_accounts, encode_updates
+from engine.messages.message_codec import transfers_to_rows
+from engine.messages.texts import Texts
 from engine.storage.accounts.account_metadata import DATABASE
 from engine.storage.accounts.account_texts import AccountTexts
 from engine.storage.apply.state_machine import StateMachine

@@ -23,12 +23,12 @@ from engine.peer.v1 import peer_service_pb2 as peer
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Logged, Reason, fault_from_status
 from engine.rpc.tcp_transport.frames import STEP
-from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from engine.service.api.lookups import UNKNOWN_FLAGS
 from engine.service.cross_group.api import parts as request_parts
 from engine.service.cross_group.api.step_requests import StepRequestHandler
 from engine.service.replica import Replica
 from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
+from engine.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from postingengine.texts import reference_of
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.support.clusters.placement import accounts_of

@@ -18,13 +18,13 @@ from cli.main import posting_engine
 from engine.config import ClusterConfig
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.messages.message_codec import ids_to_words
 from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
 )
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.messages.message_codec import ids_to_words
 from engine.service.cross_group.reused_ids import posted_ids, worker
 from engine.service.cross_group.reused_ids.findings import LISTED_PAIRS_MAX, ComparisonCursor, ReusedIdFindings
 from engine.service.cross_group.reused_ids.posted_ids import PostedIdBatch, read_batch

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.runs.request import SETTLED_ROWS_MAX, RunRequest
@@ -15,7 +16,6 @@ from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.service.cross_group.api.runs import read_valid_runs
 from engine.service.replica import Replica

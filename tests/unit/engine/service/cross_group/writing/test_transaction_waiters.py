@@ -17,8 +17,8 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.ledger_state import LedgerState
+from engine.pacing.round_time import RoundTime, create_load_time
 from engine.rpc.faults import CallFailed
-from engine.rpc.round_time import RoundTime, create_load_time
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.cross_group.writing.transaction_waiters import RecoveryBackoff, TransactionWaiter
 from engine.storage.cross_group.open_queries import OpenTransactionQueries

@@ -1,0 +1,148 @@
+"""Converts protobuf transfers to the engine's 128-byte rows.
+
+It handles one item at a time, so it suits interactive use and low rates. `engine.messages.account_codec` shares its
+checks.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+import numpy as np
+
+from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
+from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Words, as_words
+from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons
+from engine.messages.texts import TextRefused, Texts, register_item_texts
+from engine.rpc.faults import Fault, Reason, invalid
+from postingengine.amounts import int128
+from postingengine.v1.account_pb2 import Account
+from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
+from postingengine.v1.types_pb2 import Int128
+
+ID_BYTES: Final = 16
+CODE_MAX: Final = 0xFFFF
+KIND_MAX: Final = 0xFF
+
+Item = TypeVar("Item")
+
+
+class UnencodableField(Exception):
+    """Raised when a field of a transfer or account command cannot be encoded in its 128-byte record."""
+
+    def __init__(self, reason: Reason, field: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.field = field
+
+
+def transfers_to_rows(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
+    """Convert `n` protobuf transfers to 128-byte rows, and return the rows with a fault per unconvertible transfer.
+
+    The rows have shape (n, 16). Descriptions and text references are added to `texts`.
+    """
+    return items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts), _linked_flag)
+
+
+def ids_to_words(ids: Sequence[bytes]) -> Words:
+    """Convert 16-byte ids to pairs of 64-bit words, shape (n, 2)."""
+    return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)
+
+
+def encode_available(amount: int) -> Int128:
+    """Encode an available amount, capped at 2^127 - 1 because a balance plus an overdraft limit can exceed that."""
+    return int128(min(amount, (1 << 127) - 1))
+
+
+def id_or_empty(identity: bytes) -> bytes:
+    """Return an id as a protobuf field value, which is empty for the all-zero id."""
+    return b"" if identity == NO_ID else identity
+
+
+def items_to_rows(
+    items: Sequence[Item], encode_item: Callable[[Item], bytes], fallback_flags: Callable[[Item], int]
+) -> tuple[Words, list[Fault]]:
+    """Encode `n` items as rows of shape (n, 16). An item that raises `UnencodableField` gets a fault."""
+    row_bytes, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
+    for index, item in enumerate(items):
+        try:
+            record = encode_item(item)
+        except UnencodableField as error:
+            faults.append(invalid(error.reason, str(error), field=error.field, item=index))
+            record = RECORD_STRUCT.pack(
+                NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, fallback_flags(item), 0, 0
+            )
+        row_bytes[index * RECORD_BYTES : (index + 1) * RECORD_BYTES] = record
+    return as_words(row_bytes), faults
+
+
+def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:
+    amount = transfer.amount
+    return RECORD_STRUCT.pack(
+        require_id(transfer.id, "id"),
+        require_id(transfer.debit_account, "debit_account"),
+        require_id(transfer.credit_account, "credit_account"),
+        amount.low,
+        amount.high,
+        optional_id(transfer.followed, "followed"),
+        encode_reference(transfer, texts),
+        transfer.effective_at,
+        0,
+        transfer.ledger,
+        transfer.timeout_s,
+        require_at_most(transfer.code, CODE_MAX, "code"),
+        require_at_most(transfer.kind, KIND_MAX, "kind"),
+        encode_flags(transfer.flags, Flag),
+        0,
+        0,
+    )
+
+
+def _linked_flag(transfer: Transfer) -> int:
+    """Return the LINKED flag if a transfer has it, or else 0.
+
+    An invalid transfer keeps this flag, so that its own chain fails with it and neighboring chains do not.
+    """
+    return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
+
+
+def encode_reference(item: Transfer | Account, texts: Texts, reasons: BlockReasons = NO_BLOCK_REASONS) -> bytes:
+    """Return the reference field of an item's row, and add the item's texts to `texts`."""
+    reference = optional_id(item.reference, "reference")
+    if not (item.reference_text or item.description or item.metadata or reasons[0] or reasons[1]):
+        return reference
+    try:
+        return register_item_texts(reference, item, texts, reasons)
+    except TextRefused as error:
+        raise UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
+
+
+def require_id(value: bytes, field: str) -> bytes:
+    """Return an id if it has 16 bytes."""
+    if len(value) != ID_BYTES:
+        raise UnencodableField(
+            Reason.ID_LENGTH_INVALID, field, f"{field} must be {ID_BYTES} bytes; got {len(value)} bytes"
+        )
+    return value
+
+
+def optional_id(value: bytes, field: str) -> bytes:
+    """Return an id of 16 bytes, or zeros for an empty field."""
+    return require_id(value, field) if value else NO_ID
+
+
+def require_at_most(value: int, maximum: int, field: str) -> int:
+    """Return a number if it is from 0 to `maximum`."""
+    if not 0 <= value <= maximum:
+        raise UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it must be from 0 to {maximum}")
+    return value
+
+
+def encode_flags(flags: Sequence[int], flag_type: type[Flag] | type[AccountFlag]) -> int:
+    """Return the bits of a list of distinct, known flags."""
+    bits = 0
+    for flag in flags[:]:  # Iterating over a protobuf list is slower than copying it.
+        if flag and (flag not in flag_type._value2member_map_ or flag & bits):
+            message = f"flag {flag} is unknown, or set twice: list each known flag at most once"
+            raise UnencodableField(Reason.FLAGS_INVALID, "flags", message)
+        bits |= flag
+    return bits

@@ -1,0 +1,1 @@
+"""Decides when a server acts: its turns, the measured duration of a round, and deadlines."""

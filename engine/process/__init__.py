@@ -1,0 +1,1 @@
+"""The plumbing of every server process: logs, counters, limits on open files, signals and shutdown."""

@@ -1,0 +1,1 @@
+"""The read logic that replicas and routers share: totals, balances, pages, subscriptions and streams of reads."""

@@ -1,0 +1,224 @@
+"""Serves GetTotals by choosing one cutoff time and having each group add up its own accounts as of that time.
+
+The cutoff is the latest time of any group, so it includes every acknowledged transfer. The groups send only sums
+(`engine.service.reading.account_sums`), and `engine.reading.total_lines` combines them.
+
+If the caller wants each account's part, the server instead runs the Python client's `TotalsReader` on its own read
+handlers.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from copy import deepcopy
+from typing import Final, TypeAlias
+
+from google.protobuf.message import Message
+
+from engine.core.accounts.metadata import normalize_account_name
+from engine.core.books import decode_books, merge_books
+from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.host.threads import TimeSlicer
+from engine.messages.texts import parse_metadata_filter
+from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.reading.financial_statements import build_statements
+from engine.reading.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
+from engine.reading.read_checks import find_owners_fault
+from engine.reading.total_lines import build_totals, list_account_sums, list_group_sums
+from engine.rpc import faults
+from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.read_batches.internal_reads import ReadRpc, Response, read_when_admitted
+from postingengine import wire
+from postingengine.faults import Fault as ClientFault
+from postingengine.ids import as_id, new_id
+from postingengine.periods import resolve_period_ns
+from postingengine.reading import Reader, item_faults
+from postingengine.statements import Basis
+from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader
+from postingengine.v1 import totals_pb2, types_pb2
+from postingengine.v1.finding_pb2 import ListAccountsRequest
+from postingengine.v1.posting_service_pb2 import (
+    GetTransfersRequest,
+    GetTransfersResponse,
+    ListLedgersRequest,
+    ListLedgersResponse,
+)
+
+SumGroups: TypeAlias = Callable[[SumAccountsRequest, float], Awaitable[Sequence[SumAccountsResponse]]]
+"""A function that sends SumAccounts to every group under one placement, by a deadline. It raises `CallFailed`."""
+
+CONCURRENT_TOTALS_MAX: Final = 4
+"""The number of totals that are computed at a time, because each may keep its accounts in memory. Other calls wait."""
+INLINE_LINES_MAX: Final = 200
+"""More lines than this are added up on another thread, so that payments on the event loop need not wait."""
+NS_PER_MICROSECOND: Final = 1000
+_TIME_MAX: Final = (1 << 63) - 1
+_BASES: Final = {
+    types_pb2.BASIS_UNSPECIFIED: Basis.BOOKED,
+    types_pb2.BASIS_BOOKED: Basis.BOOKED,
+    types_pb2.BASIS_VALUE: Basis.VALUE,
+}
+_EXCLUSIVE_FIELDS: Final = (
+    *(("period", "time"), ("period", "from_time"), ("with_statements", "with_accounts")),
+    *(("metadata_key", "by_level"), ("metadata_key", "with_accounts")),
+)
+TOTALS_LATE: Final = faults.deadline_passed(
+    "the totals could not be read before the deadline; allow a longer deadline, or select fewer accounts"
+)
+
+
+class _ServerReader(Reader):
+    """Gives `TotalsReader` the reads of this server. Failed reads raise `CallFailed`."""
+
+    def __init__(self, read: ReadRpc) -> None:
+        super().__init__(dict)
+        self._read = read
+
+    async def read(self, path: str, request: Message, kind: type[Response], deadline_s: float) -> Response:
+        """Serve a read. An item that could not be read fails it, because the totals would be incomplete."""
+        response = await read_when_admitted(self._read, path.rpartition("/")[2], request, kind, deadline_s)
+        for status in item_faults(response):
+            if status.code != faults.NOT_FOUND:
+                raise CallFailed((faults.fault_from_status(status) or TOTALS_LATE)._replace(item=None))
+        return response
+
+
+class TotalsHandler:
+    """Serves GetTotals for a server whose reads cover the whole cluster. Use it only on the event loop."""
+
+    def __init__(self, read: ReadRpc, sum_groups: SumGroups) -> None:
+        self._reader, self._sum_groups = _ServerReader(read), sum_groups
+        self._permits = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
+
+    async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
+        """Return the totals by a deadline in event loop time. Raises `CallFailed`."""
+        query = _resolve_defaults(request)
+        try:
+            async with asyncio.timeout_at(deadline_s), self._permits:
+                if not query.with_accounts:
+                    return await self._add_up_in_groups(query, deadline_s)
+                return await self._read_each_account(query, deadline_s)
+        except TimeoutError:
+            raise CallFailed(TOTALS_LATE) from None
+        except ClientFault as fault:
+            status = fault.told
+            raise CallFailed(
+                faults.Fault(faults.status_code_number(status.code), status.reason, status.message, field=status.field)
+            ) from None
+
+    async def _add_up_in_groups(
+        self, query: totals_pb2.GetTotalsRequest, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        lookup = GetTransfersRequest(ids=[as_id(new_id())])  # Every group must respond to a lookup of an unused id.
+        points = (await self._reader.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, deadline_s)).read_at
+        latest_ns = max(point.as_of for point in points)
+        if query.basis == types_pb2.BASIS_VALUE and latest_ns < (due_ns := min(query.time, time.time_ns())):
+            try:  # A value date may have come due while the groups were idle.
+                return await self._add_up_until(query, due_ns, deadline_s)
+            except CallFailed as error:
+                if error.fault.reason != Reason.MOMENT_UNKNOWN:  # This server's clock may be far ahead.
+                    raise
+        return await self._add_up_until(query, latest_ns, deadline_s)
+
+    async def _add_up_until(
+        self, query: totals_pb2.GetTotalsRequest, now_ns: int, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        """Return the totals of the transfers booked up to `now_ns`, to which the groups advance their time."""
+        now_ns += -now_ns % NS_PER_MICROSECOND  # The printed time must give the same totals again.
+        request = SumAccountsRequest(query=query)
+        request.query.time = min(query.time, now_ns)
+        request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
+        responses = await self._sum_groups(request, deadline_s)
+        ledgers = await self._read_ledgers(deadline_s)
+
+        def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:
+            totals = build_totals(query, list_group_sums(responses), ledgers, pause)
+            if query.with_statements:
+                chart = merge_books(map(decode_books, dict.fromkeys(part.books for part in responses))).chart
+                totals.statements.extend(build_statements(totals.codes, chart, pause))
+            return totals
+
+        line_count = sum(len(part.lines) + len(part.buckets) for part in responses)
+        if line_count <= INLINE_LINES_MAX and not query.with_statements:
+            response = build(lambda: None)
+        else:  # The thread must pause, because payments need the GIL.
+            response = await asyncio.to_thread(build, TimeSlicer().pause_if_due)
+        response.time, response.is_unordered = request.query.time, any(part.is_unordered for part in responses)
+        _check_selection(query, sum(total.accounts for total in response.ledgers))
+        return response
+
+    async def _read_each_account(
+        self, query: totals_pb2.GetTotalsRequest, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        limit = BATCH_TRANSFERS_MAX if query.with_accounts else ACCOUNTS_MAX
+        search = ListAccountsRequest(name=query.name, codes=query.codes, ledger=query.ledger, with_kept=True)
+        search.visible_ledgers.extend(query.visible_ledgers)
+        search.owners.extend(query.owners)
+        reader = TotalsReader(self._reader, search, min(query.accounts_max or limit, limit), lambda: deadline_s)
+        totals = await reader.read(query.from_time, query.time, _BASES[query.basis])
+        ledgers = await self._read_ledgers(deadline_s)
+
+        def build() -> totals_pb2.GetTotalsResponse:
+            response = build_totals(query, list_account_sums(totals.accounts, query.name), ledgers)
+            response.time, response.is_unordered = totals.at, totals.is_unordered
+            response.accounts.extend(map(_encode_account, totals.accounts if query.with_accounts else ()))
+            return response
+
+        return build() if len(totals.accounts) <= INLINE_LINES_MAX else await asyncio.to_thread(build)
+
+    async def _read_ledgers(self, deadline_s: float) -> dict[int, types_pb2.Ledger]:
+        response = await self._reader.read(wire.LIST_LEDGERS, ListLedgersRequest(), ListLedgersResponse, deadline_s)
+        return {ledger.ledger: ledger for ledger in response.ledgers}
+
+
+def _resolve_defaults(request: totals_pb2.GetTotalsRequest) -> totals_pb2.GetTotalsRequest:
+    """Validate a request, and return a copy with the effective values of its fields. Raises `CallFailed`."""
+    if request.basis not in _BASES:
+        message = f"basis {request.basis} is unknown: use booking time or value date"
+        raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
+    if fault := find_owners_fault(request.owners):
+        raise CallFailed(fault)
+    if request.metadata_key:
+        parse_metadata_filter({request.metadata_key: "any"}, "metadata_key")
+    for field, other in _EXCLUSIVE_FIELDS:
+        if getattr(request, field) and getattr(request, other):
+            message = f"{field} cannot be combined with {other}: set only one of them"
+            raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field=field))
+    query = deepcopy(request)
+    query.by_code |= query.with_statements
+    if query.period:
+        try:
+            query.from_time, query.time = resolve_period_ns(query.period)
+        except ValueError as error:
+            raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, str(error), field="period")) from None
+    query.name, query.time = normalize_account_name(query.name), min(query.time or _TIME_MAX, _TIME_MAX)
+    query.levels_max = min(query.levels_max or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
+    if query.from_time > query.time:
+        message = "the period starts after it ends: choose an earlier start or a later end"
+        raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field="from_time"))
+    return query
+
+
+def _check_selection(query: totals_pb2.GetTotalsRequest, account_count: int) -> None:
+    """Raise `CallFailed` if a query selected too many accounts, or if its name was meant as a search for a word."""
+    if 0 < query.accounts_max < account_count:
+        message = f"the search finds more than {query.accounts_max:,} accounts, so no total was computed"
+        raise CallFailed(faults.refused(Reason.TOO_MANY_ACCOUNTS, f"{message}: narrow it by name, code or ledger"))
+    if not account_count and query.name.startswith(WILDCARD) and query.name != WILDCARD:
+        message = (
+            f"totals cannot search for a word, as in {query.name!r}: give an exact name, or a prefix and a final *"
+        )
+        raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))
+
+
+def _encode_account(account: AccountTotal) -> totals_pb2.AccountTotal:
+    return totals_pb2.AccountTotal(
+        id=bytes(account.id),
+        name=account.name,
+        ledger=account.ledger,
+        code=account.code,
+        opening=str(account.opening),
+        debits=str(account.debits),
+        credits=str(account.credits),
+        balance=str(account.balance),
+    )

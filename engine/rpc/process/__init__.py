@@ -1,1 +1,0 @@
-"""Infrastructure shared by all server processes: logs, metrics, traces, signals and shutdown."""

@@ -1,1 +1,0 @@
-"""Serves reads in batches, in routers and in replicas. See docs/internals/reads.md."""

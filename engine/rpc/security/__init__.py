@@ -1,1 +1,0 @@
-"""Authentication, authorization, TLS and per-caller limits for servers."""

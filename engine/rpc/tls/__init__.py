@@ -1,0 +1,1 @@
+"""TLS for servers: certificates, listeners, and the tunnel for outgoing gRPC connections."""

@@ -1,0 +1,1 @@
+"""Exports the metrics and traces of a server process."""
