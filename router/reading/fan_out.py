@@ -155,7 +155,8 @@ class GroupFanOut:
             fault = error.fault
             spent_s[group if fault.group is None else fault.group] += now_s() - started_s
             slowest_group = max(spent_s, key=spent_s.__getitem__)
-            is_out_of_time = fault.group == group and now_s() + ATTEMPT_S_MIN >= until_s
+            is_timeout = fault.group == group or (fault.group is None and fault.reason == Reason.DEADLINE_PASSED)
+            is_out_of_time = is_timeout and now_s() + ATTEMPT_S_MIN >= until_s
             if is_out_of_time and spent_s[slowest_group] > SLOW_GROUP_FACTOR * spent_s[group]:
                 message = (
                     f"group {slowest_group} used up nearly all of the request's deadline; allow a longer deadline, or "
