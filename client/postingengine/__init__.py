@@ -37,6 +37,7 @@ from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.chain_amounts import amounts_moved
 from postingengine.conditions import Condition, with_conditions
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
+from postingengine.debts import check_debts
 from postingengine.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
 from postingengine.faults import (
@@ -166,6 +167,7 @@ __all__ = [
     "Unavailable",
     "amounts_moved",
     "as_id",
+    "check_debts",
     "commit_legs",
     "has_hold_changed",
     "id_for",

@@ -24,13 +24,13 @@ from postingengine import (
     Ledger,
     StoredTransfer,
     Transfer,
+    check_debts,
     commit_legs,
     legs_from_sources,
     legs_to_destinations,
     read_hold,
     release_legs,
 )
-from postingengine.debts import check_debts
 
 
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:

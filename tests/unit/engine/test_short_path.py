@@ -9,7 +9,8 @@ from engine.exit_codes import EngineStopped
 
 
 def choices(setting: str) -> list[bool]:
-    with short_path.using(short_path.ALWAYS), mock.patch.object(short_path, "ignores_disk_speed", False):
+    defaults = {"is_taken": short_path.ALWAYS, "forces_load": short_path.NEVER, "ignores_disk_speed": False}
+    with mock.patch.multiple(short_path, **defaults):
         short_path.configure({short_path.SHORT_PATH_VARIABLE: setting})
         return [short_path.is_taken() for _ in range(500)]
 

@@ -35,6 +35,8 @@ DEADLINE_S = 15.0
 class Group:
     """Stands in for a group's client: its replicas are alive or silent, and its leader takes its time."""
 
+    round_time = SimpleNamespace(usual_s=0.0)
+
     def __init__(self, group: int, roles: str = "l", answer_s: float = 0.01) -> None:
         """roles: one letter for each replica: leader, follower, or silent."""
         self.group, self.roles, self.answer_s = group, roles, answer_s
