@@ -27,6 +27,7 @@ from operations.common.event_stream import (
     select_scope,
 )
 from postingengine import Client, Event, EventBatch, EventKind, Fault, Ledger, Outcome
+from postingengine.backoff import Backoff
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.subscriptions import DIFFERS, TAKEN
@@ -155,7 +156,7 @@ class Relay:
         """
         self._fetch_cluster_id, self._rebinds = fetch_cluster_id, options.pop("rebind", False)
         self._client, self._sink, self._begin, self._report, self._event_options = client, sink, begin, report, options
-        self._failures = 0
+        self._backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         self._reported_reason = ""
         self._timeout_s, self._last_progress_s = math.inf, monotonic()
         """How long a run with `once` waits for an unavailable engine or destination, and the monotonic time of the last
@@ -244,7 +245,8 @@ class Relay:
             self._sink.write(batch)
         except SinkUnavailable:
             if self._sink.delivered_count > delivered_before:
-                self._failures, self._last_progress_s = 0, monotonic()
+                self._backoff.reset()
+                self._last_progress_s = monotonic()
             raise
         finally:
             self._sink.may_be_ahead_of_cursor |= bool(batch)
@@ -280,7 +282,8 @@ class Relay:
         return deadline_s
 
     def _record_progress(self) -> None:
-        self._failures, self._last_progress_s = 0, monotonic()
+        self._backoff.reset()
+        self._last_progress_s = monotonic()
         if self._reported_reason:
             self._reported_reason = ""
             self._report("resumed")
@@ -292,9 +295,8 @@ class Relay:
         if reason != self._reported_reason:
             self._reported_reason = reason
             self._report(f"{reason}; retrying")
-        pause_s = max(min(BACKOFF_S_MIN * 2**self._failures, BACKOFF_S_MAX), delay_s_min)
+        pause_s = max(self._backoff.next_pause_s(), delay_s_min)
         sleep(max(0.0, min(pause_s, deadline_s - monotonic())))
-        self._failures = min(self._failures + 1, 30)
 
 
 def print_relay_status(line: str) -> None:

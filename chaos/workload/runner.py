@@ -19,6 +19,7 @@ from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accou
 from chaos.workload.recorder import NS_PER_S, CallRecorder
 from postingengine import Account as NewAccount
 from postingengine import AccountFlag, AsyncClient, Limits
+from postingengine.backoff import Backoff
 
 SCENARIOS_MAX: Final = 300
 """Maximum number of concurrent scenarios. No new ones start while the cluster is not responding."""
@@ -217,10 +218,11 @@ async def _generate_load(recorder: CallRecorder, callers: Scenarios, plan: RunPl
 
 
 async def _retry_forever(callers: Scenarios) -> None:
-    pause_s = PAUSE_S
+    backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
     while True:
-        pause_s = PAUSE_S if await callers.retry_unanswered(DEFAULT_TIMEOUT_S) else min(pause_s * 2, PAUSE_S_MAX)
-        await asyncio.sleep(pause_s)
+        if await callers.retry_unanswered(DEFAULT_TIMEOUT_S):
+            backoff.reset()
+        await asyncio.sleep(backoff.next_pause_s())
 
 
 async def _settle_and_read(
@@ -302,10 +304,9 @@ async def _read_statements(recorder: CallRecorder, names: Sequence[str]) -> None
 
 async def _retry_until_answered(request: Callable[[], Awaitable[object]]) -> None:
     """Call `request` with exponential back-off until it returns something other than None."""
-    pause_s = PAUSE_S
+    backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
     while await request() is None:
-        await asyncio.sleep(pause_s)
-        pause_s = min(pause_s * 2, PAUSE_S_MAX)
+        await asyncio.sleep(backoff.next_pause_s())
 
 
 async def _report_progress(

@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
+from postingengine.backoff import Backoff
 from postingengine.debts import check_debts
 from postingengine.destinations import Destination, legs_to_destinations, parse_destinations
 from postingengine.faults import Fault, InvalidItem, wrong_type
@@ -496,7 +497,7 @@ class Posting(ABC):
 
         An overloaded group rejects the lookup of an amount at once, and may reject the next lookup too.
         """
-        pause_s = BACKOFF_FIRST_S
+        backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_S_MAX)
         while True:
             try:
                 replays = await self._post_records(records, deadline_s)
@@ -506,9 +507,9 @@ class Posting(ABC):
             else:
                 for result, replay in zip(results, replays, strict=True):
                     result.moved = replay.moved if result.moved == UNREPORTED else result.moved
-            if all(result.moved != UNREPORTED for result in results) or not await self._pause(pause_s, deadline_s):
+            is_complete = all(result.moved != UNREPORTED for result in results)
+            if is_complete or not await self._pause(backoff.next_pause_s(), deadline_s):
                 return
-            pause_s = min(2 * pause_s, BACKOFF_S_MAX)
 
     async def _resolve_transfers(
         self, transfers: Iterable[Transfer], deadline_s: float

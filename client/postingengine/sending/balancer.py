@@ -23,6 +23,7 @@ from math import inf
 from typing import Final
 
 from postingengine import real_time
+from postingengine.backoff import Backoff
 from postingengine.certificates import Shown
 from postingengine.faults import ErrorStatus
 from postingengine.sending.endpoints import Endpoint
@@ -137,7 +138,7 @@ class Endpoints:
         self._near: list[Endpoint] = []
         """The healthy connections to the nearest routers."""
         self._distances = RouterDistances()
-        self._avoided: dict[Endpoint, tuple[float, float]] = {}
+        self._avoided: dict[Endpoint, tuple[float, Backoff]] = {}
         """For each connection that has failed: until when it is avoided, and for how many seconds."""
         self._moves = MoveSchedule() if len(addresses) > 1 else None
         self._is_move_due = self._has_concurrent_calls = self._is_in_use = self._is_paused = False
@@ -182,10 +183,12 @@ class Endpoints:
         if endpoint in self._healthy:
             self._set_healthy(endpoint, is_healthy=False)
             now_s = self._loop.time()
-            until_s, pause_s = self._avoided.get(endpoint, (0.0, 0.0))
-            pause_s = min(2 * pause_s, AVOID_S_MAX) if pause_s and now_s - until_s < STEADY_S else AVOID_FIRST_S
-            self._avoided[endpoint] = now_s + pause_s, pause_s
-            self._next_discovery_s = min(self._next_discovery_s, now_s + pause_s)
+            until_s, backoff = self._avoided.get(endpoint) or (now_s, Backoff(AVOID_FIRST_S, AVOID_S_MAX))
+            if now_s - until_s >= STEADY_S:
+                backoff.reset()
+            until_s = now_s + backoff.next_pause_s()
+            self._avoided[endpoint] = until_s, backoff
+            self._next_discovery_s = min(self._next_discovery_s, until_s)
         if endpoint is self.current and self._healthy and not endpoint.reaches_leader:
             self._move()
 
@@ -278,7 +281,7 @@ class Endpoints:
         unchecked = sorted(endpoints, key=lambda known: (known is not self.current, known not in self._healthy))
         while unchecked:
             endpoint = unchecked.pop(0)
-            if self._loop.time() < self._avoided.get(endpoint, (0.0, 0.0))[0]:
+            if endpoint in self._avoided and self._loop.time() < self._avoided[endpoint][0]:
                 continue
             redials = REDIALS_PER_PROCESS_MAX * processes if len(reached_ids) < processes else 0
             process = await self._connect_to_new_process(endpoint, cluster_id, reached_ids, redials)

@@ -6,10 +6,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeAlias, cast
 
-from postingengine.sending.http2 import CallEnded, StreamCall
+from postingengine.sending.http2 import StreamCall
 from postingengine.sending.leader_links import LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
     BinaryConnection,
+    CallEnded,
     Dial,
     connect_and_greet,
     connect_in_thread,

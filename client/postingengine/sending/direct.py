@@ -38,10 +38,11 @@ from postingengine.sending.batch import Waiter
 from postingengine.sending.blocking_leaders import create_leader_links
 from postingengine.sending.connection_policy import IDLE_S_MAX, UNRESPONSIVE_S_MAX, find_socket_address
 from postingengine.sending.endpoints import CONNECT_MS_MAX, STREAM_PAUSE_S_MAX
-from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
+from postingengine.sending.http2 import MESSAGE_BYTES_MAX, StreamCall
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_PER_READ_MAX
 from postingengine.sending.link import (
     BinaryConnection,
+    CallEnded,
     Dial,
     RouterProcess,
     TransportUpgrader,

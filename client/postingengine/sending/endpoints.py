@@ -14,6 +14,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from postingengine import read_frames, real_time
+from postingengine.backoff import Backoff
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.connection_policy import (
@@ -147,11 +148,7 @@ Without these checks, an idle channel would keep reconnecting with a CA that the
 """
 STREAM_PAUSE_FIRST_S: Final = 0.1
 STREAM_PAUSE_S_MAX: Final = 30.0
-STREAM_DOUBLINGS_MAX: Final = 9
-"""Maximum number of times that the pause before reopening a stream is doubled.
-
-The pause doubles each time a stream ends without a response.
-"""
+"""Longest pause before reopening a stream. The pause doubles each time a stream ends without a response."""
 READS_BEFORE_STREAM: Final = 8
 """Number of reads after which a stream is opened for them. A short-lived program would not gain from a stream."""
 _UNCONNECTED_STATES: Final = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
@@ -181,20 +178,21 @@ OPTIONS: Final = (
 )
 
 
-class _StreamBackoff:
+class _ReopenSchedule:
     """Decides when a stream that has ended may be opened again."""
 
     def __init__(self) -> None:
         self._ended: PostingStream | None = None
-        self._failures, self._reopen_s = 0, 0.0
+        self._backoff, self._reopen_s = Backoff(STREAM_PAUSE_FIRST_S, STREAM_PAUSE_S_MAX), 0.0
 
     def may_replace(self, stream: PostingStream | None, now_s: float) -> bool:
         if stream is not None and stream is not self._ended:
             if stream.ended_s is None:
                 return False
-            self._ended, self._failures = stream, 0 if stream.has_responded else self._failures + 1
-            pause_s = min(STREAM_PAUSE_FIRST_S * 2.0 ** min(self._failures, STREAM_DOUBLINGS_MAX), STREAM_PAUSE_S_MAX)
-            self._reopen_s = stream.ended_s + pause_s * random.uniform(0.5, 1.0)
+            if stream.has_responded:
+                self._backoff.reset()
+            pause_s = self._backoff.next_pause_s() * random.uniform(0.5, 1.0)
+            self._ended, self._reopen_s = stream, stream.ended_s + pause_s
         return now_s >= self._reopen_s
 
 
@@ -228,7 +226,7 @@ class Endpoint:
         """The connections to the groups' leaders, which posts and reads share. They end with the channel."""
         self.read_stream: PostingStream | None = None
         """The StreamReads call. It supplies the routes for reads, and carries them if the binary transport cannot."""
-        self._separate_reads, self._post_backoff, self._read_backoff = 0, _StreamBackoff(), _StreamBackoff()
+        self._separate_reads, self._post_schedule, self._read_schedule = 0, _ReopenSchedule(), _ReopenSchedule()
         self._monitor: LivenessMonitor | None = None
         self._certificate_timer: asyncio.TimerHandle | None = None
 
@@ -299,7 +297,11 @@ class Endpoint:
         """Count a read that was a separate call, and open the read stream in the background if that is due."""
         self._separate_reads += 1
         is_due = self._separate_reads >= READS_BEFORE_STREAM
-        if is_due and self._channel is not None and self._read_backoff.may_replace(self.read_stream, self._loop.time()):
+        if (
+            is_due
+            and self._channel is not None
+            and self._read_schedule.may_replace(self.read_stream, self._loop.time())
+        ):
             self.read_stream = PostingStream(
                 self._channel.stream_stream(read_frames.STREAM_READS)(), self._host(), is_read_only=True
             )
@@ -428,7 +430,7 @@ class Endpoint:
 
     def _open_stream(self) -> None:
         """Open the posting stream in the background, backing off if the previous stream has ended."""
-        if self._channel is not None and self._post_backoff.may_replace(self._stream, self._loop.time()):
+        if self._channel is not None and self._post_schedule.may_replace(self._stream, self._loop.time()):
             self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host(), self.leaders)
 
     def _host(self) -> TransportHost | None:

@@ -15,12 +15,11 @@ from typing import Final
 
 import hpack
 
-from postingengine import real_time
+from postingengine.sending.link import RESPONSE_BYTES_MAX, CallEnded, left_s
 from postingengine.wire import varint
 
 MESSAGE_BYTES_MAX: Final = 15 << 10
 """Largest gRPC message that this client sends. It keeps every DATA frame below the 16 KiB that all receivers accept."""
-RESPONSE_BYTES_MAX: Final = 1 << 20
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _FRAME_HEADER: Final = struct.Struct(">BHBBI")
@@ -63,10 +62,6 @@ _SCHEME_HTTP: Final = b"\x86"
 _SCHEME_HTTPS: Final = b"\x87"
 _LITERAL: Final = b"\x00"
 _LENGTH_IN_BYTE_MAX: Final = 126
-
-
-class CallEnded(Exception):
-    """Raised when the call or its connection has ended. The message gives the reason."""
 
 
 class StreamCall:
@@ -290,11 +285,3 @@ def _encode_string(text: str) -> bytes:
     if len(octets) <= _LENGTH_IN_BYTE_MAX:
         return bytes((len(octets),)) + octets
     return b"\x7f" + varint(len(octets) - _LENGTH_IN_BYTE_MAX - 1) + octets
-
-
-def left_s(until_s: float) -> float:
-    """Return the seconds left until the monotonic time `until_s`. Raise TimeoutError if it has passed."""
-    seconds = until_s - real_time.monotonic()
-    if seconds <= 0:
-        raise TimeoutError
-    return seconds

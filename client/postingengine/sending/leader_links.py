@@ -4,12 +4,13 @@ Both clients use `LeaderLinks` for any number of groups. Only the I/O of a searc
 a thread, and `stream` runs it in a task. Requests go through a router until the search has succeeded.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from postingengine.backoff import Backoff
 from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.sending.routes import Routes, list_read_accounts
 
@@ -31,29 +32,6 @@ LEADERS_PER_READ_MAX: Final = 2
 """A lookup follows one redirect before it goes through a router."""
 
 
-class LeaderBackoff:
-    """Exponential backoff for attempts to connect directly to a leader. All times use one monotonic clock."""
-
-    def __init__(self) -> None:
-        """Allow the first attempt immediately."""
-        self._until_s, self._found_s, self._next_s = 0.0, 0.0, LEADERS_PAUSE_FIRST_S
-
-    def is_over(self, now_s: float) -> bool:
-        """Return whether the next attempt is due."""
-        return now_s >= self._until_s
-
-    def record_success(self, now_s: float) -> None:
-        """Record that a leader accepted the connection."""
-        self._found_s = now_s
-
-    def record_failure(self, now_s: float) -> None:
-        """Start a pause, because no leader was found or the connection was lost."""
-        if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
-            self._next_s = LEADERS_PAUSE_FIRST_S
-        self._until_s, self._found_s = now_s + self._next_s, 0.0
-        self._next_s = min(2 * self._next_s, LEADERS_PAUSE_S_MAX)
-
-
 Link = TypeVar("Link")
 Link_co = TypeVar("Link_co", covariant=True)
 
@@ -68,14 +46,24 @@ class Search(Protocol[Link_co]):
         """Return the result of a search that has ended."""
 
 
-@dataclass(slots=True)
-class _GroupState:
-    """The progress of the search for one group's leader."""
+class SearchSchedule:
+    """Decides when the next search for one group's leader is due. All times use one monotonic clock."""
 
-    routed_requests: int = 0
-    """The requests that went through a router since the last search."""
-    has_failed: bool = False
-    backoff: LeaderBackoff = field(default_factory=LeaderBackoff)
+    def __init__(self) -> None:
+        self.routed_requests, self.has_failed = 0, False
+        """The requests that went through a router since the last search, and whether the last connection failed."""
+        self.resume_s = self._found_s = 0.0
+        self._backoff = Backoff(LEADERS_PAUSE_FIRST_S, LEADERS_PAUSE_S_MAX)
+
+    def record_success(self, now_s: float) -> None:
+        """Record that a leader accepted the connection."""
+        self._found_s, self.has_failed = now_s, False
+
+    def record_failure(self, now_s: float) -> None:
+        """Start a pause that ends at `resume_s`, because no leader was found or the connection was lost."""
+        if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
+            self._backoff.reset()
+        self.resume_s, self._found_s, self.has_failed = now_s + self._backoff.next_pause_s(), 0.0, True
 
 
 class LeaderLinks(Generic[Link]):
@@ -94,7 +82,7 @@ class LeaderLinks(Generic[Link]):
         self._start_search, self._abandon_search, self._close_link = start_search, abandon_search, close_link
         self.routes: Routes | None = None
         self.links: dict[int, Link] = {}
-        self._states: dict[int, _GroupState] = {}
+        self._schedules = defaultdict[int, SearchSchedule](SearchSchedule)
         self._search: tuple[int, Search[Link]] | None = None
         self._declined_until_s: dict[bytes, float] = {}
 
@@ -125,14 +113,14 @@ class LeaderLinks(Generic[Link]):
         link = self.links.get(group)
         if link is not None or self.routes is None:
             return link
-        state = self._states.get(group) or self._states.setdefault(group, _GroupState())
-        state.routed_requests += 1
+        schedule = self._schedules[group]
+        schedule.routed_requests += 1
         if self._search is not None:
             if self._search[1].done():
                 self._finish_search(*self._search, now_s)
-        elif state.routed_requests >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
-            state.routed_requests = 0
-            self._search = group, self._start_search(self.routes, group, state.has_failed)
+        elif schedule.routed_requests >= POSTS_BEFORE_UPGRADE and now_s >= schedule.resume_s:
+            schedule.routed_requests = 0
+            self._search = group, self._start_search(self.routes, group, schedule.has_failed)
         return None  # A finished search may have changed the routes by which the caller chose the group.
 
     def drop(self, group: int, now_s: float, *, has_failed: bool) -> None:
@@ -140,8 +128,7 @@ class LeaderLinks(Generic[Link]):
         if (link := self.links.pop(group, None)) is not None:
             self._close_link(link)
         if has_failed:
-            self._states[group].has_failed = True
-            self._states[group].backoff.record_failure(now_s)
+            self._schedules[group].record_failure(now_s)
 
     def close(self) -> None:
         """Close all connections and forget the routes."""
@@ -160,5 +147,5 @@ class LeaderLinks(Generic[Link]):
         if link is None:
             self.drop(group, now_s, has_failed=True)
         else:
-            self.links[group], self._states[group].has_failed = link, False
-            self._states[group].backoff.record_success(now_s)
+            self.links[group] = link
+            self._schedules[group].record_success(now_s)

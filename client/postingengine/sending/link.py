@@ -18,7 +18,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from postingengine import read_frames, real_time
 from postingengine.sending.connection_policy import UpgradeSchedule
-from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
 from postingengine.sending.read_batcher import ReadResult, decode_failure
 from postingengine.wire import ACCEPTS_KEY
 from postingengine.wire.reads import SHARED_TAG, wrap_request
@@ -36,6 +35,7 @@ Client and server send that id in their greetings.
 LEADERS_KEY: Final = "postingengine-leaders"
 """Metadata key for the comma-separated host:port addresses at which the replicas of the only group accept posts."""
 CONNECT_S_MAX: Final = 2.0
+RESPONSE_BYTES_MAX: Final = 1 << 20
 _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
@@ -43,6 +43,10 @@ _LENGTH: Final = struct.Struct("<I")
 _RECEIVE_BYTES: Final = 1 << 14
 _TIMEOUT_FRACTION: Final = 0.9
 _TIMEOUT_FRACTION_MIN: Final = 0.8
+
+
+class CallEnded(Exception):
+    """Raised when the call or its connection has ended. The message gives the reason."""
 
 
 class TransportOffer(NamedTuple):
@@ -198,7 +202,7 @@ class BinaryConnection:
         self._data += received
 
 
-ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection, StreamCall)
+ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection)
 Value = TypeVar("Value")
 Dial = Callable[[str, int, float], socket.socket]
 """A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
@@ -267,6 +271,14 @@ def encode_greeting(cluster_id: bytes, number: int = _ROUTER, *, is_read_only: b
 def expect_greeting(greeting: bytes) -> bytes:
     """Return the server's counterpart of a client's greeting. It is the same for posts and for reads."""
     return _MAGIC + greeting[len(_MAGIC) :]
+
+
+def left_s(until_s: float) -> float:
+    """Return the seconds left until the monotonic time `until_s`. Raise TimeoutError if it has passed."""
+    seconds = until_s - real_time.monotonic()
+    if seconds <= 0:
+        raise TimeoutError
+    return seconds
 
 
 def connect_in_thread(connect: Callable[[], Value]) -> "Future[Value]":

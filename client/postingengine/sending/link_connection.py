@@ -10,8 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, cast
 
-from postingengine.sending.http2 import RESPONSE_BYTES_MAX
-from postingengine.sending.link import TransportOffer, expect_greeting
+from postingengine.sending.link import RESPONSE_BYTES_MAX, TransportOffer, expect_greeting
 from postingengine.sending.routes import Routes
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY
 from postingengine.wire.reads import SHARED_TAG

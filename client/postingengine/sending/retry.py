@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 import grpc
 
+from postingengine.backoff import Backoff
 from postingengine.faults import ErrorStatus, fault_of
 from postingengine.sending.balancer import Endpoints, is_still_posting
 from postingengine.sending.endpoints import Endpoint
@@ -17,7 +18,6 @@ A = TypeVar("A")
 
 BACKOFF_FIRST_S: Final = 0.02
 BACKOFF_S_MAX: Final = 0.5
-BACKOFF_DOUBLINGS_MAX: Final = 5
 PUSHBACK_S_MAX: Final = 5.0
 ATTEMPT_S_MAX: Final = 3.0
 """Initial timeout for one attempt. After it, the client tries the next server with a longer timeout."""
@@ -42,8 +42,7 @@ def pause_s(status: ErrorStatus, failures: int, servers: int) -> float:
     rounds, remainder = divmod(failures, servers)
     if remainder:
         return 0.0
-    doublings = min(rounds - 1, BACKOFF_DOUBLINGS_MAX)
-    return min(BACKOFF_FIRST_S * 2.0**doublings, BACKOFF_S_MAX) * random.uniform(0.5, 1.0)
+    return Backoff(BACKOFF_FIRST_S, BACKOFF_S_MAX, failures=rounds - 1).next_pause_s() * random.uniform(0.5, 1.0)
 
 
 def may_retry(status: ErrorStatus, wait_s: float, left_s: float) -> bool:

@@ -19,7 +19,7 @@ from engine.rpc.tcp_transport.caller_connections import (
 from postingengine import AsyncClient, Client, Fault, Transfer, new_id
 from postingengine.sending import direct
 from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
-from postingengine.sending.leader_links import LEADERS_STEADY_S, LeaderBackoff
+from postingengine.sending.leader_links import LEADERS_STEADY_S, SearchSchedule
 from postingengine.sending.link import BinaryConnection
 from postingengine.sending.routes import ONLY_GROUP, Routes
 from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
@@ -102,12 +102,12 @@ def test_posts_use_the_router_until_a_new_leader_is_found(there: There, monkeypa
     with Client(there.served.address) as client:
         post_until(client, "router")
         leaders = client._direct._leaders
-        until(lambda: post(client) or leaders._states[ONLY_GROUP].has_failed)
+        until(lambda: post(client) or leaders._schedules[ONLY_GROUP].has_failed)
         for _ in range(2 * POSTS_BEFORE_UPGRADE):
             post(client)
         assert way_of(client) == "router" and leaders._search is None  # The search is not repeated at once.
         there.leads = True
-        leaders._states[ONLY_GROUP].backoff = LeaderBackoff()
+        leaders._schedules[ONLY_GROUP].resume_s = 0.0
         post_until(client, "leader")
         assert set(there.fake.attempts) == {1}
 
@@ -216,13 +216,13 @@ async def test_async_client_abandons_an_unresponsive_leader(there: There, monkey
 
 
 def test_leader_discovery_backs_off_exponentially_until_a_leader_is_stable() -> None:
-    pause, now_s, waited_s = LeaderBackoff(), 1000.0, []
+    pause, now_s, waited_s = SearchSchedule(), 1000.0, []
     for lasted_s in (0.0, 1.0, 1.0, LEADERS_STEADY_S, 1.0):
         pause.record_success(now_s)
         now_s += lasted_s
         pause.record_failure(now_s)
         began_s = now_s
-        while not pause.is_over(now_s):
+        while now_s < pause.resume_s:
             now_s += 0.5
         waited_s.append(now_s - began_s)
     assert waited_s == [1, 2, 4, 1, 2]

@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import hpack
 import pytest
 
-from postingengine.sending.http2 import CallEnded, StreamCall
+from postingengine.sending.http2 import StreamCall
+from postingengine.sending.link import CallEnded
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 END_STREAM, ACK, END_HEADERS, PADDED = 1, 1, 4, 8
