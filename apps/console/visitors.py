@@ -24,7 +24,7 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.tls.certificates import Security
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import Server
-from postingengine.shared import run_without_loop
+from postingengine.sync import run_without_loop
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2 import ReadSettingsRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse

@@ -64,7 +64,7 @@ from postingengine.amounts import unsigned
 from postingengine.debts import build_debt_fault, is_filled_beyond_zero
 from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
-from postingengine.shared import run_without_loop
+from postingengine.sync import run_without_loop
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetChainRequest
 
 _PERCENT: Final = "%"

@@ -1,14 +1,13 @@
 """Types for creating, updating and reading accounts, balances and ledgers."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import IntEnum, IntFlag
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
-from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
-from postingengine.faults import InvalidItem, invalid
+from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, whole_units
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
 from postingengine.metadata import NO_METADATA, Metadata
 from postingengine.shared import Extended
@@ -438,40 +437,3 @@ class Ledger(NamedTuple):
     """ISO 4217 code, ticker, or any name."""
     scale: int
     """Number of decimal places, such as 2 for EUR."""
-
-
-Ledgers: TypeAlias = Mapping[LedgerName, Ledger]
-"""Ledgers indexed by number, by the number as a string, and by code."""
-CODES_AGE_S_MAX: Final = 10.0
-"""How long a client uses cached ledger codes. A ledger can be renamed, and another ledger can then take its code."""
-CODES_REFRESH_S_MAX: Final = 2.0
-"""Timeout for reading expired ledger codes. After a failure the cached codes stay in use for another period, because a
-direct post can succeed while no router responds.
-"""
-
-
-def by_name(ledgers: Iterable[Ledger]) -> Ledgers:
-    """Index ledgers by every form that can name them: number, number as a string, and code."""
-    all_ledgers = tuple(ledgers)
-    numbers: dict[LedgerName, Ledger] = {
-        name: ledger for ledger in all_ledgers for name in (ledger.ledger, str(ledger.ledger))
-    }
-    return numbers | {ledger.code: ledger for ledger in all_ledgers}
-
-
-def measured(amount: Amount, ledger: LedgerName, known: Ledgers) -> tuple[int, int] | None:
-    """Return an amount in minor units together with its ledger number, or None if that requires a ledger that is not
-    among the `known` ledgers.
-
-    Raises `InvalidItem` for an invalid amount.
-    """
-    if isinstance(amount, int) and not isinstance(ledger, str):
-        return minor_units(amount, 0), ledger
-    known_ledger = known.get(ledger)
-    return None if known_ledger is None else (minor_units(amount, known_ledger.scale), known_ledger.ledger)
-
-
-def no_ledger(ledger: LedgerName, known: Ledgers) -> InvalidItem:
-    """Build the fault for a ledger that the cluster does not have."""
-    codes = ", ".join(dict.fromkeys(known_ledger.code for known_ledger in known.values()))
-    return invalid(f"the cluster has no ledger {ledger}; it has {codes}", "ledger", "LEDGER_UNKNOWN")

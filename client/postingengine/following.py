@@ -38,7 +38,7 @@ from postingengine.statements import Basis
 from postingengine.subscriptions import STALL_WARNING, TAKEN, Subscription
 from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from postingengine.wire.events import read_answer
+from postingengine.wire import read_answer
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -1,21 +1,56 @@
 """Caches a cluster's ledgers for the clients, the gateway and the commands, and keeps their codes current."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, TypeAlias, TypeVar
 
-from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
-from postingengine.amounts import Amount, LedgerName
-from postingengine.faults import Fault
+from postingengine.accounts import Ledger
+from postingengine.amounts import Amount, LedgerName, minor_units
+from postingengine.faults import Fault, InvalidItem, invalid
 from postingengine.real_time import monotonic
 
+Ledgers: TypeAlias = Mapping[LedgerName, Ledger]
+"""Ledgers indexed by number, by the number as a string, and by code."""
+CODES_AGE_S_MAX: Final = 10.0
+"""How long a client uses cached ledger codes. A ledger can be renamed, and another ledger can then take its code."""
+CODES_REFRESH_S_MAX: Final = 2.0
+"""Timeout for reading expired ledger codes. After a failure the cached codes stay in use for another period, because a
+direct post can succeed while no router responds.
+"""
 _REFRESH_OUTDATED_S: Final = CODES_AGE_S_MAX
 """An unfinished refresh of this age is replaced, because the event loop has been paused since it was sent."""
 
 
 Index = TypeVar("Index")
+
+
+def by_name(ledgers: Iterable[Ledger]) -> Ledgers:
+    """Index ledgers by every form that can name them: number, number as a string, and code."""
+    all_ledgers = tuple(ledgers)
+    numbers: dict[LedgerName, Ledger] = {
+        name: ledger for ledger in all_ledgers for name in (ledger.ledger, str(ledger.ledger))
+    }
+    return numbers | {ledger.code: ledger for ledger in all_ledgers}
+
+
+def measured(amount: Amount, ledger: LedgerName, known: Ledgers) -> tuple[int, int] | None:
+    """Return an amount in minor units together with its ledger number, or None if that requires a ledger that is not
+    among the `known` ledgers.
+
+    Raises `InvalidItem` for an invalid amount.
+    """
+    if isinstance(amount, int) and not isinstance(ledger, str):
+        return minor_units(amount, 0), ledger
+    known_ledger = known.get(ledger)
+    return None if known_ledger is None else (minor_units(amount, known_ledger.scale), known_ledger.ledger)
+
+
+def no_ledger(ledger: LedgerName, known: Ledgers) -> InvalidItem:
+    """Build the fault for a ledger that the cluster does not have."""
+    codes = ", ".join(dict.fromkeys(known_ledger.code for known_ledger in known.values()))
+    return invalid(f"the cluster has no ledger {ledger}; it has {codes}", "ledger", "LEDGER_UNKNOWN")
 
 
 class LedgerCache(Generic[Index]):

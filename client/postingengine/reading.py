@@ -14,10 +14,10 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from postingengine import wire
-from postingengine.accounts import AccountState, Ledger, Ledgers, by_name, no_ledger
+from postingengine.accounts import AccountState, Ledger
 from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_type
 from postingengine.ids import Id, as_id
-from postingengine.ledger_codes import LedgerCodes
+from postingengine.ledger_codes import LedgerCodes, Ledgers, by_name, no_ledger
 from postingengine.messages import account_state, at_least
 from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.balancer import Endpoints

@@ -1,13 +1,12 @@
-"""Helpers shared by the client's modules: the id type of responses, method wrappers, and support for types that gained
+"""Helpers shared by the client's modules: the id type of responses, a method wrapper, and support for types that gained
 fields.
 """
 
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 Arguments = ParamSpec("Arguments")
 Client = TypeVar("Client")
 Value = TypeVar("Value")
@@ -55,16 +54,6 @@ class IdBytes(bytes):
         return f"IdBytes({str(self)!r})"
 
 
-def documented_as(original: Callable[..., Any]) -> Callable[[Method], Method]:
-    """Return a decorator that copies the docstring of an `AsyncClient` method to its `Client` counterpart."""
-
-    def document(method: Method) -> Method:
-        method.__doc__ = original.__doc__
-        return method
-
-    return document
-
-
 def flatten_pages(
     pages: Callable[Concatenate[Client, Arguments], AsyncIterator[Iterable[Value]]], name: str, docstring: str
 ) -> Callable[Concatenate[Client, Arguments], AsyncGenerator[Value, None]]:
@@ -105,13 +94,3 @@ class Extended:
         """Show the tuple fields followed by the extra attributes."""
         attributes = "".join(f", {name}={value!r}" for name, value in self.__dict__.items())
         return f"{super().__repr__()[:-1]}{attributes})"
-
-
-def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
-    """Run a coroutine that blocks wherever it would await, so that blocking callers can share asynchronous code."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop_iteration:
-        result: Value = stop_iteration.value
-        return result
-    raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")

@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import Message
 
 from postingengine import real_time
-from postingengine.accounts import CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
+from postingengine.accounts import Ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.balances import add_balances
@@ -29,7 +29,7 @@ from postingengine.events import Event, EventBatch
 from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable, fault_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES, Id, IdBytes
-from postingengine.ledger_codes import LedgerCache
+from postingengine.ledger_codes import CODES_REFRESH_S_MAX, LedgerCache, Ledgers, by_name, measured, no_ledger
 from postingengine.posting import Posting
 from postingengine.queries import Queries
 from postingengine.reading import Reader, ResponseType, find_item_error
@@ -40,7 +40,6 @@ from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAt
 from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.retry import SHORT_ATTEMPT_S
 from postingengine.sending.routes import Routes
-from postingengine.shared import documented_as, run_without_loop
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
 
@@ -61,6 +60,16 @@ _CLOSED_DURING_CALL: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"
 )
 PLACEMENT_AGE_S_MAX: Final = 30.0
+
+
+def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
+    """Run a coroutine that blocks wherever it would await, so that blocking callers can share asynchronous code."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop_iteration:
+        result: Value = stop_iteration.value
+        return result
+    raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")
 
 
 def _run_in_caller_thread(
@@ -213,6 +222,8 @@ class Client:
             self._direct_targets, self._traces, spread_load=self._spread_load, recent_posts=self._client._recent_posts
         )
         self._inbox: deque[Submission] = deque()
+        self._queued_posts: set[Future[Result]] = set()
+        """The future of the last leg of each post that the background thread has not finished yet."""
         self._is_woken = False
         self._placement_due_s = 0.0
         self._waiting_for_room: set[asyncio.Task[None]] = set()
@@ -382,7 +393,6 @@ class Client:
     unlock_period = _run_on_loop(AsyncClient.unlock_period)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
-    @documented_as(AsyncClient.events)
     def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
         """Iterate over ledger events as they happen. See `AsyncClient.events`."""
         with closing(self.event_batches(begin, **wanted)) as batches:
@@ -394,7 +404,6 @@ class Client:
                     yield event
                     batch.worked_on(event)
 
-    @documented_as(AsyncClient.event_batches)
     def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch, None, None]:
         """Iterate over ledger events in packed batches. See `AsyncClient.event_batches`."""
         client, batches = self._client, self._client.event_batches(begin, **wanted)
@@ -412,6 +421,8 @@ class Client:
                     futures.wait((asyncio.run_coroutine_threadsafe(_close_iterator(batches), self._loop),), CALL_S)
                 else:
                     asyncio.run_coroutine_threadsafe(batches.aclose(), self._loop)
+
+    events.__doc__, event_batches.__doc__ = AsyncClient.events.__doc__, AsyncClient.event_batches.__doc__
 
     def _wait_for_batch(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
         if self._is_closed:
@@ -461,8 +472,7 @@ class Client:
         limit_s = max(until_s - real_time.monotonic(), 0.0)
         # Concurrent posts are batched on the loop, because one extra direct call would cost the servers as much as the
         # whole batch.
-        is_alone = not self._inbox and self._client.posts_nothing
-        if len(records) > RECORDS_MAX or not is_alone or not self._direct.try_acquire():
+        if len(records) > RECORDS_MAX or self._queued_posts or not self._direct.try_acquire():
             return self._wait(self._submit(records, limit_s, None), limit_s)
         try:
             attempt = self._direct.post(records, limit_s)
@@ -477,6 +487,8 @@ class Client:
         """Hand packed transfers to the background thread for posting."""
         context = None if self._traces is None else copy_context()
         submission = Submission(records, [Future() for _ in records], timeout_s, tried, context)
+        self._queued_posts.add(submission.futures[-1])
+        submission.futures[-1].add_done_callback(self._queued_posts.discard)
         self._inbox.append(submission)
         # Wake the loop once for all posts submitted before it drains the inbox, because a system call per post would
         # dominate the cost. The loop clears the flag before draining, so no post is left behind.

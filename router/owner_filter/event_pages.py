@@ -24,7 +24,7 @@ from engine.core.formats.records import (
 )
 from engine.rpc.wire.journal import encode_events
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from postingengine.wire.events import view_answer
+from postingengine.wire import view_answer
 
 RESPONSE_EVENTS_MAX: Final = 8190
 LOOKUP_TIMEOUT_S: Final = 5.0

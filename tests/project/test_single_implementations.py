@@ -18,7 +18,7 @@ PRODUCT: Final = (
     "bench/harness/",
     "bench/commands/",
 )
-WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire/")
+WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire.py")
 GATE: Final = "engine/upgrade_gate/"
 OTHER_VARINTS: Final = ("bench/harness/histograms.py", "client/postingengine/sending/http2.py")
 """HdrHistogram and HPACK have varints too."""

@@ -66,8 +66,7 @@ from postingengine.wire import (
     PROCESS_KEY,
     STREAM_TRANSFERS,
     SingleResult,
-    decode_result_after,
-    encode_response_head,
+    decode_single_result,
     numbered_request,
     packed_request,
     single_request,
@@ -597,10 +596,9 @@ class DirectSender:
             batch = announcement + packed_request(b"".join(records), 1, texts=texts_of(records))
             request = numbered_request(batch_number, batch, timeout_ms, traceparent)
         call.send(request, until_s)
-        head = encode_response_head(batch_number)
         while True:
             message = call.receive(until_s)
-            single_result = decode_result_after(message, head) if is_single else None
+            single_result = decode_single_result(message, batch_number) if is_single else None
             if single_result is not None:
                 return single_result
             response = StreamTransfersResponse.FromString(message)

@@ -226,7 +226,7 @@ class Endpoint:
         """The connections to the groups' leaders, which posts and reads share. They end with the channel."""
         self.read_stream: PostingStream | None = None
         """The StreamReads call. It supplies the routes for reads, and carries them if the binary transport cannot."""
-        self._separate_reads, self._post_schedule, self._read_schedule = 0, _ReopenSchedule(), _ReopenSchedule()
+        self._separate_reads, self._post_reopens, self._read_reopens = 0, _ReopenSchedule(), _ReopenSchedule()
         self._monitor: LivenessMonitor | None = None
         self._certificate_timer: asyncio.TimerHandle | None = None
 
@@ -297,11 +297,7 @@ class Endpoint:
         """Count a read that was a separate call, and open the read stream in the background if that is due."""
         self._separate_reads += 1
         is_due = self._separate_reads >= READS_BEFORE_STREAM
-        if (
-            is_due
-            and self._channel is not None
-            and self._read_schedule.may_replace(self.read_stream, self._loop.time())
-        ):
+        if is_due and self._channel is not None and self._read_reopens.may_replace(self.read_stream, self._loop.time()):
             self.read_stream = PostingStream(
                 self._channel.stream_stream(read_frames.STREAM_READS)(), self._host(), is_read_only=True
             )
@@ -430,7 +426,7 @@ class Endpoint:
 
     def _open_stream(self) -> None:
         """Open the posting stream in the background, backing off if the previous stream has ended."""
-        if self._channel is not None and self._post_schedule.may_replace(self._stream, self._loop.time()):
+        if self._channel is not None and self._post_reopens.may_replace(self._stream, self._loop.time()):
             self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host(), self.leaders)
 
     def _host(self) -> TransportHost | None:
@@ -448,30 +444,11 @@ class Endpoint:
 
     async def read_placement(self) -> Routes | None:
         """Return the router's routes, which are empty if it announces none. Return None if it does not respond."""
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._open().stream_stream(STREAM_TRANSFERS)(
-            timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000)
-        )
-        try:
-            headers = await read_headers(call)
-        except grpc.aio.AioRpcError:
-            return None
-        finally:
-            call.cancel()
+        headers = await _fetch_headers(self._open(), STREAM_TRANSFERS)
         return (Routes.from_headers(headers) or Routes("", {})) if headers else None
 
     async def _fetch_routes(self, path: str) -> Routes | None:
-        """Open another stream just to read the router's current routes from its headers."""
-        if self._channel is None:
-            return None
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(path)(
-            timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000)
-        )
-        try:
-            return Routes.from_headers(await read_headers(call))
-        except grpc.aio.AioRpcError:
-            return None
-        finally:
-            call.cancel()
+        return None if self._channel is None else Routes.from_headers(await _fetch_headers(self._channel, path))
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
         method = self._methods.get(path)
@@ -638,6 +615,19 @@ class Endpoint:
             closing_task.cancel()
         if self._retiring:
             await asyncio.wait(self._retiring)
+
+
+async def _fetch_headers(channel: grpc.aio.Channel, path: str) -> dict[str, str]:
+    """Open a stream just to read its response headers, which are empty if the server does not respond."""
+    call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(path)(
+        timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000)
+    )
+    try:
+        return await read_headers(call)
+    except grpc.aio.AioRpcError:
+        return {}
+    finally:
+        call.cancel()
 
 
 async def _retire(channel: grpc.aio.Channel, stream: PostingStream | None, grace_s: float) -> None:

@@ -19,8 +19,7 @@ from typing import Final, NamedTuple, TypeVar
 from postingengine import read_frames, real_time
 from postingengine.sending.connection_policy import UpgradeSchedule
 from postingengine.sending.read_batcher import ReadResult, decode_failure
-from postingengine.wire import ACCEPTS_KEY
-from postingengine.wire.reads import SHARED_TAG, wrap_request
+from postingengine.wire import ACCEPTS_KEY, SHARED_TAG, wrap_request
 
 _HAS_DESCRIPTORS: Final = sys.platform != "win32"
 if sys.platform != "win32":  # eventlet replaces the functions of `os` with functions that wait.

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple, cast
 
 from postingengine.sending.link import RESPONSE_BYTES_MAX, TransportOffer, expect_greeting
 from postingengine.sending.routes import Routes
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY
-from postingengine.wire.reads import SHARED_TAG
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY, SHARED_TAG
 
 RECEIVE_BUFFER_BYTES: Final = 64 << 10
 """Size of the receive buffer."""

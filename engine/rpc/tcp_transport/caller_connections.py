@@ -30,7 +30,7 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
 from engine.rpc.tls.certificates import Security
 from postingengine.read_frames import READS_MAGIC
-from postingengine.wire.reads import SHARED_HEAD_BYTES, SHARED_TAG
+from postingengine.wire import SHARED_HEAD_BYTES, SHARED_TAG
 
 LOG: Final = logging.getLogger(__name__)
 

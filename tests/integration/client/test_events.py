@@ -35,7 +35,7 @@ from postingengine.faults import ErrorStatus
 from postingengine.sending.stream import AttemptFailed
 from postingengine.testing import Engine
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from postingengine.wire.events import read_answer
+from postingengine.wire import read_answer
 from tests.simulation.virtual_loop import virtually
 
 WAIT_S_MAX = 30.0

@@ -39,8 +39,7 @@ from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountUpdate
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
-from postingengine.wire import leader_greeting_number
-from postingengine.wire.reads import SHARED_TAG, wrap_request
+from postingengine.wire import SHARED_TAG, leader_greeting_number, wrap_request
 from router.hot_restart import find_listening_sockets
 from tests.support.clusters.running_cluster import Running, running, two_groups, until
 from tests.support.clusters.running_node import CLUSTER_ID, channel_to, identity, transfer
