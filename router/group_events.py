@@ -9,6 +9,7 @@ from typing import Final
 import grpc
 import xxhash
 
+from engine.pacing.backoff import Backoff
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
@@ -153,10 +154,9 @@ class GroupEventStream:
 
         Raises `CallFailed` if the request is invalid.
         """
-        pause_s = PAUSE_S_MIN
+        backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while (response := await self._read()) is None:
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            await asyncio.sleep(backoff.take_s())
         return response
 
     def close(self) -> None:

@@ -5,12 +5,13 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 from engine.exit_codes import ExitCode
+from engine.pacing.backoff import RestartPolicy
 from engine.process.new_groups import RELOAD_SIGNAL
 
 _LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
@@ -21,14 +22,7 @@ more CPU. Versions from 1.86 on do not recognize the setting.
 """
 SERVER_ENVIRONMENT: Final = _LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}
 """Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
-BACK_OFF_S_MIN: Final = 0.1
-BACK_OFF_S_MAX: Final = 10.0
 POLL_INTERVAL_S: Final = 0.05
-STABLE_UPTIME_S: Final = 30.0
-"""A process that ran this long before it crashed is restarted without back-off, because callers may be waiting
-for it.
-"""
-
 LOG_TAIL_BYTES_MAX: Final = 4096
 
 FATAL_EXIT_CODES: Final = frozenset(
@@ -186,7 +180,7 @@ class SupervisedProcess:
         self._signal(RELOAD_SIGNAL)
 
     async def _keep_running(self, on_crash: CrashCallback, on_start: StartCallback) -> None:
-        pause_s = BACK_OFF_S_MIN
+        restart_policy = RestartPolicy()
         while not self._stopping.is_set():
             start_s = time.monotonic()
             self._status = await self._run_once(on_start)
@@ -199,10 +193,8 @@ class SupervisedProcess:
                 if not await self._wait_until_repaired(self.gave_up):
                     return
                 self.gave_up = None
-            was_steady = time.monotonic() - start_s > STABLE_UPTIME_S
-            pause_s = 0.0 if was_steady else min(max(2 * pause_s, BACK_OFF_S_MIN), BACK_OFF_S_MAX)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(restart_policy.choose_pause_s(time.monotonic() - start_s)):
                     await self._stopping.wait()
             self.restarts += 1
 
@@ -211,22 +203,26 @@ class SupervisedProcess:
         if self._wait_for_repair is None:
             return False
         repair_task = asyncio.ensure_future(self._wait_for_repair(self, code))
+        return await self._wait_unless_stopped(repair_task) and repair_task.result() and not self._stopping.is_set()
+
+    async def _wait_unless_stopped(self, work: "asyncio.Future[Any]") -> bool:
+        """Wait for `work` and return True, or cancel it and return False if the process is told to stop first."""
         stop_task = asyncio.create_task(self._stopping.wait())
         try:
-            await asyncio.wait({repair_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
-            return repair_task.done() and repair_task.result() and not stop_task.done()
+            await asyncio.wait({work, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            return work.done()
         finally:
-            repair_task.cancel()
             stop_task.cancel()
+            work.cancel()
 
     async def _run_once(self, on_start: StartCallback) -> int:
         """Run the process until it exits, and return its exit status or the negated number of the fatal signal."""
         command, predecessor_pid, self._predecessor_pid = self.command, self._predecessor_pid, None
         if predecessor_pid is not None:
             command = [command[0], "--after", str(predecessor_pid), *command[1:]]
-        launch_task, stop_wait = asyncio.ensure_future(self._launch(command, self.log)), self._stopping.wait()
+        launch_task = asyncio.ensure_future(self._launch(command, self.log))
         try:
-            if not await _wait_unless_stopped(launch_task, stop_wait):
+            if not await self._wait_unless_stopped(launch_task):
                 return int(ExitCode.OK)  # No process exists yet.
             self._process = launch_task.result()
         except OSError as error:
@@ -251,20 +247,6 @@ class SupervisedProcess:
         except OSError:
             return ""
         return lines[-1] if lines else ""
-
-
-async def _wait_unless_stopped(work: "asyncio.Future[ProcessHandle]", stopping: Coroutine[None, None, bool]) -> bool:
-    """Wait for a process launch (`work`) and return True, or cancel it and return False if `stopping` completes
-    first.
-    """
-    stop_task = asyncio.ensure_future(stopping)
-    tasks: set[asyncio.Future[Any]] = {work, stop_task}
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return work.done()
-    finally:
-        stop_task.cancel()
-        work.cancel()
 
 
 class _ProgramHandle:

@@ -1,1 +1,1 @@
-"""Decides when a server acts: its turns, the measured duration of a round, and deadlines."""
+"""Decides when a server acts: its turns, the measured duration of a round, deadlines and pauses."""

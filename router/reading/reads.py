@@ -15,6 +15,7 @@ from google.rpc.status_pb2 import Status
 
 from engine.config import LimitsConfig
 from engine.messages.message_codec import ID_BYTES
+from engine.pacing.backoff import Backoff
 from engine.reading.home_records import denies_split, is_complete_account
 from engine.reading.large_responses import append_with_yields
 from engine.rpc import faults
@@ -324,7 +325,7 @@ class ReadHandlers:
         """
         call_group = self.bind_caller(caller)
         _check_item_count(query.ids)
-        loop, pause_s = asyncio.get_running_loop(), UNDECIDED_PAUSE_S
+        loop, backoff = asyncio.get_running_loop(), Backoff(UNDECIDED_PAUSE_S)
         until_s = min(caller.deadline_s, loop.time() + UNDECIDED_S_MAX)
         if query.consistency.WhichOneof("level") == "stale":
             return await self.read_transfers(query, call_group, results=first_results)
@@ -337,14 +338,13 @@ class ReadHandlers:
             is_atomic = is_from_one_instant(response) or (
                 previous is not None and previous.transfers == response.transfers
             )
-            is_late, read_count = 2 * loop.time() - started_s + pause_s >= until_s, read_count + 1
+            is_late, read_count = 2 * loop.time() - started_s + backoff.next_s >= until_s, read_count + 1
             if (is_atomic and (is_late or not is_open)) or (is_late and _has_unavailable_item(response)):
                 return response
             if is_late and read_count >= LOOKUP_READS_MIN:
                 raise CallFailed(_TRANSFERS_KEEP_CHANGING)
             if not is_late and (is_open or previous is not None):
-                await asyncio.sleep(pause_s)
-                pause_s *= 2
+                await asyncio.sleep(backoff.take_s())
             previous = response
 
     async def read_transfers(

@@ -27,6 +27,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE
 from engine.host.parent_exit import signal_on_parent_exit
 from engine.host.process_title import add_role_to_title
+from engine.pacing.backoff import RestartPolicy
 from engine.process.logs import add_log_fields
 from engine.process.new_groups import RELOAD_SIGNAL, only_adds_groups
 from engine.process.process import freeze_live_objects, run_process
@@ -47,10 +48,6 @@ MISSED_HEARTBEATS_MAX: Final = 60
 
 The supervisor counts checks instead of time, so that it kills nothing after the whole machine was suspended.
 """
-RESTART_PAUSE_FIRST_S: Final = 0.1
-RESTART_PAUSE_S_MAX: Final = 10.0
-STABLE_UPTIME_S: Final = 30.0
-"""A child that ran this long is restarted at once. Otherwise the pause before a restart doubles."""
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _FORWARDED_SIGNALS: Final = (RELOAD_SIGNAL, SHARE_PORTS_SIGNAL)
 _SIGNALS: Final = (*_STOP_SIGNALS, *_FORWARDED_SIGNALS, signal.SIGCHLD)
@@ -64,7 +61,8 @@ class _Child:
     def __init__(self, number: int, name: str, main: ChildMain) -> None:
         self.number, self.name, self.main = number, name, main
         self.process: BaseProcess | None = None
-        self.started_s = self.restart_at_s = self.pause_s = 0.0
+        self.started_s = self.restart_at_s = 0.0
+        self.restart_policy = RestartPolicy()
         self.heartbeat = self.missed_heartbeats = 0
 
     def send_signal(self, number: signal.Signals) -> None:
@@ -196,11 +194,10 @@ class WorkerSupervisor:
 
     def _schedule_restart(self, child: _Child, reason: str) -> None:
         now_s = time.monotonic()
-        doubled_pause_s = min(max(2 * child.pause_s, RESTART_PAUSE_FIRST_S), RESTART_PAUSE_S_MAX)
-        child.pause_s = 0.0 if now_s - child.started_s > STABLE_UPTIME_S else doubled_pause_s
-        child.process, child.restart_at_s = None, now_s + child.pause_s
+        pause_s = child.restart_policy.choose_pause_s(now_s - child.started_s)
+        child.process, child.restart_at_s = None, now_s + pause_s
         self._shared.is_listening[child.number] = 0
-        LOG.warning("%s %s, and is restarted in %.1f s", child.name, reason, child.pause_s)
+        LOG.warning("%s %s, and is restarted in %.1f s", child.name, reason, pause_s)
 
     def _kill_stuck_children(self) -> None:
         if time.monotonic() < self._next_check_s:

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, Protocol
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.pacing.backoff import Backoff
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.follower_acks import StateHashes
 from engine.replication.raft.identity import Membership, SnapshotInstallation
@@ -155,7 +156,7 @@ class SnapshotSender:
         The snapshot will be at or after this index.
         """
         self._transfers: dict[str, SnapshotTransfer] = {}
-        self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
+        self._next_attempt_s, self._backoff = 0.0, Backoff(SNAPSHOT_RETRY_DELAY_S, SNAPSHOT_RETRY_DELAY_S_MAX)
         """The earliest time for the next snapshot, and the delay to apply after the next abandoned attempt."""
         self._next_disk_check_s = self._made_at_s = 0.0
 
@@ -188,10 +189,7 @@ class SnapshotSender:
             reason = "the log is growing faster than the snapshot is transferred" if log_is_too_large else ""
         if reason:
             log.warning("abandoned the snapshot for replica %s: %s", " and ".join(self._transfers), reason)
-            self._next_attempt_s, self._pause_s = (
-                now_s + self._pause_s,
-                min(2 * self._pause_s, SNAPSHOT_RETRY_DELAY_S_MAX),
-            )
+            self._next_attempt_s = now_s + self._backoff.take_s()
             self.end_term()
 
     def pinned_index(self) -> int | None:
@@ -219,7 +217,7 @@ class SnapshotSender:
             return None
         transfer.responded_at_s = self._now()
         if ack.installed:
-            self._pause_s = SNAPSHOT_RETRY_DELAY_S
+            self._backoff.reset()
             self._drop(peer)
             return snapshot.log_index
         if ack.offset != transfer.acknowledged:
@@ -231,7 +229,8 @@ class SnapshotSender:
 
     def connection_changed(self, peer: str) -> None:
         """Rewind a peer's snapshot transfer to the last acknowledged offset, because a reconnection loses pieces."""
-        self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
+        self._next_attempt_s = 0.0
+        self._backoff.reset()
         if (transfer := self._transfers.get(peer)) is not None:
             transfer.sent = transfer.acknowledged
 
@@ -281,10 +280,7 @@ class SnapshotSender:
         if now - transfer.responded_at_s > FOLLOWER_SILENCE_S_MAX:
             return self._drop(peer)
         if not transfer.acknowledged and now - transfer.offered_at_s > FIRST_PIECE_TIMEOUT_S:
-            self._next_attempt_s, self._pause_s = (
-                now + self._pause_s,
-                min(2 * self._pause_s, SNAPSHOT_RETRY_DELAY_S_MAX),
-            )
+            self._next_attempt_s = now + self._backoff.take_s()
             return self._drop(peer)
         if now - transfer.progressed_at_s > self._settings.snapshot_retry_s:
             # If the follower has the whole file, resending the last byte makes it report whether it has installed the

@@ -19,6 +19,7 @@ import grpc
 
 from engine.config import ClusterConfig, GroupConfig, resolve_wildcard
 from engine.host.eager_tasks import enter_task
+from engine.pacing.backoff import Backoff
 from engine.pacing.round_time import STALL_ROUNDS, RoundTime, create_load_time
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc import faults
@@ -577,8 +578,8 @@ class GroupClient:
         metadata: Metadata,
         started: StartedCall | FailedCall | None,
     ) -> LeaderResponse:
-        pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
-        is_read = is_read_only(method)
+        may_be_logged, time_needed_s, started_s = False, 0.0, time.monotonic()
+        is_read, backoff = is_read_only(method), Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         started_s = started.sent_s if is_read and started is not None else started_s
         attempt_s = math.inf if is_read else self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf)
         deadline_fault: Fault | None = None
@@ -634,8 +635,7 @@ class GroupClient:
                 is_short = time.monotonic() + PAUSE_S_MAX < deadline_s <= started_s + SHORT_DEADLINE_S_MAX
                 if is_short and self.is_down_for(method, request):
                     raise CallFailed(self.outage.build_fault(is_write=not is_read, may_be_logged=may_be_logged))
-                await self._pause(method, request, pause_s, deadline_s)
-                pause_s = min(pause_s * 2, PAUSE_S_MAX)
+                await self._pause(method, request, backoff.take_s(), deadline_s)
 
     def _record_response(self, method: str, sent_s: float) -> None:
         self._call_timeout.record_response(time.monotonic() - sent_s)

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from google.rpc.status_pb2 import Status
 
 from engine.config import split_address
+from engine.pacing.backoff import Backoff
 from engine.rpc import sockets
 from engine.rpc.faults import Fault, fault_from_status
 from engine.rpc.tcp_transport.frames import (
@@ -210,7 +211,7 @@ class ReplicaConnectionPool:
 
     async def _dial(self, key: ConnectionKey) -> None:
         """Connect with exponential backoff until the replica sends its greeting or its address is removed."""
-        address, pause_s = key.address, RECONNECT_DELAY_S_MIN
+        address, backoff = key.address, Backoff(RECONNECT_DELAY_S_MIN, RECONNECT_DELAY_S_MAX)
         while address in self._addresses:
             host, port = split_address(self._addresses[address])
             connection = _ReplicaConnection(self, key, self._greeting)
@@ -227,8 +228,7 @@ class ReplicaConnectionPool:
                 connection.connection_lost(error)
             if key in self._links:
                 return
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, RECONNECT_DELAY_S_MAX)
+            await asyncio.sleep(backoff.take_s())
 
 
 class _ReplicaConnection(FrameProtocol):

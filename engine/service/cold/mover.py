@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from engine import failpoints
 from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
+from engine.pacing.backoff import Backoff
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cold.fetching import FetchingApplier, run_detached
@@ -90,12 +91,13 @@ class HistoryMover:
 
     async def _repeat(self, activity: str, step: Callable[[], Awaitable[bool]], interval_s: float) -> None:
         """Run `step` again at once while it makes progress, and with a growing delay while it fails."""
-        delay_s = interval_s
+        delay_s, backoff = interval_s, Backoff(2 * POLL_INTERVAL_S, RETRY_DELAY_S_MAX)
         while True:
             await asyncio.sleep(delay_s)
             try:
                 delay_s = 0.0 if await step() else interval_s
                 self.storage.problems.pop(activity, None)
+                backoff.reset()
             except Exception as error:  # Even after a bug, the alert must fire instead of the disk filling silently.
                 if isinstance(error, JournalDamaged):
                     self._replica.handle_journal_damage(error)
@@ -103,7 +105,7 @@ class HistoryMover:
                 if activity not in self.storage.problems:
                     LOG.warning("%s", problem, exc_info=not isinstance(error, ColdStorageFailed | CallFailed))
                 self.storage.problems[activity] = problem
-                delay_s = min(2 * delay_s + POLL_INTERVAL_S, RETRY_DELAY_S_MAX)
+                delay_s = backoff.take_s()
 
     @property
     def _is_writing(self) -> bool:

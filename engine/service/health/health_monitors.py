@@ -6,6 +6,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import Final
 
+from engine.pacing.backoff import Backoff
 from engine.replication.interface import ReplicatedLog
 from engine.replication.transport.transport import PeerAddress
 from engine.service.writing.clock import NS_PER_S, GroupClock
@@ -68,7 +69,7 @@ class ClockMonitor:
         self._observed_problem: ClockProblem | None = None
         self._reported_problem: ClockProblem | None = None
         self._since_s = now()
-        self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
+        self._hand_over_at_s, self._backoff = 0.0, Backoff(TRANSFER_BACKOFF_S, TRANSFER_BACKOFF_S_MAX)
         self.warning = ""
         """A sentence describing the problem with this replica's clock or its group's time. Empty if there is none."""
 
@@ -78,7 +79,7 @@ class ClockMonitor:
         Call this before the new leader proposes any record.
         """
         self._clock.start_leading(self._last_record_ns(), has_accounts=has_accounts)
-        self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
+        self._hand_over_at_s, self._backoff = 0.0, Backoff(TRANSFER_BACKOFF_S, TRANSFER_BACKOFF_S_MAX)
 
     def check(self, *, leads: bool) -> None:
         """Compare the clocks, update the warning and transfer leadership if needed. Call this once per tick."""
@@ -145,10 +146,7 @@ class ClockMonitor:
         ]
         # the transfer has started, so posts are paused
         if followers and not self._log.transfer_leadership(*(peer.replica for peer in followers)):
-            self._hand_over_at_s, self._backoff_s = (
-                now_s + self._backoff_s,
-                min(2 * self._backoff_s, TRANSFER_BACKOFF_S_MAX),
-            )
+            self._hand_over_at_s = now_s + self._backoff.take_s()
 
 
 def _format_offset(ahead_ns: int) -> str:

@@ -16,6 +16,7 @@ from typing import Final
 from engine.config import group_config, parse_share
 from engine.core.settings import Settings, SlotCutover
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange
+from engine.pacing.backoff import Backoff
 from engine.rpc.faults import CallFailed, Fault
 from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S
 from engine.service.replica import Replica
@@ -86,7 +87,8 @@ class CutoverDriver:
         `query_pin_support`, no slot with a split account moves.
         """
         self._replica, self._source, self._copier, self._send_change = replica, source, copier, send_change
-        self._fetch_source_index, self._timeout_floor_s = fetch_source_index, BASE_CUTOVER_TIMEOUT_S
+        self._fetch_source_index = fetch_source_index
+        self._timeout_floor = Backoff(BASE_CUTOVER_TIMEOUT_S, TIMEOUT_FLOOR_S_MAX)
         self._query_pin_support = query_pin_support
         self._transit_problem = ""
         """The difference between transit accounts that an attempt has found last."""
@@ -106,16 +108,15 @@ class CutoverDriver:
             await asyncio.wait(tasks)
 
     async def _run(self) -> None:
-        now_s, backoff_s, next_attempt_s = asyncio.get_running_loop().time, RETRY_BACKOFF_RANGE_S[0], 0.0
+        now_s, backoff, next_attempt_s = asyncio.get_running_loop().time, Backoff(*RETRY_BACKOFF_RANGE_S), 0.0
         jitter = random.Random(self._replica.identity.group)
         while self._copier is not None and not self._copier.is_done:
             if self._replica.leads_log and self._copier.is_caught_up and now_s() >= next_attempt_s:
                 self._copier.is_urgent = await self._attempt_cutover()
                 # the copy will soon reach the cutover; another attempt would pause clients
                 if self._copier.is_urgent:
-                    backoff_s = RETRY_BACKOFF_RANGE_S[1]
-                next_attempt_s = now_s() + backoff_s * jitter.uniform(*RETRY_JITTER_RANGE)
-                backoff_s = min(2 * backoff_s, RETRY_BACKOFF_RANGE_S[1])
+                    backoff.next_s = RETRY_BACKOFF_RANGE_S[1]
+                next_attempt_s = now_s() + backoff.take_s() * jitter.uniform(*RETRY_JITTER_RANGE)
             await asyncio.sleep(POLL_INTERVAL_S)
         self._replica.cutover_error = ""
         while not await self._notify_if_leader():
@@ -139,8 +140,7 @@ class CutoverDriver:
                 LOG.warning("group %d cannot take over its accounts yet: %s", group, fault.message)
                 return False
             probe_latency_s = min(probe_latency_s, now_s() - started_s)
-        timeout_s = max(self._timeout_floor_s, PROBE_LATENCY_MULTIPLIER * probe_latency_s)
-        self._timeout_floor_s = min(2 * self._timeout_floor_s, TIMEOUT_FLOOR_S_MAX)
+        timeout_s = max(self._timeout_floor.take_s(), PROBE_LATENCY_MULTIPLIER * probe_latency_s)
         if not await self._wait_for_catch_up(timeout_s / 4):
             return False
         # Plan as late as possible, because the source group rejects the plan if an account of its slots is split first.

@@ -21,6 +21,7 @@ from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host import threads
+from engine.pacing.backoff import Backoff
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment, build_damaged_error
@@ -128,7 +129,7 @@ class ViewsIndexer:
         self._wanted_position = -1
         """A journal position that the stored runs should cover soon, because its block is about to be dropped."""
         self._retries = 0
-        self._retry_delay_s = RETRY_S_MIN
+        self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         self.failure: EngineStopped | None = None
         """The error that currently prevents queries, or None."""
         self._reset_to_manifest(manifest)
@@ -397,9 +398,8 @@ class ViewsIndexer:
             self.failure = failure
             self._changed.notify_all()
             if template:
-                self._changed.wait_for(lambda: self._stopping, self._retry_delay_s)
+                self._changed.wait_for(lambda: self._stopping, self._backoff.take_s())
                 self._changed.wait_for(lambda: self._stopping or not self._readers)  # Reads are short.
-                self._retry_delay_s = min(2 * self._retry_delay_s, RETRY_S_MAX)
         return bool(template)
 
     def _reopen(self) -> None:
@@ -539,7 +539,7 @@ class ViewsIndexer:
         )
         self._store.write_account_updates(info, pack_updates(info, prefix.account_updates))
         manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
-        self._retry_delay_s = RETRY_S_MIN
+        self._backoff.reset()
         with self._tail_lock:
             self._use_manifest(manifest)
             self._tail.drop_prefix(prefix)

@@ -42,6 +42,7 @@ from engine.core.split.buckets import (
     read_states_at,
     view_bucket_states,
 )
+from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.service.replica_core import ReplicaCore
@@ -126,16 +127,15 @@ class Pauses:
         return list(dict.fromkeys(states["id"][states["flags"] & PAUSED_FLAG != 0].tolist()))
 
     async def _poll_home(self, account: bytes) -> None:
-        interval_s = POLL_S_MIN
+        backoff = Backoff(POLL_S_MIN, POLL_S_MAX)
         while True:
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(backoff.take_s())
             if not self._replica.is_leader or not self._select_paused([account]):
                 return
             try:
                 await self._try_resuming(account)
             except CallFailed as error:
                 LOG.debug("could not resume this group's paused bucket of split account %s: %s", account.hex(), error)
-            interval_s = min(2 * interval_s, POLL_S_MAX)
 
     async def _try_resuming(self, account: bytes) -> None:
         replica = self._replica

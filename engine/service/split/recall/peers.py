@@ -20,6 +20,7 @@ from engine.core.formats.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
 from engine.core.split.pools import AccountSide, BucketBalances
 from engine.messages.message_codec import ID_BYTES
+from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, epoch_metadata
@@ -288,15 +289,14 @@ async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]
 
     Earlier copies stay in flight, so that a lost request costs little time and a slow group can still respond.
     """
-    loop, copies, pause_s = asyncio.get_running_loop(), list[asyncio.Task[T]](), REPEAT_AFTER_S
+    loop, copies, backoff = asyncio.get_running_loop(), list[asyncio.Task[T]](), Backoff(REPEAT_AFTER_S)
     deadline_s = loop.time() + REQUEST_S_MAX
     try:
         while (remaining_s := deadline_s - loop.time()) > 0:
             copies.append(asyncio.create_task(send(deadline_s)))
-            await asyncio.wait(copies, timeout=min(pause_s, remaining_s), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(copies, timeout=min(backoff.take_s(), remaining_s), return_when=asyncio.FIRST_COMPLETED)
             if finished := next((copy for copy in copies if copy.done()), None):
                 return finished.result()
-            pause_s *= 2
         raise CallFailed(deadline_passed("the group did not respond in time; retry"))
     finally:
         for copy in copies:
