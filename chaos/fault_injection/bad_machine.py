@@ -22,7 +22,7 @@ COMPILE_S_MAX: Final = 60.0
 CLOCK_SKEWS_S: Final = (0.5, 5.0, 60.0, 3600.0)
 """The offsets in seconds, forward or back, by which the clock fault shifts a machine's clock.
 
-A group adopts a shift of up to ten seconds in its timestamps immediately (see `engine.service.writing.clock`).
+A group adopts a shift of up to ten seconds in its timestamps immediately (see `engine.service.clocks.clock`).
 """
 NS_PER_S: Final = 10**9
 _CONTROL_FILE_LAYOUT: Final = struct.Struct("<qii")

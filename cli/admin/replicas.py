@@ -215,7 +215,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
         shutil.rmtree(entry) if is_dir(entry) else entry.unlink()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
-    from engine.service.group_log import LOG_FOLDER
+    from engine.service.replica_identity import LOG_FOLDER
 
     try:
         (folder / LOG_FOLDER).mkdir(parents=True)
@@ -301,7 +301,7 @@ def _is_unused(folder: Path) -> bool:
     and no ledger data.
     """
     from engine.replication.inspection import is_unused
-    from engine.service.group_log import LOG_FOLDER
+    from engine.service.replica_identity import LOG_FOLDER
     from engine.storage.folder import IDENTITY_FILE, open_existing
     from engine.storage.store import Store
 

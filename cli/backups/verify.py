@@ -56,7 +56,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.inspection import inspect_log
-    from engine.service.group_log import LOG_FOLDER
+    from engine.service.replica_identity import LOG_FOLDER
     from engine.storage.archive.manifest import (
         is_archive,
         newest_archive,

@@ -8,8 +8,8 @@ from engine.core.business_days import HOLIDAYS_MAX
 from engine.core.roles import GRANTS_MAX
 from engine.core.settings_change import PRIVATE_SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_MAX, list_shared_cursors
 from engine.process.capacities import Capacity
+from engine.service.pipeline.table_limits import TableRows
 from engine.service.replica_core import ReplicaCore
-from engine.service.writing.table_limits import TableRows
 
 
 def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:

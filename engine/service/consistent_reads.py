@@ -11,10 +11,10 @@ from engine.host.eager_tasks import Wakeup, enter_task, is_eager
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
+from engine.service.applying.applier import Applier
+from engine.service.clocks.clock import GroupClock
+from engine.service.pipeline.batcher import Batcher
 from engine.service.replica_identity import GroupAddresses
-from engine.service.writing.applier import Applier
-from engine.service.writing.batcher import Batcher
-from engine.service.writing.clock import GroupClock
 from engine.storage.apply.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 

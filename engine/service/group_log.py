@@ -16,11 +16,9 @@ from engine.replication.transport.transport import AsyncioTransport, PeerSecurit
 from engine.replication.wal.disk import Disk
 from engine.rpc.tls.certificates import certificate_uris, node_name, spiffe_uri
 from engine.service.backups.standby import ArchiveLog
-from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
+from engine.service.replica_identity import LOG_FOLDER, GroupAddresses, ReplicaIdentity
 from engine.service.snapshots import StoreSnapshots
 from engine.storage.folder import STANDBY_FILE, DataFolder
-
-LOG_FOLDER = "log"
 
 FatalErrorHandler = Callable[[EngineStopped], None]
 

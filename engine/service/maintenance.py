@@ -19,9 +19,9 @@ from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.rpc.faults import CallFailed
 from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compute_aligned_delay_s
-from engine.service.health.health_monitors import QuorumMonitor
+from engine.service.health_monitors import QuorumMonitor
+from engine.service.pipeline.submission import RECORD_WAIT_S_MAX
 from engine.service.replica_core import ReplicaCore
-from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from engine.storage.store import StoreSpace
 from engine.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
 

@@ -61,7 +61,6 @@ from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.rpc.tls.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
 from engine.service.activity import IdleSleep, sleep_aligned
 from engine.service.api.admin import AdminServicer
-from engine.service.api.callers import build_owner_fault, with_placement_check
 from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
@@ -70,33 +69,34 @@ from engine.service.api.read_frames import ReadFrameHandler
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.backups.standby import ArchiveFollower, ArchiveLog
+from engine.service.callers import build_owner_fault, with_placement_check
+from engine.service.clocks.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
 from engine.service.cold.mover import HistoryMover, build_history_mover
 from engine.service.cross_group.recovery.deadlines import DeadlineSuspender
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.refusals import RefusalReporter
 from engine.service.cross_group.recovery.worker import RecoverableTransaction, RecoveryWorker, build_page_readers
 from engine.service.cross_group.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
-from engine.service.group_log import LOG_FOLDER, make_log
+from engine.service.group_log import make_log
 from engine.service.health.balance_monitor import BalanceErrorMonitor
 from engine.service.health.data_marker import has_data, require_data_present
 from engine.service.health.disk_monitor import DataFolderMonitor, DiskScrubber
-from engine.service.health.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.health.store_size import StoreSizeWatch, choose_map_bytes
+from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.log_spans import NodeTracing
 from engine.service.metrics.exposition import NodeMetrics, TimedDisk
 from engine.service.metrics.tally import ApplyCounters
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.statements import StatementReader
+from engine.service.recall.peers import Connections
 from engine.service.replica import Replica
-from engine.service.replica_identity import DirectPostRecorder, GroupAddresses, ReplicaIdentity
+from engine.service.replica_identity import LOG_FOLDER, DirectPostRecorder, GroupAddresses, ReplicaIdentity
 from engine.service.resharding.peer_clients import build_resharding_tasks
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.snapshots import StoreSnapshots
 from engine.service.split.buckets import read_for_recall
-from engine.service.split.recall.peers import Connections
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
-from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.balance_errors import record_balance_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage

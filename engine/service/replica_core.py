@@ -26,24 +26,21 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.service.cold.fetching import FetchingApplier
-from engine.service.cold.thawing import INLINE_ROWS_MAX, ThawingBatcher
+from engine.service.applying.applier import Applier
+from engine.service.applying.fetching import FetchingApplier
+from engine.service.clocks.clock import GroupClock
 from engine.service.consistent_reads import ConsistentReader
-from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
-from engine.service.cross_group.writing.own_ids import require_own_ids
-from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.cross_group.writing.step_queue import StepSubmission
-from engine.service.health.health_monitors import ClockMonitor
+from engine.service.health_monitors import ClockMonitor
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.cross_group_pause import CrossGroupPause
+from engine.service.pipeline.own_ids import require_own_ids
+from engine.service.pipeline.run_queue import RunSubmission
+from engine.service.pipeline.step_queue import StepSubmission
+from engine.service.pipeline.submission import Caller, QueuedRequest
+from engine.service.pipeline.table_budget import TableBudget, mask_known_ids
+from engine.service.pipeline.table_limits import choose_table_limits
+from engine.service.pipeline.thawing import INLINE_ROWS_MAX, ThawingBatcher
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
-from engine.service.writing.applier import Applier
-from engine.service.writing.batcher import Batcher
-from engine.service.writing.clock import GroupClock
-from engine.service.writing.submission import (
-    Caller,
-    QueuedRequest,
-)
-from engine.service.writing.table_budget import TableBudget, mask_known_ids
-from engine.service.writing.table_limits import choose_table_limits
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.map_size import MAPS_PER_REPLICA
 from engine.upgrade_gate.log_gate import UpgradeGate

@@ -27,6 +27,9 @@ from engine.rpc.tls.certificates import Security, is_loopback
 
 LOG: Final = logging.getLogger(__name__)
 
+LOG_FOLDER: Final = "log"
+"""The name of the folder that holds the group's log, within a replica's data folder."""
+
 
 class GroupAddresses:
     """The current addresses of a group's replicas. Implements `interface.KnownAddresses`."""

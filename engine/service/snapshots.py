@@ -11,10 +11,10 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
 from engine.replication.raft.snapshot import Snapshot
+from engine.service.applying.applier import Applier
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
-from engine.service.writing.applier import Applier
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cold.cold_blocks import limit_fetching
 from engine.storage.environment import data_file_bytes, disk_bytes_free

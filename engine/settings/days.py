@@ -198,7 +198,7 @@ def _load_zone(name: str) -> tzinfo:
 CLOCK_LAG_S_MAX: Final = 10.0
 """Maximum wait for a group's clock to pass the cutoff time of a business day that is being closed.
 
-A larger gap counts as clock skew (see `engine.service.writing.clock`).
+A larger gap counts as clock skew (see `engine.service.clocks.clock`).
 """
 DAYS_PER_CALL_MAX: Final = 2_000
 """The most days that one request or log record closes. Such a record has about 30 kB."""

@@ -13,7 +13,7 @@ from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
-from engine.service.writing.shared_time import FOLLOWED_NS_MAX
+from engine.service.clocks.shared_time import FOLLOWED_NS_MAX
 from engine.settings.days import calendar_message, day_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans

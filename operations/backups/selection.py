@@ -11,7 +11,7 @@ from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.service.writing.shared_time import FOLLOWED_NS_MAX
+from engine.service.clocks.shared_time import FOLLOWED_NS_MAX
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans, stop_at_index
 from engine.storage.archive.rebuild import preview_tail

@@ -29,8 +29,8 @@ from engine.core.settings import Ledger, Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir
 from engine.service.backups.restore import create_logs
-from engine.service.group_log import LOG_FOLDER
 from engine.service.health.data_marker import marker_path
+from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.environment import translate_storage_errors
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder

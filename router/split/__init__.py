@@ -6,5 +6,5 @@ system-owned and books moves between buckets. Group 0's journal is the *director
 
 A router creates buckets (`splitting`, `maintenance`), routes transfers to them (`router.split.split_map`), and combines
 them for reads (`reads`). It moves no money: the leaders fund their own buckets and decide refusals
-(`engine.service.split.recall`). docs/internals/split-accounts.md gives the reasons for the design.
+(`engine.service.recall`). docs/internals/split-accounts.md gives the reasons for the design.
 """

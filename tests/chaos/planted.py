@@ -19,9 +19,9 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.outcomes import Outcome
 from engine.messages.texts import Texts
-from engine.service.cross_group.writing.run_queue import RunSubmission
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.run_queue import RunSubmission
 from engine.service.reading.audit import are_transit
-from engine.service.writing.batcher import Batcher
 from engine.storage.apply.state_machine import StateMachine
 from engine.upgrade_gate.log_gate import UpgradeGate
 from tests.simulation.faults import short_write_unsynced

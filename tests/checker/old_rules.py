@@ -17,7 +17,7 @@ def log_steps_with(choose_version: Callable[[StepRecord], int | None]) -> Mappin
         version = choose_version(decode_steps(rows, fields["extra"])) or version
         return encode_log_record(kind, rows, version=version, **fields)
 
-    return {"engine.service.cross_group.writing.step_queue.encode_log_record": encode}
+    return {"engine.service.pipeline.step_queue.encode_log_record": encode}
 
 
 def has_prepare(record: StepRecord) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from chaos.generator.operations import Chain, Expire, Grow, Lock, Merge, Split, Wait
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Logged
-from engine.service.cross_group.writing.cross_group_pause import _ABOUT_TO_MOVE_MESSAGE
+from engine.service.pipeline.cross_group_pause import _ABOUT_TO_MOVE_MESSAGE
 from postingengine.v1 import admin_service_pb2 as admin
 from router.post_handlers import ACCOUNTS_MOVING
 from router.posting.background_work import STILL_IN_PROGRESS

@@ -15,8 +15,8 @@ import grpc
 
 from engine.rpc.faults import CallFailed, overloaded
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.service.cross_group.clock_exchange import EXCHANGE_CLOCKS
-from engine.service.writing.request_queue import RequestQueue
+from engine.service.clock_exchange import EXCHANGE_CLOCKS
+from engine.service.pipeline.request_queue import RequestQueue
 from tests.checker.scenario import Action
 from tests.equality.cluster import Cluster
 from tests.simulation.groups.node import RouterNode

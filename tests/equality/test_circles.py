@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.service.cross_group.api import blocked_steps
+from engine.service.cross_group import blocked_steps
 from router.cross_group import coordinator_choice
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster

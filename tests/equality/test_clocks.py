@@ -13,7 +13,7 @@ import pytest
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
 from engine.rpc.faults import CallFailed
-from engine.service.cross_group.clock_exchange import EXCHANGE_CLOCKS, IDLE_INTERVAL_S
+from engine.service.clock_exchange import EXCHANGE_CLOCKS, IDLE_INTERVAL_S
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine.v1.admin_service_pb2 import AcceptTimeRequest, AcceptTimeResponse

@@ -13,7 +13,7 @@ import pytest
 from cli.day.report import UNORDERED_NOTE, format_summary_lines, report_to_json
 from engine.core.cross_group.states import Step
 from engine.core.ledger_state import LedgerState
-from engine.service.writing.clock import GroupClock
+from engine.service.clocks.clock import GroupClock
 from postingengine.days import build_day_report
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse, AnnotationChange

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from engine.peer.v1.peer_service_pb2 import ReadBucketsResponse
-from engine.service.cross_group.writing import in_doubt
-from engine.service.split.recall import needs, waits
+from engine.service.in_doubt import resolver as in_doubt
+from engine.service.recall import needs, waits
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from router.reading.reads import ReadHandlers
 from router.split.balance_batches import SHARED_S_MAX

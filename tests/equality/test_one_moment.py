@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from engine.rpc.groups.group_client import FROM_SERVER, SNAPSHOT_TIME_KEY
-from engine.service.api import callers
+from engine.service import callers
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,

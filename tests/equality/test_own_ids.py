@@ -13,7 +13,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import BecomeCluster, encode_change
 from engine.messages.batch import batch_from_request
-from engine.service.writing.batcher import Batcher
+from engine.service.pipeline.batcher import Batcher
 from engine.storage.sums.settings_changes import was_restored
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from tests.checker.generated_ids import ID_BUILDERS, generated_ids

@@ -13,7 +13,7 @@ import pytest
 
 from chaos.generator.flows import DELAYS
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_rpc_error, unavailable
-from engine.service.split.recall.rounds import Rounds
+from engine.service.recall.rounds import Rounds
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest, SplitAccountResponse
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,

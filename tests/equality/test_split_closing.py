@@ -6,7 +6,7 @@ import pytest
 
 from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.split.pools import AccountSide, bucket_balance, reserved_in_bucket
-from engine.service.split.recall.pauses import read_local_buckets
+from engine.service.recall.pauses import read_local_buckets
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of
 from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario

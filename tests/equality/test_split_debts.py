@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
-from engine.service.cross_group.api.transaction_steps import handle_steps
+from engine.service.cross_group.transaction_steps import handle_steps
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.checker.responses import build_message
 from tests.checker.scenario import parse_script
@@ -95,9 +95,9 @@ def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(f
         await asyncio.wait_for(is_announcing.wait(), 5)
         # The leader answers the retry from storage if it can, instead of guessing whether a lookup is worthwhile.
         monkeypatch.setattr("engine.service.api.post_requests.is_probably_stored", lambda *_: True)
-        monkeypatch.setattr("engine.service.cross_group.api.parts.is_probably_stored", lambda *_: True)
-        monkeypatch.setattr("engine.service.cross_group.api.parts.has_obstacle", lambda *_: True)
-        monkeypatch.setattr("engine.service.cross_group.api.parts.handle_steps", handle_as_resent)
+        monkeypatch.setattr("engine.service.api.parts.is_probably_stored", lambda *_: True)
+        monkeypatch.setattr("engine.service.api.parts.has_obstacle", lambda *_: True)
+        monkeypatch.setattr("engine.service.api.parts.handle_steps", handle_as_resent)
         assert (await cluster.send(forced, OTHER_ROUTER)).startswith("POSTED")
         payment = f"post wallet {customer} 50 id=pay"
         assert await cluster.send_with_retries(payment, OTHER_ROUTER) == "INSUFFICIENT_FUNDS"

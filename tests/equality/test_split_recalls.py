@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.service.split.recall.turns import Turn, Turns
+from engine.service.recall.turns import Turn, Turns
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.virtual_loop import virtually
 from tests.support.router.split_cluster import Call, SplitCluster, run_scenario

@@ -11,9 +11,9 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
-from engine.service.cross_group.api.parts import ClaimsPart, build_invalid_part_error
-from engine.service.writing.batcher import Batcher
-from engine.service.writing.submission import MustWait
+from engine.service.api.parts import ClaimsPart, build_invalid_part_error
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.submission import MustWait
 from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse

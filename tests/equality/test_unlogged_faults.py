@@ -17,8 +17,8 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.service.api import post_requests
-from engine.service.cross_group.api import transaction_steps
-from engine.service.writing.batcher import Batcher
+from engine.service.cross_group import transaction_steps
+from engine.service.pipeline.batcher import Batcher
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, Transfer

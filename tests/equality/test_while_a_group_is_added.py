@@ -12,7 +12,7 @@ from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed
-from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
+from engine.service.pipeline.cross_group_pause import CrossGroupPause
 from engine.service.resharding.cutover_participant import log_cutover
 from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter

@@ -20,7 +20,7 @@ class VisibilityRules(NamedTuple):
     defers_retries: bool = True
     """See `engine.service.split.buckets.defer_cross_group_retries`."""
     rejects_outdated_chains: bool = True
-    """See `engine.service.cross_group.api.outdated_chains.mask_outdated_chains`."""
+    """See `engine.service.cross_group.outdated_chains.mask_outdated_chains`."""
 
 
 class World(NamedTuple):

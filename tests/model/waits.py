@@ -1,6 +1,6 @@
 """An explicit-state model of balance locks and of the priority rule that prevents deadlocks.
 
-The rules are described in `engine.core.cross_group.balance_locks` and `engine.service.cross_group.recovery.deadlocks`.
+The rules are described in `engine.core.cross_group.balance_locks` and `engine.service.in_doubt.deadlocks`.
 Each account has its own group. A transfer is prepared by its payer, decided by its payee, and applied by its payer
 later. A withdrawal is one atomic event here, because the main model checks its messages.
 
@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Final, NamedTuple
 
-from engine.service.cross_group.recovery.deadlocks import Priority, must_step_back
+from engine.service.in_doubt.deadlocks import Priority, must_step_back
 
 UNLIMITED: Final = 1000
 Phase = Enum("Phase", "NEW PREPARED POSTED REFUSED DONE")

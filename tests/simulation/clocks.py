@@ -22,10 +22,10 @@ from engine.core.formats.records import Kind, as_words
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
+from engine.service.clocks.clock import GroupClock
+from engine.service.clocks.shared_time import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE
+from engine.service.pipeline.submission import Caller
 from engine.service.replica_identity import ReplicaIdentity
-from engine.service.writing.clock import GroupClock
-from engine.service.writing.shared_time import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE
-from engine.service.writing.submission import Caller
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from tests.simulation.groups.applying import SimulatedApplier

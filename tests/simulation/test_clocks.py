@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from engine.service.api.admin import AdminServicer
-from engine.service.writing.clock import GroupClock
+from engine.service.clocks.clock import GroupClock
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, ReplicaDescription
 from tests.simulation.clocks import BEGIN_NS, HOUR_S, MONTH_S, NS, Machine, World, clocked_world, run_seed
 from tests.simulation.history import Violation

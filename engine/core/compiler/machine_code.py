@@ -20,7 +20,7 @@ from typing import Final
 ENGINE_FOLDER: Final = Path(__file__).parents[2]
 SHIPPED_CACHE_FOLDER: Final = ENGINE_FOLDER / "machine_code"
 """The folder of precompiled machine code. It exists only in a wheel, and is never written at run time."""
-COMPILED_FOLDERS: Final = ("core", "storage", "replication/wal", "rpc/wire", "service/split/hot_accounts")
+COMPILED_FOLDERS: Final = ("core", "storage", "replication/wal", "rpc/wire", "service/hot_accounts")
 """The folders of the `engine` package that contain compiled functions."""
 _AVX2: Final = frozenset({"abm", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 """The flags in /proc/cpuinfo that a CPU must have to run x86-64-v3 code."""

@@ -24,7 +24,7 @@ reservation has expired or another bucket of a split account has changed. `tests
 
 **Example.** Ann has 30 in group 0 and Bob has 20 in group 1. Each is swept into the other, and both sweeps are
 prepared. Each decision now waits for the other sweep's CEILING lock. One sweep steps back
-(`engine.service.cross_group.recovery.deadlocks`), runs again, and moves 50.
+(`engine.service.in_doubt.deadlocks`), runs again, and moves 50.
 """
 
 from collections.abc import Iterator

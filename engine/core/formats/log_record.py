@@ -62,7 +62,7 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
     (`engine.core.cross_group.kernel.variable_legs`), and for STEPS records that prepare a chain. A participant relies
     on the amount that a leg returns from a reservation only if a later leg can use it
     (`engine.core.cross_group.kernel.prepare`). The records that pause or resume a bucket have this version too
-    (`engine.service.split.recall.pauses`).
+    (`engine.service.recall.pauses`).
 15. Used only for records that adjust a reservation. The rules need not test the version, because earlier leaders refuse
     that kind of transfer (`engine.core.kernel.adjustments`).
 16. Used only for COLD records, which change no rule (`engine.storage.cold.records`).

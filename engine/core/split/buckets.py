@@ -59,7 +59,7 @@ BUCKET_COPIED_FLAGS: Final = (
 PAUSED_FLAG: Final = 128
 """The internal flag of a bucket that validates no transfer, because its home group may be changing its status.
 
-`engine.service.split.recall.pauses` explains it. The bucket in the home group never has this flag. On an account that
+`engine.service.recall.pauses` explains it. The bucket in the home group never has this flag. On an account that
 is not a bucket, the same bit is `engine.core.accounts.controls.CONTROLLED_FLAG`.
 """
 PAUSING_FLAG: Final = 16

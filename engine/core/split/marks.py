@@ -1,7 +1,7 @@
 """Account marks, with which a log record tells the kernel what a whole split account had.
 
 A group sees only its own bucket, so its kernel cannot refuse a payment for lack of money by itself. After a recall
-(`engine.service.split.recall`), the leader logs the waiting transfers again, with one mark per split account. A mark
+(`engine.service.recall`), the leader logs the waiting transfers again, with one mark per split account. A mark
 says how much the account had at some moment while those transfers were waiting.
 
 The local bucket can change between that moment and the record. The mark therefore includes the bucket's totals from

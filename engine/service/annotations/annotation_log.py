@@ -28,8 +28,8 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.groups.group_client import GroupClient
+from engine.service.pipeline.submission import Caller
 from engine.service.replica_core import ReplicaCore
-from engine.service.writing.submission import Caller
 
 LOG_ANNOTATIONS: Final = "/engine.peer.v1.PeerService/LogAnnotations"
 RECORD_ENTRIES_MAX: Final = 64

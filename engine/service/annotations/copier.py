@@ -15,8 +15,8 @@ from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed, Fault
 from engine.service.annotations.annotation_log import AnnotationLog
 from engine.service.background_tasks import start_background_task
+from engine.service.pipeline.submission import Caller
 from engine.service.replica_core import ReplicaCore
-from engine.service.writing.submission import Caller
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -34,20 +34,19 @@ from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
 from engine.rpc.groups.group_client import epoch_metadata as by_epoch
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.tls.certificates import unprotected_port_warnings
-from engine.service.api.callers import caller_identity
 from engine.service.backups.standby import STANDBY_FAULT, ArchiveLog
+from engine.service.callers import caller_identity
 from engine.service.capacities import list_capacities
-from engine.service.health.health_monitors import LAST_CONTACT_S_MAX
+from engine.service.health_monitors import LAST_CONTACT_S_MAX
+from engine.service.hot_accounts.statistics import HotAccountReport, SplitAdvice
 from engine.service.reading.audit import audit
 from engine.service.reading.day_report import report_day
 from engine.service.reading.entry_sums import EntrySums
 from engine.service.reading.open_list import BlockingGroupsLookup, list_open
-from engine.service.reading.settings import read_settings
+from engine.service.reading.settings import read_settings, select_listed_cursors
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.resharding.placement_reports import add_pinned_accounts
-from engine.service.split.hot_accounts.statistics import HotAccountReport, SplitAdvice
-from engine.service.subscriptions.cursors import select_listed_cursors
 from engine.settings.books import BookChanges
 from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges

@@ -20,12 +20,12 @@ from engine.messages.responses import log_indexes
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.grpc.server import Context
 from engine.service.annotations.copier import list_copy_groups
-from engine.service.api.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
+from engine.service.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
+from engine.service.pipeline.submission import Caller
 from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller
 from engine.storage.journal.row_reader import SIDES
 from postingengine.ids import IdBytes
 from postingengine.metadata import encode_pairs

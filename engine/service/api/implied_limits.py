@@ -30,8 +30,8 @@ from engine.messages.responses import BatchResponse
 from engine.rpc.faults import with_item_index
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index
+from engine.service.pipeline.submission import Caller
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller
 
 _DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << FLAGS_SHIFT
 _CREDIT_LIMIT: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) << FLAGS_SHIFT

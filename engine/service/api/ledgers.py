@@ -29,7 +29,7 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
-from engine.service.api.callers import require_epoch, truncate_identity
+from engine.service.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica

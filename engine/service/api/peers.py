@@ -37,21 +37,21 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.service.api.callers import (
+from engine.service.api.ledgers import change_ledgers
+from engine.service.api.step_requests import StepRequestHandler
+from engine.service.callers import (
     caller_identity,
     parse_request_metadata,
     require_same_group,
 )
-from engine.service.api.ledgers import change_ledgers
-from engine.service.cross_group.api.id_claims import log_claims
-from engine.service.cross_group.api.step_requests import StepRequestHandler
+from engine.service.cross_group.id_claims import log_claims
 from engine.service.cross_group.reused_ids.worker import find_ids
+from engine.service.pipeline.submission import Caller
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.transfer_callers import read_transfer_callers
 from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.split.buckets import BucketIndex, make_buckets, merge_buckets, rank_buckets, read_buckets
-from engine.service.writing.submission import Caller
 
 _Request: TypeAlias = (
     MakeBucketsRequest

@@ -20,7 +20,8 @@ from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import CallFailed, Fault, with_item_index
 from engine.rpc.groups.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
 from engine.rpc.grpc.server import Context
-from engine.service.api.callers import (
+from engine.service.api.redirects import report_redirects
+from engine.service.callers import (
     RequestMetadata,
     bind_to_placement,
     check_router,
@@ -29,13 +30,12 @@ from engine.service.api.callers import (
     peer_address,
     truncate_identity,
 )
-from engine.service.api.lookups import is_probably_stored, run_lookup
-from engine.service.api.redirects import report_redirects
+from engine.service.lookups import is_probably_stored, run_lookup
+from engine.service.pipeline.submission import Caller, Priority, RouteCheck, Submission, words_of_results
+from engine.service.pipeline.write_scope import WriteScope
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.split.buckets import defer_cross_group_retries
-from engine.service.writing.submission import Caller, Priority, RouteCheck, Submission, words_of_results
-from engine.service.writing.write_scope import WriteScope
 from engine.storage.reading.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]

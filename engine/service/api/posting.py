@@ -37,14 +37,6 @@ from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.service.api.account_updates import post_updates
 from engine.service.api.annotations import annotate_transfers
-from engine.service.api.callers import (
-    bind_to_placement,
-    caller_identity,
-    is_forwarded,
-    name_sender,
-    parse_request_metadata,
-    require_placement,
-)
 from engine.service.api.implied_limits import post_with_implied_limits
 from engine.service.api.ledgers import find_inactive_ledger_faults
 from engine.service.api.post_requests import (
@@ -56,16 +48,24 @@ from engine.service.api.post_requests import (
 )
 from engine.service.api.reads import build_read_queues
 from engine.service.api.single_posts import SinglePostHandler
-from engine.service.cross_group.controls import mask_stopped
+from engine.service.callers import (
+    bind_to_placement,
+    caller_identity,
+    is_forwarded,
+    name_sender,
+    parse_request_metadata,
+    require_placement,
+)
+from engine.service.in_doubt.controls import mask_stopped
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
+from engine.service.pipeline.submission import Caller, Priority
+from engine.service.pipeline.write_scope import WriteScope
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.atomic_reads import find_undecided
 from engine.service.reading.receipts import serve_receipts
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
-from engine.service.writing.submission import Caller, Priority
-from engine.service.writing.write_scope import WriteScope
 from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult

@@ -10,7 +10,7 @@ from engine.rpc.grpc.server import CallLimiter, Context
 from engine.rpc.read_batches.queue import Read, ReadQueue, ReadResult
 from engine.rpc.read_batches.results import DECLINED, ResultWriter
 from engine.rpc.tcp_transport.server import TransportCallContext
-from engine.service.api.callers import parse_request_metadata
+from engine.service.callers import parse_request_metadata
 from engine.service.replica import Replica
 from postingengine.read_frames import READ_PATHS, decode_requests
 

@@ -7,9 +7,9 @@ import numpy as np
 from engine.core.outcomes import ResultFlag
 from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import FAILED_PRECONDITION, IDS_NOT_CLAIMED, CallFailed, Fault, Reason, with_item_index
-from engine.service.api.callers import build_router_fault
+from engine.service.callers import build_router_fault
+from engine.service.pipeline.submission import Caller
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller
 
 _ANY_REDIRECT: Final = np.uint16(ResultFlag.OFF_ROUTE | ResultFlag.DECIDED_ELSEWHERE)
 _BUCKET_MISSING: Final = Fault(

@@ -15,7 +15,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
 from engine.progress import ProgressDisplay, hide_progress
 from engine.replication.inspection import create_restored_logs
-from engine.service.group_log import LOG_FOLDER
+from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.archive.books import BooksUnbalanced, read_books, require_balanced_books
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.reader import read_spans

@@ -12,9 +12,9 @@ from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
 from engine.pacing.backoff import Backoff
 from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.service.applying.fetching import FetchingApplier, run_detached
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.cold.fetching import FetchingApplier, run_detached
-from engine.service.cold.thawing import ThawingBatcher
+from engine.service.pipeline.thawing import ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.cold.catalog import BlockDrop, ColdCatalog

@@ -1,1 +1,1 @@
-"""Watches a replica's data folder, store size, clock and quorum."""
+"""Watches a replica's data folder, its store size and the balance of its books."""

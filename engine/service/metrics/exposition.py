@@ -28,13 +28,13 @@ from engine.service.api.admin import VERSION
 from engine.service.capacities import list_capacities
 from engine.service.cold.mover import HistoryMover
 from engine.service.health.store_size import StoreSizeWatch, is_store_limit
+from engine.service.hot_accounts.statistics import ActivityWindow
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.audit import are_transit
+from engine.service.reading.settings import select_listed_cursors
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.split.hot_accounts.statistics import ActivityWindow
-from engine.service.subscriptions.cursors import select_listed_cursors
 
 # Timing of the log's disk syncs.
 

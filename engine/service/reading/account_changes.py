@@ -30,7 +30,7 @@ from engine.reading.page_tokens import (
 from engine.reading.redacted_texts import REDACTED_FIELDS, hide_account_texts
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.wire.accounts import placed_elsewhere_fault
-from engine.service.cross_group.controls import find_stopped_transactions
+from engine.service.in_doubt.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import parse_integer_cursor, to_monotonic
 from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id

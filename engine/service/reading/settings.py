@@ -16,10 +16,9 @@ from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import ResolvedReference
 from engine.core.settings import Settings
-from engine.core.settings_change import describe_settings
+from engine.core.settings_change import SUBSCRIPTIONS_MAX, SubscriptionCursor, describe_settings, list_shared_cursors
 from engine.formatting import format_amount
 from engine.service.replica import Replica
-from engine.service.subscriptions.cursors import select_listed_cursors
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.events import JournalEvents
 from engine.storage.sums.settings_changes import read_settings_changes
@@ -148,3 +147,13 @@ def describe_limit_updates(events: JournalEvents, settings: Settings | None) -> 
             )
             texts[index] = texts.get(index, _NO_TEXTS)._replace(description=", ".join(phrases))
     return events._replace(texts=texts)
+
+
+def select_listed_cursors(
+    cursors: tuple[SubscriptionCursor, ...], private_suffix: str | None = None
+) -> tuple[SubscriptionCursor, ...]:
+    """Return the shared cursors, and the private cursors with a suffix. Without one, return those only if few exist."""
+    shared = list_shared_cursors(cursors)
+    if private_suffix is None:
+        return cursors if len(cursors) <= SUBSCRIPTIONS_MAX else shared
+    return (*shared, *(cursor for cursor in cursors[len(shared) :] if cursor.subscription.endswith(private_suffix)))

@@ -27,7 +27,8 @@ from engine.host.eager_tasks import enter_task
 from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.wire.accounts import AccountSnapshot
-from engine.service.cross_group.controls import mask_stopped
+from engine.service.clocks.clock import REMOTE_TIME_AHEAD_NS_MAX
+from engine.service.in_doubt.controls import mask_stopped
 from engine.service.reading.accounts import (
     build_accounts_response,
     read_accounts,
@@ -37,7 +38,6 @@ from engine.service.reading.accounts import (
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import join_words, read_reserved_total
 from engine.service.replica import Replica
-from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.reading.ending_events import compute_uncommitted_amounts
 from engine.storage.reading.transfer_lookup import look_up_ids

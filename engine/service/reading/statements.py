@@ -29,11 +29,11 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
+from engine.service.applying.inline_applier import INLINE_DURATION_S_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
-from engine.service.writing.inline_applier import INLINE_DURATION_S_MAX
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import CopyEnvironment

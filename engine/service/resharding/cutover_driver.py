@@ -18,7 +18,7 @@ from engine.core.settings import Settings, SlotCutover
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange
 from engine.pacing.backoff import Backoff
 from engine.rpc.faults import CallFailed, Fault
-from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S
+from engine.service.pipeline.cross_group_pause import BASE_CUTOVER_TIMEOUT_S
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_plan import plan_cutover
 from engine.service.resharding.journal_copy import JournalCopier

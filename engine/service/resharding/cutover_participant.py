@@ -25,7 +25,7 @@ from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S, TIMEOUT_MULTIPLIER_MAX
+from engine.service.pipeline.cross_group_pause import BASE_CUTOVER_TIMEOUT_S, TIMEOUT_MULTIPLIER_MAX
 from engine.service.replica import Replica
 from engine.service.resharding.transit_check import require_matching_transits
 

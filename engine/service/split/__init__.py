@@ -1,1 +1,1 @@
-"""A replica's part in split accounts: it finds hot accounts, and creates and funds their buckets."""
+"""Serves the requests that create, read and change the buckets of split accounts, and the steps that need a recall."""

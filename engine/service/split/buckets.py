@@ -60,12 +60,12 @@ from engine.rpc.faults import (
     invalid,
     refused,
 )
-from engine.service.cross_group.controls import find_stopped_transactions
+from engine.service.in_doubt.controls import find_stopped_transactions
+from engine.service.pipeline.submission import Caller, RouteCheck, Submission, words_of_results
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
+from engine.service.recall.peers import REPEAT_AFTER_S
+from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
-from engine.service.split.recall.peers import REPEAT_AFTER_S
-from engine.service.split.recall.turns import TURN_S_MAX
-from engine.service.writing.submission import Caller, RouteCheck, Submission, words_of_results
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
 from engine.upgrade_gate.levels import describe_too_old

@@ -31,13 +31,13 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.split.buckets import is_share_id
 from engine.rpc.faults import CallFailed, Reason
-from engine.service.cross_group.writing.in_doubt import accounts_in_doubt, build_step_keys
-from engine.service.cross_group.writing.step_queue import StepSubmission, select_callers_steps, slice_steps
+from engine.service.in_doubt.resolver import accounts_in_doubt, build_step_keys
+from engine.service.pipeline.step_queue import StepSubmission, select_callers_steps, slice_steps
+from engine.service.pipeline.submission import Caller
+from engine.service.recall.needs import BucketUse
+from engine.service.recall.recalls import EXTENSION_S
+from engine.service.recall.waits import RecallWait
 from engine.service.replica import Replica
-from engine.service.split.recall.needs import BucketUse
-from engine.service.split.recall.recalls import EXTENSION_S
-from engine.service.split.recall.waits import RecallWait
-from engine.service.writing.submission import Caller
 
 Mask = npt.NDArray[np.bool_]
 

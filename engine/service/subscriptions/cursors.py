@@ -52,16 +52,6 @@ LEAVE, FORGET = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, SubscriptionAction
 _ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET)
 
 
-def select_listed_cursors(
-    cursors: tuple[SubscriptionCursor, ...], private_suffix: str | None = None
-) -> tuple[SubscriptionCursor, ...]:
-    """Return the shared cursors, and the private cursors with a suffix. Without one, return those only if few exist."""
-    shared = list_shared_cursors(cursors)
-    if private_suffix is None:
-        return cursors if len(cursors) <= SUBSCRIPTIONS_MAX else shared
-    return (*shared, *(cursor for cursor in cursors[len(shared) :] if cursor.subscription.endswith(private_suffix)))
-
-
 class _Lease(NamedTuple):
     """The subscriber instance that holds a subscription, and the event loop time at which its lease expires."""
 

@@ -28,7 +28,7 @@ from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import Context
 from engine.rpc.stream_budget import SHARE_BYTES_MAX, StreamBudget, StreamShare
 from engine.rpc.wire.journal import encode_events
-from engine.service.api.callers import build_router_fault
+from engine.service.callers import build_router_fault
 from engine.service.reading.annotations import build_revision
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica

@@ -1,6 +1,6 @@
 """Finds the periods within which a standby cannot stop, because a block depends on a later record of another group.
 
-There are no such periods if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
+There are no such periods if the groups' clocks are within seconds of each other (`engine.service.clocks.clock`).
 """
 
 from typing import Final

@@ -151,7 +151,7 @@ def read_booking_times(block: Block) -> npt.NDArray[np.uint64] | None:
 
     A row that another group decided is booked at the time of that decision, however late this group learned of it. The
     exception is a decision so far ahead of this group's clock that the log record's time did not catch up with it
-    (`engine.service.writing.clock`). Raises `EngineStopped(DATA_DAMAGED)`.
+    (`engine.service.clocks.clock`). Raises `EngineStopped(DATA_DAMAGED)`.
     """
     if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None

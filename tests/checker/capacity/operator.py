@@ -14,9 +14,9 @@ import numpy as np
 
 from engine.messages.batch import read_batch
 from engine.rpc.faults import Fault, Reason, fault_from_status
-from engine.service.writing.table_budget import Refusal, TableBudget
-from engine.service.writing.table_limits import TableRows
-from engine.service.writing.table_needs import RESERVATIONS, TableNeeds, count_transfer_needs
+from engine.service.pipeline.table_budget import Refusal, TableBudget
+from engine.service.pipeline.table_limits import TableRows
+from engine.service.pipeline.table_needs import RESERVATIONS, TableNeeds, count_transfer_needs
 from tests.checker.caller import Attempt, send
 from tests.checker.history import History
 from tests.checker.scenario import Scenario

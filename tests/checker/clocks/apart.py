@@ -5,7 +5,7 @@ from typing import Final
 from unittest import mock
 
 from chaos.generator.operations import Accounts, Read, Totals
-from engine.service.writing.clock import GroupClock
+from engine.service.clocks.clock import GroupClock
 from tests.checker.clocks.schedules import DAY_S
 from tests.checker.history import History
 from tests.checker.order import check_order

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Final
 
-from engine.service.writing.shared_time import SharedTime
+from engine.service.clocks.shared_time import SharedTime
 
-_SHARED_TIME: Final = "engine.service.writing.shared_time.SharedTime"
+_SHARED_TIME: Final = "engine.service.clocks.shared_time.SharedTime"
 
 
 def _follow_wall_clock(shared: SharedTime, wall_ns: int, *_: object) -> None:
@@ -14,7 +14,7 @@ def _follow_wall_clock(shared: SharedTime, wall_ns: int, *_: object) -> None:
 
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
-    "groups-keep-their-own-time": {"engine.service.cross_group.clock_exchange.ClockExchange.connect": lambda *_: None},
+    "groups-keep-their-own-time": {"engine.service.clock_exchange.ClockExchange.connect": lambda *_: None},
     "wall-clock-steps-come-without-notice": {f"{_SHARED_TIME}.steer": _follow_wall_clock},
 }
 """The replacements that revert each fix, by the dotted name of their target."""

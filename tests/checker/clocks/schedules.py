@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from chaos.generator.operations import Wait
-from engine.service.writing.shared_time import NOTICE_NS
+from engine.service.clocks.shared_time import NOTICE_NS
 from tests.checker.scenario import Clock, Operation, Scenario, Start, parse_script
 
 ERRORS_S: Final = (0.005, 0.05, 0.5, 4.0, 25.0)

@@ -41,7 +41,7 @@ def _fills_debts(record) -> bool:
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "rejected-payment-posts": {
-        "engine.service.writing.write_scope.WriteScope.__exit__": lambda *_: None,
+        "engine.service.pipeline.write_scope.WriteScope.__exit__": lambda *_: None,
         "engine.service.split.underfunded_steps.Reason": mock.Mock(),
     },
     "sweeps-swap-balances": log_steps_with(lambda record: WITHDRAWAL_RULES if has_prepare(record) else None),
@@ -51,7 +51,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "repayment-locks-no-debt": log_steps_with(
         lambda record: WITHDRAWAL_RULES if has_prepare(record) and _fills_debts(record) else None
     ),
-    "full-wallets-deadlock": {"engine.service.cross_group.recovery.deadlocks.must_step_back": lambda *_: False},
+    "full-wallets-deadlock": {"engine.service.in_doubt.deadlocks.must_step_back": lambda *_: False},
     "sources-exceed-maximum": {
         "router.cross_group.coordinator_choice._find_obstacles_by_shape": _find_obstacles_without_limits
     },

@@ -20,7 +20,7 @@ from engine.replication.raft.identity import IDENTITY_FILE, DiskFiles, decode_id
 from engine.replication.raft.log import RaftLog
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.service.backups.restore import create_logs
-from engine.service.group_log import LOG_FOLDER
+from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.cold.cold_storage import open_cold_storage
 from engine.storage.environment import DATA_FILE
 from engine.storage.folder import STORE_FOLDER, DataFolder, FolderIdentity, reassign_folder

@@ -8,6 +8,7 @@ from typing import Any, Final
 from engine.replication.raft.identity import DiskFiles, RunBlocking
 from engine.replication.wal.disk import Disk
 from engine.service.backups.standby import ArchiveFollower
+from engine.service.clocks.clock import GroupClock
 from engine.service.cold.mover import build_history_mover
 from engine.service.cross_group.recovery.refusals import RefusalReporter
 from engine.service.cross_group.recovery.worker import RecoveryWorker
@@ -15,7 +16,6 @@ from engine.service.cross_group.reused_ids.worker import RpcGroupLookup
 from engine.service.node import _make_reused_id_detector
 from engine.service.reading.statements import StatementReader
 from engine.service.snapshots import StoreSnapshots
-from engine.service.writing.clock import GroupClock
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.folder import DataFolder
 from engine.storage.recovery import StoreLimits

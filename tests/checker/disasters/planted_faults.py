@@ -13,8 +13,8 @@ from engine.exit_codes import EngineStopped
 from engine.replication.transport.messages import HelloRefusal
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.backups.standby import _read_next_blocks
-from engine.service.cold.thawing import ThawingBatcher
-from engine.service.cross_group.api import transaction_steps
+from engine.service.cross_group import transaction_steps
+from engine.service.pipeline.thawing import ThawingBatcher
 from engine.storage import saver
 from engine.storage.archive import dependencies, rebuild
 from engine.storage.archive.dependencies import MISSING, Dependencies, PairedSteps
@@ -30,7 +30,7 @@ from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from router.post_handlers import PostHandlers
 
 _LIMITS: Final = "engine.storage.archive.restore_limits"
-_CLOCK: Final = "engine.service.writing.clock.GroupClock"
+_CLOCK: Final = "engine.service.clocks.clock.GroupClock"
 _pass_gate = transaction_steps._pass_gate
 _write_save, _commit_cluster, _post = saver.SaveBatch.write, staging._commit, PostHandlers.post
 _thaw_for = ThawingBatcher._thaw_for
@@ -148,7 +148,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "restore-revives-overruled-decision": {f"{_LIMITS}.match_steps": _trust_tail_decisions, **_WITHOUT_BOOKS_CHECK},
     "restore-ends-at-common-time": {f"{_LIMITS}.choose_time_limit": _end_at_common_time},
     "groups-apart-reject-payments": {
-        "engine.service.cross_group.api.transaction_steps._pass_gate": _reject_prepares_if_apart
+        "engine.service.cross_group.transaction_steps._pass_gate": _reject_prepares_if_apart
     },
     "group-starts-from-one-clock": {f"{_CLOCK}._list_witness_clocks": lambda clock, _: [clock._wall_ns()] * 3},
     "time-ignores-step-of-all-clocks": {f"{_CLOCK}.accept_step": lambda *_: 0},
@@ -173,7 +173,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.service.backups.standby._read_next_blocks": lambda *arguments: _read_next_blocks(*arguments)[1:]
     },
     "mover-forgets-cold-ids": {"engine.service.cold.mover.plan_drop": _plan_drop_with_wrong_id_checks},
-    "leader-ignores-cold-outage": {"engine.service.cold.thawing.ThawingBatcher._thaw_for": _ignore_cold_outage},
+    "leader-ignores-cold-outage": {"engine.service.pipeline.thawing.ThawingBatcher._thaw_for": _ignore_cold_outage},
     "router-repeats-cancelled-post": {"router.post_handlers.PostHandlers.post": _repeat_cancelled_post},
 }
 """The replacements that revert each fix, by the dotted name of their target."""

@@ -19,7 +19,7 @@ COVERED_FUNCTIONS = (
     "engine.replication.raft.membership_change.VoterChanger._adopt",
     "engine.service.backups.standby.apply_journal_blocks",
     "engine.service.cold.mover.plan_drop",
-    "engine.service.cold.fetching.cold_history_unavailable",
+    "engine.service.applying.fetching.cold_history_unavailable",
     "engine.service.snapshots.StoreSnapshots.install",
     "engine.service.snapshots.StoreSnapshots.install_source",
     "tests.checker.disasters.cluster.make_replacement",

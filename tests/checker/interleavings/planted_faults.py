@@ -21,13 +21,13 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.split.marks import AccountMark, build_mark
-from engine.service.split.recall.needs import Need
-from engine.service.split.recall.peers import Reading
-from engine.service.split.recall.rounds import Rounds
+from engine.service.recall.needs import Need
+from engine.service.recall.peers import Reading
+from engine.service.recall.rounds import Rounds
 from router.posting.batch_results import BatchResults
 from tests.checker.old_rules import has_prepare, log_steps_with
 
-_STEP_QUEUE: Final = "engine.service.cross_group.writing.step_queue"
+_STEP_QUEUE: Final = "engine.service.pipeline.step_queue"
 
 
 def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
@@ -67,10 +67,10 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),
     "outdated-route-is-refused": _log_steps_without_bucket_rules(for_reversals=False),
     "batch-overtakes-underfunded-transfer": {
-        "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules
+        "engine.service.pipeline.transfer_queue.encode_log_record": _encode_without_bucket_rules
     },
     "chains-wait-for-each-other": {
-        "engine.service.cross_group.recovery.deadlocks.must_step_back": lambda *_: False,
+        "engine.service.in_doubt.deadlocks.must_step_back": lambda *_: False,
         "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
         "router.cross_group.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
     },
@@ -78,7 +78,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "changed-remainder-aborts-chain": _NO_WITHDRAWALS,
     "outdated-amount-is-refused": {"engine.core.cross_group.driver.may_refuse_wrongly": lambda *_: False},
     "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
-    "closing-sees-one-bucket": {"engine.service.split.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
+    "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
     "ids-are-not-claimed": {
         "router.cross_group.id_claims.IdClaimer.claim": _claim_nothing,
         "router.posting.dispatch.BatchDispatcher.can_claim_in_rounds": False,

@@ -9,8 +9,8 @@ from unittest import mock
 import msgspec
 
 from engine.config import ClusterConfig, ColdHistoryConfig, load_config
-from engine.service.cold.fetching import FetchingApplier
-from engine.service.writing.applier import Applier
+from engine.service.applying.applier import Applier
+from engine.service.applying.fetching import FetchingApplier
 from engine.storage.folder import open_existing
 from tests.equality.cluster import Cluster
 from tests.simulation.groups.applying import SimulatedApplier
@@ -46,7 +46,7 @@ def fetch_without_threads(cluster: Cluster) -> Iterator[None]:
 
     with (
         mock.patch("engine.service.replica_core.FetchingApplier", ColdApplier),
-        mock.patch("engine.service.cold.fetching.run_detached", _run_inline),
+        mock.patch("engine.service.applying.fetching.run_detached", _run_inline),
         mock.patch("engine.service.cold.mover.run_detached", _run_inline),
     ):
         yield

@@ -8,8 +8,8 @@ import numpy as np
 
 from engine.core.formats.status_columns import GIVEN_BACK
 from engine.service.annotations.copier import list_copy_groups
-from engine.service.split.recall.needs import BucketUse
-from engine.service.split.recall.recalls import Recalls
+from engine.service.recall.needs import BucketUse
+from engine.service.recall.recalls import Recalls
 from engine.settings.books import BookChanges
 from engine.storage.reading import transfer_lookup, transfer_status
 from engine.storage.recovery import DEFAULT_LIMITS
@@ -56,10 +56,10 @@ async def _update_only_first_group(changes, group, current, wanted, update=BookC
 
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "deposed-leader-serves-reads": {"engine.service.consistent_reads.ConsistentReader.barrier": _skip_wait},
-    "recall-covers-64-accounts": {"engine.service.split.recall.needs.BucketUse.list_needs": _list_first_needs},
+    "recall-covers-64-accounts": {"engine.service.recall.needs.BucketUse.list_needs": _list_first_needs},
     "long-chain-is-rejected-across-groups": {"engine.core.cross_group.step_checks.CHAIN_LEGS_MAX": 7596},
     "indebted-account-pays-in-batch": {
-        "engine.service.split.recall.recalls.Recalls.find_indebted_sides": _ignore_debts_in_shared_rounds
+        "engine.service.recall.recalls.Recalls.find_indebted_sides": _ignore_debts_in_shared_rounds
     },
     "adjustment-event-lacks-change": {
         "engine.storage.reading.events._EventCollector._append_adjustments": lambda *_: None

@@ -6,8 +6,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from engine.core.formats.log_record import ISOLATION_RULES
-from engine.service.api.callers import bind_to_placement
-from engine.service.writing.submission import RouteCheck
+from engine.service.callers import bind_to_placement
+from engine.service.pipeline.submission import RouteCheck
 
 
 def _check_only_routers(caller, replica):
@@ -23,10 +23,10 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "node-posts-without-route-check": {
         "engine.service.api.post_requests.bind_to_placement": _check_only_routers,
         # The kernel checks the route of every row, unless its record has older rules.
-        "engine.service.writing.request_queue.QueueContext.choose_version": lambda _: ISOLATION_RULES,
+        "engine.service.pipeline.request_queue.QueueContext.choose_version": lambda _: ISOLATION_RULES,
     },
-    "node-reads-without-other-groups": {"engine.service.api.callers.needs_other_groups": lambda *_: False},
-    "search-misses-new-group": {"engine.service.api.lookups.require_epoch": lambda *_: None},
+    "node-reads-without-other-groups": {"engine.service.callers.needs_other_groups": lambda *_: False},
+    "search-misses-new-group": {"engine.service.lookups.require_epoch": lambda *_: None},
     "retried-refund-misses-another-leg": {
         "router.cross_group.original_search._agree_on_missing_legs": _keep_own_missing_legs
     },

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from engine.core.cross_group.rounds.table import CARRIER, LEG_COUNT, Carrier
-from engine.service.writing import batcher
+from engine.service.pipeline import batcher
 from router.posting import rounds
 from tests.checker.modes import MODES
 from tests.checker.runner import check

@@ -25,9 +25,9 @@ from engine.service.api.admin import VERSION
 from engine.service.health import disk_monitor
 from engine.service.metrics import exposition
 from engine.service.node import serve_node
+from engine.service.pipeline.submission import RECORD_WAIT_S_MAX
 from engine.service.replica import Replica
 from engine.service.replica_identity import NullPostRecorder, ReplicaIdentity
-from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from operations.common.credentials import load_operator_credentials
 from operations.local_cluster.security import secure_cluster
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription

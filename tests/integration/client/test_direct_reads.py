@@ -15,9 +15,9 @@ from engine.reading.streams import ReadStreams
 from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.api import direct_reads
 from engine.service.api.direct_reads import DirectReads
-from engine.service.cross_group.writing import transaction_waiters
+from engine.service.in_doubt import transaction_waiters
+from engine.service.pipeline.batcher import Batcher
 from engine.service.reading import account_batches
-from engine.service.writing.batcher import Batcher
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import AsyncClient, Client, Consistency, Fault, Flag, NotFound, Transfer
 from postingengine.sending import direct, leader_links, stream

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from engine import short_path
 from engine.rpc.streams import _Stream
-from engine.service.writing.batcher import Batcher
+from engine.service.pipeline.batcher import Batcher
 from engine.storage.ids.index import IdempotencyIndex
 from postingengine import Account, AccountFlag, AsyncClient, Client, Limits, NotAllowed, Outcome, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant

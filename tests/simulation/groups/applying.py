@@ -10,9 +10,8 @@ from engine.core.cross_group.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
 from engine.host.eager_tasks import is_eager
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord
-from engine.service.writing.applier import DeliveryTracker
-from engine.service.writing.submission import RecordResults
+from engine.service.applying.applied_state import AppliedStateMachine, CommittedRecord, RecordResults
+from engine.service.applying.applier import DeliveryTracker
 from tests.simulation.groups.process import CURRENT, Process
 
 T = TypeVar("T")
@@ -24,7 +23,7 @@ Applied = Callable[[CommittedRecord, Any], None]
 
 
 class SimulatedApplier:
-    """A replacement for `engine.service.writing.applier.Applier` that belongs to the current simulated process."""
+    """A replacement for `engine.service.applying.applier.Applier` that belongs to the current simulated process."""
 
     rng: random.Random
     watched: Callable[[Process, AppliedStateMachine, CommittedRecord, Any], None]

@@ -17,10 +17,10 @@ from engine.core.cross_group.step_record import StepRecord, build_steps, decode_
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
-from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
-from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.cross_group.writing.step_queue import StepSubmission, slice_steps
-from engine.service.writing.batcher import Batcher
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.cross_group_pause import CrossGroupPause
+from engine.service.pipeline.run_queue import RunSubmission
+from engine.service.pipeline.step_queue import StepSubmission, slice_steps
 from engine.storage.apply.record_stager import RecordStager, StagedRecord
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
 

@@ -27,13 +27,14 @@ from engine.rpc.read_batches.queue import await_read
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
-from engine.service.api.callers import with_placement_check
 from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
-from engine.service.cross_group.api.step_requests import StepRequestHandler
+from engine.service.api.step_requests import StepRequestHandler
+from engine.service.callers import with_placement_check
+from engine.service.clocks.clock import GroupClock
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.node import _make_recovery_worker
@@ -45,7 +46,6 @@ from engine.service.resharding.peer_clients import build_resharding_tasks
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.snapshots import StoreSnapshots
 from engine.service.subscriptions.feed import JournalFeed
-from engine.service.writing.clock import GroupClock
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder
 from engine.storage.ids.index import IdIndexLimits

@@ -12,7 +12,7 @@ from engine.core.cross_group.states import Step
 from engine.core.split.buckets import BucketReport
 from engine.core.split.pools import AccountSide
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.service.split.recall.rounds import Rounds
+from engine.service.recall.rounds import Rounds
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter

@@ -10,11 +10,11 @@ from engine.config import LimitsConfig
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
-from engine.service.cross_group.writing.own_ids import require_own_ids
-from engine.service.writing.batcher import Batcher
-from engine.service.writing.table_budget import TableBudget
-from engine.service.writing.table_limits import choose_table_limits
-from engine.service.writing.table_needs import Mask
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.own_ids import require_own_ids
+from engine.service.pipeline.table_budget import TableBudget
+from engine.service.pipeline.table_limits import choose_table_limits
+from engine.service.pipeline.table_needs import Mask
 from tests.support.service.scripted_log import ScriptedLog
 
 NOW_NS = 1_700_000_000_000_000_000

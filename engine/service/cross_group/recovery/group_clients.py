@@ -15,10 +15,10 @@ from engine.rpc.groups.outages import OutageDetector
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.wire.message_parts import MessageParts, join_parts
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.cross_group.api.transaction_steps import handle_steps
 from engine.service.cross_group.recovery.step_sender import RecoveryStepSender
+from engine.service.cross_group.transaction_steps import handle_steps
+from engine.service.pipeline.submission import Caller
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller
 
 ADDRESS_REFRESH_INTERVAL_S: Final = 60.0
 """Interval between refreshes of each group's replica addresses, so that replicas can move one at a time without being

@@ -27,16 +27,16 @@ from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import MILLISECOND_NS
-from engine.service.cold.open_references import run_on_readable
+from engine.service.applying.open_references import run_on_readable
 from engine.service.cross_group.recovery.deadlines import PollRotation
-from engine.service.cross_group.recovery.deadlocks import (
+from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
+from engine.service.in_doubt.deadlocks import (
     BlockerReport,
     DeadlockPreventer,
     Reaction,
     read_blocker_report,
 )
-from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
-from engine.service.cross_group.writing.prepare_gate import PrepareGate
+from engine.service.in_doubt.prepare_gate import PrepareGate
 from engine.service.replica import Replica
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cross_group.open_transactions import (

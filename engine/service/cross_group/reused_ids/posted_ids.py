@@ -17,7 +17,7 @@ from engine.core.formats.records import (
     extract_outcomes,
 )
 from engine.core.outcomes import FIRST_CONFLICT
-from engine.service.cross_group.reused_ids.findings import ComparisonCursor
+from engine.service.reused_id_findings import ComparisonCursor
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import Spans
 from engine.storage.journal.span_sections import decode_span_steps

@@ -31,7 +31,6 @@ from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.service.activity import compute_aligned_delay_s
 from engine.service.background_tasks import PerGroupTasks
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
-from engine.service.cross_group.reused_ids.findings import ComparisonCursor, ReusedIdFindings, is_in_effect
 from engine.service.cross_group.reused_ids.posted_ids import (
     LOOKUP_IDS_MAX,
     PostedIdBatch,
@@ -41,6 +40,7 @@ from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import get_transfers
 from engine.service.replica import Replica
+from engine.service.reused_id_findings import ComparisonCursor, ReusedIdFindings, is_in_effect
 from engine.storage.files import write_durably
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse

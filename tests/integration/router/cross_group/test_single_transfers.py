@@ -8,7 +8,7 @@ from engine.core.cross_group.states import Step
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CALLER_CANCELLED
 from engine.rpc.tcp_transport.frames import STEP
-from engine.service.cross_group.api.step_requests import StepCall
+from engine.service.api.step_requests import StepCall
 from tests.support.clusters.running_cluster import GROUPS, running, two_groups, until
 
 

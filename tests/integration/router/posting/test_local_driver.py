@@ -8,10 +8,10 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.service.cross_group.recovery.worker import RecoveryWorker
-from engine.service.cross_group.writing.in_doubt import InDoubtResolver
+from engine.service.in_doubt.resolver import InDoubtResolver
+from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.submission import Caller, Priority, Submission
 from engine.service.replica import Replica
-from engine.service.writing.batcher import Batcher
-from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from engine.config import RouterConfig
-from engine.service.cross_group.writing import cross_group_pause
+from engine.service.pipeline import cross_group_pause
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, AuditRequest, DescribeClusterRequest
 from postingengine.v1.event_pb2 import SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest

@@ -11,7 +11,7 @@ from engine.commit_driver.background import BackgroundCommits
 from engine.rpc.groups.read_sender import ReadSender
 from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.consistent_reads import ConsistentReader
-from engine.service.cross_group.writing import transaction_waiters
+from engine.service.in_doubt import transaction_waiters
 from engine.service.reading import accounts
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound

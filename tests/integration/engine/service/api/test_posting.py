@@ -20,8 +20,8 @@ from engine.messages.texts import Texts
 from engine.replication.wal.disk import Disk
 from engine.replication.worker import DiskSpeedTracker
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
+from engine.service.pipeline.submission import Caller, Submission
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, StreamTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind

@@ -16,9 +16,9 @@ from engine.rpc.faults import CALLER_CANCELLED, Logged, fault_from_status
 from engine.rpc.streams import SHORT_ROWS_MAX
 from engine.service.api import single_posts
 from engine.service.api.single_posts import SinglePostHandler
+from engine.service.pipeline.submission import ProposalTracker
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
-from engine.service.writing.submission import ProposalTracker
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
 from postingengine.wire import packed_request

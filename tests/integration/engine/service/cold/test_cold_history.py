@@ -22,10 +22,11 @@ from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
-from engine.service.cold import mover, thawing
+from engine.service.applying.inline_applier import InlineApplier
+from engine.service.cold import mover
+from engine.service.pipeline import thawing
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.writing.inline_applier import InlineApplier
 from engine.storage.cold import chunks, cold_storage, moves
 from engine.storage.cold.records import ThawPiece
 from engine.storage.saver import SaveBatch

@@ -30,8 +30,8 @@ from engine.process.process import ProcessLifetime
 from engine.replication.new_group_log import first_index
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
 from engine.service.api.ledgers import change_ledgers
-from engine.service.cross_group.writing.cross_group_pause import PAUSE_S_MAX, CrossGroupPause
 from engine.service.node import serve_node
+from engine.service.pipeline.cross_group_pause import PAUSE_S_MAX, CrossGroupPause
 from engine.service.replica_identity import ReplicaIdentity
 from engine.service.resharding import source_snapshot
 from engine.service.resharding.cutover_participant import StalledCutoverMonitor, log_attempt_abandoned

@@ -80,7 +80,7 @@ def test_follower_receiving_appends_does_not_start_an_election(follower):
 
 
 def test_follower_status_shows_no_leader_while_the_leader_is_unresponsive(follower):
-    """What waits for whom is told only while nobody leads (`engine.service.health.health_monitors`)."""
+    """What waits for whom is told only while nobody leads (`engine.service.health_monitors`)."""
     assert follower.log.status().leader == "b"
     follower.run(1.0)
     assert (follower.log.status().leader, follower.log.status().role) == (None, Role.FOLLOWER)

@@ -17,7 +17,7 @@ from engine.rpc import faults, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.groups.group_client import DESCRIBE_CLUSTER, GroupClient
 from engine.rpc.grpc import server
-from engine.service.api.callers import require_epoch
+from engine.service.callers import require_epoch
 from operations.common.cluster_reader import ClusterReader
 from postingengine import following, subscriptions
 from postingengine.faults import ErrorStatus, fault_of

@@ -13,7 +13,7 @@ from engine.core.reshard_history import reassign_slots
 from engine.core.settings import Settings, SlotCutover, SlotRange
 from engine.core.settings_change import AwaitCutover, MoveSlots, PendingCutover, SettingsChange
 from engine.rpc.faults import CallFailed, Fault, outcome_unknown, overloaded
-from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
+from engine.service.pipeline.cross_group_pause import CrossGroupPause
 from engine.service.resharding.cutover_driver import CutoverDriver
 from engine.service.resharding.cutover_participant import log_cutover
 

@@ -1,0 +1,1 @@
+"""Applies committed log records in order, and runs reads between them. Start reading at `applier`."""
