@@ -11,7 +11,8 @@ transfers can be read.
    the records that had not been saved.
 
 The journal is the only source of truth. Checkpoints, the id index, the views and the cached sums each record the
-journal position that they reflect, and each is rebuilt from the journal if it is lost.
+journal position that they reflect, and each is rebuilt from the journal if it is lost. `migrations`
+converts their old forms.
 
 ===============  ======================================================================================
 package          contents

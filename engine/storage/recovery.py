@@ -29,6 +29,7 @@ from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, IndexMatches
 from engine.storage.journal.journal import Journal, JournalHead, Spans, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
+from engine.storage.migrations import migrate_store, migrate_views
 from engine.storage.store import RESIDENT_BYTES_MAX, Store
 
 T = TypeVar("T")
@@ -140,7 +141,10 @@ def _open(
             raise EngineStopped(ExitCode.CONFIG_INVALID, NOT_CONFIGURED_MESSAGE.format(hot_position))
         if source is not None and not store.head().log_index:
             store.set_origin(StoreOrigin((source, group), is_live_copy=True))
-        return _recover_balanced(store, group, limits, advance)
+        migrate_store(store)
+        state, summary = _recover_balanced(store, group, limits, advance)
+        migrate_views(folder.views, store, state.ledger_state)
+        return state, summary
     except BaseException:
         store.close()
         raise
@@ -180,9 +184,6 @@ def _recover(
         return loaded_checkpoints, loaded_checkpoints.load(group)
 
     def list_ids() -> IdempotencyIndex:
-        if store.runs.has_former_format():
-            LOG.warning("the id index in %s has an earlier format, and is rebuilt from the whole journal", store.folder)
-            store.runs.delete_all()
         store.runs.require_no_reported_damage()
         store.runs.check_parts(STARTUP_CHECK_BYTES)
         store.delete_unlisted_runs()

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from engine.rpc.faults import Reason
-from engine.storage.views import indexer
+from engine.storage.migrations import migrate_views
 from engine.storage.views.index.run_store import ViewStore
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.finding_pb2 import ListTransfersRequest
@@ -113,23 +113,19 @@ def test_history_shows_controls_and_hides_all_texts_after_a_redaction():
     run(Layout(1), script, test)
 
 
-def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(monkeypatch):
-    indexed_runs, read_updates = [], indexer.read_updates
-    monkeypatch.setattr(
-        indexer, "read_updates", lambda run, *rest: indexed_runs.append(run) or read_updates(run, *rest)
-    )
-
+def test_history_spans_the_runs_of_an_earlier_release_after_their_migration(monkeypatch):
     async def test(player: Player) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(ViewStore, "write_account_updates", lambda *_: None)
             for update in ("", *UPDATES):
                 await play(player, update.replace("#", "a"))
                 store_runs(player)
-        assert len(await read_changes(player, "b")) == 1
-        assert not indexed_runs
-        for _ in range(2):
-            assert [change.changed_fields for change in await read_changes(player, "a")] == CHANGED_FIELDS
-            assert len(indexed_runs) == len(UPDATES)
+        (node,) = player.cluster.begun
+        node._models.suspend()
+        migrate_views(node._models._folder, node.replica.machine.store, node.replica.machine.ledger_state)
+        node._models.resume()
+        assert node._models.run_on_views(lambda views: views.run_count) > len(UPDATES)
+        assert [change.changed_fields for change in await read_changes(player, "a")] == CHANGED_FIELDS
 
     run(Layout(1), ACCOUNTS, test)
 

@@ -28,18 +28,17 @@ from engine.reading.page_tokens import (
     token_arguments,
 )
 from engine.reading.redacted_texts import REDACTED_FIELDS, hide_account_texts
-from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.faults import CallFailed
 from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.in_doubt.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.search import parse_integer_cursor, to_monotonic
+from engine.service.reading.search import parse_integer_cursor
 from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id
 from engine.service.replica import Replica
 from engine.storage.apply.tagged_settings import read_tagged_settings
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.row_callers import read_row_callers
-from engine.storage.views.index.account_updates import UpdatesNotIndexed
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -48,9 +47,6 @@ from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesReques
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 CHANGES_PER_PAGE_MAX: Final = 1000
-_STILL_INDEXING: Final = unavailable(
-    Reason.NOT_READY, "the account updates that an earlier release stored are still being indexed: retry shortly"
-)
 _UNLISTED_FIELDS: Final = frozenset(
     (
         "id",
@@ -98,7 +94,7 @@ async def list_account_changes(
         remaining = range(start or FIRST_VERSION, current.version + 1)
     response = ListAccountChangesResponse(read_at=current.read_at)
     if versions := remaining[:size]:
-        read = partial(_read_changes, replica, account, current, sorted(versions), to_monotonic(deadline_s))
+        read = partial(_read_changes, replica, account, current, sorted(versions))
         needs_save = current.has_unsaved_names
         changes = await statements.read_views(0, CURRENT_STATE, deadline_s, read, needs_save=needs_save)
         response.changes.extend(reversed(changes) if request.newest_first else changes)
@@ -134,13 +130,7 @@ def _read_account(replica: Replica, account: bytes) -> _CurrentAccount | CallFai
 
 
 def _read_changes(
-    replica: Replica,
-    account: bytes,
-    current: _CurrentAccount,
-    versions: list[int],
-    until_s: float,
-    views: Views,
-    _: int,
+    replica: Replica, account: bytes, current: _CurrentAccount, versions: list[int], views: Views, _: int
 ) -> list[AccountChange]:
     """Return the changes that gave an account some consecutive, ascending versions. Runs on a reader thread."""
     store, ledger_state = replica.machine.store, replica.machine.ledger_state
@@ -148,10 +138,7 @@ def _read_changes(
     positions = [current.creation_position] if first_version == FIRST_VERSION else []
     if versions[-1] > FIRST_VERSION:
         update_count = current.version - first_version + 1 - len(positions)
-        try:
-            positions += views.find_account_updates(current.row, current.end_position, update_count, until_s).tolist()
-        except UpdatesNotIndexed:
-            raise CallFailed(_STILL_INDEXING) from None
+        positions += views.find_account_updates(current.row, current.end_position, update_count).tolist()
     del positions[versions[-1] - first_version + 1 :]
     rows = store.journal.rows_at(np.array(positions, np.uint64))
     commands, texts = list(unpack(rows.tobytes())), store.texts.read_row_texts(rows)

@@ -58,7 +58,6 @@ from engine.service.reading.search import (
     is_in_ledgers,
     optional_id_fault,
     parse_integer_cursor,
-    still_indexing_error,
     to_monotonic,
 )
 from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
@@ -70,7 +69,7 @@ from engine.storage.views.queries.query_types import TIME_MAX
 from engine.storage.views.queries.transfer_search import (
     field_matches_any,
 )
-from engine.storage.views.views import SearchIndexNotReady, Views
+from engine.storage.views.views import Views
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
@@ -272,10 +271,7 @@ def _find_accounts(
     if search.candidates is not None:
         matches = search.candidates
     elif request.reference:
-        try:
-            matches = _find_by_reference(replica, views, request, forms, after, until_s)
-        except SearchIndexNotReady as error:
-            raise still_indexing_error(error) from error
+        matches = _find_by_reference(replica, views, request, forms, after, until_s)
     else:
         # Read the journal's end before the scan, so that accounts created from now on lie after it.
         end = replica.machine.store.journal.recent.end

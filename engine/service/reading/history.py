@@ -33,7 +33,6 @@ from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import CallFailed, fault_from_status
 from engine.service.reading.annotations import list_revisions
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.search import still_indexing_error
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import get_transfers, join_words, read_transfers
 from engine.service.replica import Replica
@@ -43,7 +42,7 @@ from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LATER_STEPS, read_block_sides, read_booking_times
 from engine.storage.reading.row_callers import read_row_caller
 from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
-from engine.storage.views.views import SearchIndexNotReady, Views
+from engine.storage.views.views import Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import (
@@ -160,11 +159,8 @@ def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamil
     family, seen_ids, pending_heap = _TransferFamily([], []), {transfer}, [(0, transfer)]
     while pending_heap and len(family.ids) < EVENTS_MAX:
         family.ids.append(heapq.heappop(pending_heap)[1])
-        try:
-            # A payment can have any number of partial reversals.
-            rows, positions = views.find_dependents(family.ids[-1], EVENTS_MAX)
-        except SearchIndexNotReady as error:
-            raise still_indexing_error(error) from error
+        # A payment can have any number of partial reversals.
+        rows, positions = views.find_dependents(family.ids[-1], EVENTS_MAX)
         for event, position in zip(unpack(rows.tobytes()), positions.tolist(), strict=True):
             if event.kind == Kind.EXPIRE:
                 family.expired.append((event.id, position))

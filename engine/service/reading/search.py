@@ -31,7 +31,7 @@ from engine.storage.views.queries.transfer_search import (
     TransferSearchPage,
     TransferSearchQuery,
 )
-from engine.storage.views.views import SearchIndexNotReady, Views
+from engine.storage.views.views import Views
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
@@ -111,13 +111,6 @@ def parse_integer_cursor(state: list[object], length: int) -> list[int]:
     raise invalid_token_error()
 
 
-def still_indexing_error(error: SearchIndexNotReady) -> CallFailed:
-    """Return the error for a search that arrives while transfers stored by an earlier release are still being
-    indexed.
-    """
-    return CallFailed(unavailable(Reason.NOT_READY, str(error)))
-
-
 def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     if not request.account and (request.side or request.open_holds):
         return invalid(Reason.REQUEST_INVALID, NO_ACCOUNT_MESSAGE, field="account")
@@ -157,13 +150,10 @@ def find_transfer_page(
 ) -> TransferSearchPage:
     """Find one page of transfers by a deadline on the monotonic clock. Runs on a reader thread. Raises `CallFailed`."""
     find_page = partial(views.find_transfers, criteria)
-    try:
-        if criteria.visible_ledgers and (criteria.is_by_reference or criteria.metadata or criteria.annotations):
-            matches = _find_full_page(find_page, page_range, (time.monotonic() + until_s) / 2)
-        else:
-            matches = find_page(page_range)
-    except SearchIndexNotReady as error:
-        raise still_indexing_error(error) from error
+    if criteria.visible_ledgers and (criteria.is_by_reference or criteria.metadata or criteria.annotations):
+        matches = _find_full_page(find_page, page_range, (time.monotonic() + until_s) / 2)
+    else:
+        matches = find_page(page_range)
     return require_found(matches, criteria.account or NO_ID)
 
 

@@ -1,10 +1,7 @@
 """Checks that the checkpoint and the views agree with the journal, from which they are derived."""
 
-from typing import Final
-
 import numpy as np
 import zstandard
-from msgspec import structs
 
 from engine.core.cross_group.kernel.open_transactions import FIELD_HASH
 from engine.core.formats.records import ID, Words
@@ -14,6 +11,7 @@ from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.folder import VIEWS_FOLDER
 from engine.storage.journal.journal import Journal
+from engine.storage.migrations import must_rebuild_views
 from engine.storage.store import ResidentMemoryLimiter, Store
 from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.index.carried_totals import add_run
@@ -27,11 +25,8 @@ from engine.storage.views.index.run_list import (
     ViewRunInfo,
     ViewsManifest,
     describe_page,
-    has_search_index,
 )
 from engine.storage.views.index.run_store import ViewRunReader, ViewStore
-
-_EMPTY_SECTION: Final = np.empty(0, np.uint64)
 
 
 def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerState) -> None:
@@ -87,9 +82,10 @@ def check_views(
 ) -> int:
     """Rebuild the stored statement and search indexes from the journal, and check that the results are identical.
 
-    Return the journal position that the stored indexes cover.
+    Return the journal position that the stored indexes cover, or 0 if the next start deletes them as outdated.
     """
-    manifest = views.read_manifest()
+    if must_rebuild_views(views, manifest := views.read_manifest()):
+        return 0
     _check_origin(manifest, store.journal)
     expected_first, totals = 0, np.empty((0, 4), np.uint64)
     resident = ResidentMemoryLimiter(store.folder.with_name(VIEWS_FOLDER))
@@ -97,7 +93,7 @@ def check_views(
         views.open_reader() as reader,
         show_progress("verifying read models", manifest.end_position, "rows") as advance,
     ):
-        for run in RunList(manifest, lambda info: _read_checked_page(views, info), as_stored=True):
+        for run in RunList(manifest, lambda info: _read_checked_page(views, info)):
             expect(run.first_position == expected_first, f"the read models have a gap at position {expected_first}")
             sections = _check_run(reader, run, store, ledger_state)
             expected_first = run.end_position
@@ -135,9 +131,6 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, ledger_sta
     stored_sections = reader.sections(run)
     stores_amounts = len(stored_sections[RunSection.SHORT_AMOUNTS]) > 0
     info, sections = rebuild_run(run, store.journal, store.texts, ledger_state, stores_amounts=stores_amounts)
-    if not has_search_index(run):
-        info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
-        sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are recorded as {run}, but the journal gives {info}")
     if not ledger_state.is_own_row(
         run.first_position

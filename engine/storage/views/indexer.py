@@ -15,9 +15,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-
-from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host import threads
@@ -27,15 +24,11 @@ from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment, build_damaged_error
 from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
 from engine.storage.store import Store
-from engine.storage.views.index.account_updates import (
-    UpdatesNotIndexed,
-    pack_updates,
-    read_updates,
-)
+from engine.storage.views.index.account_updates import pack_updates
 from engine.storage.views.index.block_rows import BlockRows, describe_spans
 from engine.storage.views.index.carried_totals import TotalsCarrier
 from engine.storage.views.index.cold_runs import ColdRun, pack_run
-from engine.storage.views.index.run_builder import add_search_index, make_run, rebuild_run
+from engine.storage.views.index.run_builder import make_run, rebuild_run
 from engine.storage.views.index.run_list import (
     RunList,
     ViewRunInfo,
@@ -44,7 +37,7 @@ from engine.storage.views.index.run_list import (
 from engine.storage.views.index.run_store import ViewRunReader, ViewStore, delete_views, open_views
 from engine.storage.views.index.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.index.tail_links import ROWS_PER_STEP
-from engine.storage.views.index.text_index import TextIndexTail, ViewsTailWithTexts
+from engine.storage.views.index.text_index import ViewsTailWithTexts
 from engine.storage.views.queries.query_types import (
     ViewsProgress,
     ViewsSnapshot,
@@ -119,8 +112,6 @@ class ViewsIndexer:
         self._changed = threading.Condition()
         self._tail_lock = threading.Lock()
         """Held while the tail or the list of runs changes. It is taken before `_changed`."""
-        self._updates_lock = threading.Lock()
-        """Held while a query indexes the account updates of a run that an earlier release wrote."""
         self._waiting_queries = self._readers = 0
         self._saved = threading.Event()
         self._urgent = threading.Event()
@@ -277,17 +268,6 @@ class ViewsIndexer:
         self.raise_if_failed()
         return True
 
-    def index_account_updates(self, run: ViewRunInfo, until_s: float) -> Words:
-        """Build, store and return a run's array of account updates. Raises `UpdatesNotIndexed`."""
-        if time.monotonic() >= until_s or not self._updates_lock.acquire(blocking=False):
-            raise UpdatesNotIndexed
-        try:
-            words = pack_updates(run, read_updates(run, self._journal, self._ledger_state))
-            self._store.write_account_updates(run, words)
-        finally:
-            self._updates_lock.release()
-        return words
-
     @contextlib.contextmanager
     def open_copy(self) -> Iterator[CopyEnvironment | None]:
         """Yield a function that copies the read models as they are stored now, or None while indexing is failing."""
@@ -317,9 +297,8 @@ class ViewsIndexer:
 
     def repack_run(self, chunk: Chunk, folder: str) -> "PackedRun | None":
         """Rebuild the run with a damaged `chunk` from the journal, or return None if no run refers to that chunk."""
-        with self.open_snapshot() as (_, reader):
-            store = self._store
-            run = RunList(self._manifest, store.read_page, as_stored=True).find(chunk.start.position)
+        with self.open_snapshot() as (snapshot, reader):
+            store, run = self._store, snapshot.runs.find(chunk.start.position)
             if run is None or not reader.is_cold(run) or chunk not in reader.read_cold_run(run).chunks:
                 return None
         _, sections = rebuild_run(run, self._journal, self._texts, self._ledger_state)
@@ -375,7 +354,7 @@ class ViewsIndexer:
             if self._tail_has_rows(self._run_rows // 2):
                 if not self._saved.wait(QUIET_PERIOD_S):
                     self._make_run()
-            elif not self._index_older_run() and not self._saved.wait(IDLE_WAIT_S):
+            elif not self._saved.wait(IDLE_WAIT_S):
                 continue
             self._pause(POLL_INTERVAL_S)
 
@@ -560,29 +539,6 @@ class ViewsIndexer:
         self._urgent.clear()  # Clear this first, so that any query that arrives from now on ends the pause.
         if not (self._waiting_queries or self._stopping):
             self._urgent.wait(pause_s)
-
-    def _index_older_run(self) -> bool:
-        """Build the transfer search index for the newest stored index run in which it is missing or outdated.
-
-        Return whether there was such a run.
-        """
-        unindexed_runs = self._runs.unindexed
-        if not unindexed_runs:
-            return False
-        run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
-        with contextlib.closing(
-            self._journal.spans_from(run.first_position, run.end_position, needs_hashes=False)
-        ) as spans:
-            for block in describe_spans(spans, self._ledger_state):
-                tail.append(block, block.header.first_position - run.first_position, self._ledger_state)
-        runs = [*self._manifest.runs]
-        runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
-        manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
-        manifest = self._store.write_run(manifest, sections, unindexed_runs[-1])
-        with self._tail_lock:
-            self._use_manifest(manifest)
-            self._publish(self.covered)
-        return True
 
 
 class PackedRun(NamedTuple):

@@ -15,14 +15,9 @@ from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import ExitCode, require
 from engine.storage.cold.records import Chunk
 from engine.storage.store import Store
-from engine.storage.views.index.account_updates import (
-    find_stored_updates,
-)
+from engine.storage.views.index.account_updates import are_updates_of, find_stored_updates
 from engine.storage.views.index.run import RunSections, U64Array
-from engine.storage.views.index.run_list import (
-    ViewRunInfo,
-    has_search_index,
-)
+from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.tail import RUN_ROWS
 from engine.storage.views.indexer import TAIL_ROWS_MAX, ViewsIndexer
 from engine.storage.views.queries.account_pages import (
@@ -174,17 +169,13 @@ class Views:
     def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
         """Return an account's reserved debits and credits up to and including `time_ns`.
 
-        Returns None if resharding moved the account, if it has too many reservations, or if the search index is being
-        rebuilt.
+        Returns None if resharding moved the account, or if it has too many reservations.
         """
         reshard_history = self._ledger_state.reshard_view
         if reshard_history is not None and reshard_history.first_reported_position(account_id_to_words(account_id)):
             return None  # Another group has the earlier reservations.
-        try:
-            with self._open_searcher() as searcher:
-                return compute_reserved_at(searcher, account_id, time_ns + 1)
-        except SearchIndexNotReady:
-            return None
+        with self._open_searcher() as searcher:
+            return compute_reserved_at(searcher, account_id, time_ns + 1)
 
     def list_entries(
         self,
@@ -210,10 +201,7 @@ class Views:
             return statements.read_page_backwards(query) if newest_first else statements.read_page(query)
 
     def find_transfers(self, query: TransferSearchQuery, page_request: SearchPageRequest) -> TransferSearchPage | None:
-        """Return one page of the transfers that match `query`, or None if the query's account does not exist.
-
-        Raises `SearchIndexNotReady`.
-        """
+        """Return one page of the transfers that match `query`, or None if the query's account does not exist."""
         if query.annotations:
             by_annotations = AnnotationSearcher(self._journal, self._texts, self._ledger_state.group, query)
             return by_annotations.search_page(page_request, self.indexer.covered)
@@ -230,48 +218,40 @@ class Views:
 
     def find_by_terms(
         self, searches: list[SearchTerms], criteria: TransferSearchQuery
-    ) -> tuple[TermMatches | None, ViewsProgress]:
-        """Return the result of `TermSearcher.find`, or None while the index is being built, and the views' progress."""
+    ) -> tuple[TermMatches, ViewsProgress]:
+        """Return the result of `TermSearcher.find`, and the views' progress."""
         with self.indexer.open_snapshot() as (snapshot, reader):
             searcher = TermSearcher(snapshot, reader, self._journal, self._ledger_state, self._texts)
-            return None if snapshot.runs.unindexed else searcher.find(searches, criteria), snapshot.covered
+            return searcher.find(searches, criteria), snapshot.covered
 
     def find_accounts(
         self, references: Iterable[bytes], after_position: int, limit: int
     ) -> tuple[U64Array, int | None, ViewsProgress]:
         """Return the creation positions of up to `limit` accounts with any of the references, oldest first.
 
-        The result also has the next cursor, or None at the end, and the views' progress. Raises `SearchIndexNotReady`.
+        The result also has the next cursor, or None at the end, and the views' progress.
         """
         with self._open_searcher() as searcher:
             return *searcher.find_accounts(references, after_position, limit), self.indexer.covered
 
     def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
-        """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions.
-
-        Raises `SearchIndexNotReady`.
-        """
+        """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions."""
         with self._open_searcher() as searcher:
             return searcher.find_dependents(transfer_id, limit)
 
-    def find_account_updates(self, account: int, end_position: int, count: int, until_s: float) -> U64Array:
+    def find_account_updates(self, account: int, end_position: int, count: int) -> U64Array:
         """Return the ascending positions of an account's last `count` updates before `end_position`.
 
-        `account` is its row in the account table. Raises `UpdatesNotIndexed` if runs of an earlier release must be
-        indexed first and `until_s`, a `time.monotonic` value, passes. The runs indexed by then stay indexed.
+        `account` is its row in the account table. Raises `EngineStopped(DATA_DAMAGED)` if some updates are missing.
         """
         with self.indexer.open_snapshot() as (snapshot, reader):
             positions: U64Array = snapshot.account_updates[snapshot.account_updates[:, 0] == account, 1]
             positions = positions[positions < end_position]
-            for index in reversed(range(len(snapshot.runs))):
-                if len(positions) >= count:
+            for run in reversed(snapshot.runs):
+                if len(positions) >= count or not are_updates_of(run, stored := reader.read_account_updates(run)):
                     break
-                run = snapshot.runs[index]
-                earlier = find_stored_updates(run, reader.read_account_updates(run), account)
-                if earlier is None:
-                    earlier = find_stored_updates(run, self.indexer.index_account_updates(run, until_s), account)
-                if earlier is not None and len(earlier):
-                    positions = np.concatenate((earlier[earlier < end_position], positions))
+                earlier = find_stored_updates(run, stored, account)
+                positions = np.concatenate((earlier[earlier < end_position], positions))
         message = f"{self._folder} is missing updates of an account: stop this replica, delete that folder and restart"
         require(len(positions) >= count, ExitCode.DATA_DAMAGED, message)
         return positions[len(positions) - count :]
@@ -286,10 +266,6 @@ class Views:
     def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:
         with self.indexer.open_snapshot() as (complete, reader):
             snapshot = self._clip_to_reported(complete, account_id)
-            runs = snapshot.runs
-            # `unindexed` also counts runs that the snapshot omits, which are the oldest and are indexed last.
-            if runs.unindexed and (indexed_runs := sum(map(has_search_index, runs))) < len(runs):
-                raise SearchIndexNotReady(indexed_runs, len(runs))
             yield TransferSearcher(snapshot, reader, self._journal, self._ledger_state, self._texts)
 
     @contextlib.contextmanager
@@ -316,16 +292,6 @@ class Views:
             return snapshot
         first_position = reshard_history.first_reported_position(account_id_to_words(account_id))
         return snapshot.from_position(first_position) if first_position <= row_position else snapshot
-
-
-class SearchIndexNotReady(Exception):
-    """Raised if a search arrives while the search index for an earlier release's data is still being built."""
-
-    def __init__(self, indexed_runs: int, runs: int) -> None:
-        super().__init__(
-            f"data stored by an earlier version is still being indexed ({100 * indexed_runs // runs} % done); "
-            "try again later"
-        )
 
 
 def account_id_to_words(account_id: bytes) -> Words:

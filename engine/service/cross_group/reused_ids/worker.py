@@ -7,7 +7,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
@@ -284,8 +284,6 @@ FINDINGS_FILE: Final = "reused-ids"
 
 If it is removed, the whole journal is searched again.
 """
-OBSOLETE_FILES: Final = ("id-fingerprints", "id-fingerprints-manifest")
-"""The derived files in which release 0.3.0 kept hashes of ids. That release fills them again after a rollback."""
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
@@ -305,11 +303,8 @@ class RpcGroupLookup:
     def load(self) -> ReadReusedIdsResponse:
         """Load the reused ids and the search progress from the data folder.
 
-        Both are empty if the file is missing or corrupt. This also deletes `OBSOLETE_FILES`.
+        Both are empty if the file is missing or corrupt.
         """
-        for name in OBSOLETE_FILES:
-            with suppress(OSError):
-                self._file.with_name(name).unlink()
         try:
             return ReadReusedIdsResponse.FromString(self._file.read_bytes())
         except (FileNotFoundError, DecodeError):

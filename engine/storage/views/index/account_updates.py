@@ -3,9 +3,7 @@
 An entry is the account's row in the account table and the journal position of an update that took effect. Each run
 stores one sorted array of them, and the tail has the newest in memory.
 
-Earlier releases neither write nor read these arrays, so they can still open the views. The array of a run that such a
-release wrote is built from the journal when a history first needs it. An account's version says how many updates it
-has, so a search goes back only as far as the oldest update that it needs.
+An account's version says how many updates it has, so a search goes back only as far as the oldest update that it needs.
 """
 
 from typing import Final
@@ -15,18 +13,11 @@ import numpy as np
 from engine.core.formats.records import DEBIT, KIND_BYTE, LAST_WORD, Kind, Words, copy_word_pairs, extract_outcomes
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.ledger_state import LedgerState
-from engine.host.threads import TimeSlicer
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
-from engine.storage.journal.journal import Journal
 from engine.storage.views.index.run_list import ViewRunInfo
 
-ROWS_PER_READ: Final = 1 << 10
 NO_UPDATES: Final[Words] = np.empty((0, 2), np.uint64)
 """An empty array of entries, each an account's row and a journal position."""
-
-
-class UpdatesNotIndexed(Exception):
-    """Raised if a history needs runs of an earlier release, and could not index all of them in time."""
 
 
 def collect_updates(rows: Words, first_position: int, ledger_state: LedgerState) -> Words | None:
@@ -39,18 +30,6 @@ def collect_updates(rows: Words, first_position: int, ledger_state: LedgerState)
     return None if (accounts < 0).any() else np.column_stack((accounts, indexes + first_position)).astype(np.uint64)
 
 
-def read_updates(run: ViewRunInfo, journal: Journal, ledger_state: LedgerState) -> Words:
-    """Read the entries of a run from the journal, with pauses for payments."""
-    entries, slicer = [NO_UPDATES], TimeSlicer()
-    for first in range(run.first_position, run.end_position, ROWS_PER_READ):
-        rows = journal.rows_at(np.arange(first, min(first + ROWS_PER_READ, run.end_position), dtype=np.uint64))
-        if (updates := collect_updates(rows, first, ledger_state)) is None:
-            raise UpdatesNotIndexed
-        entries.append(updates)
-        slicer.pause_if_due()
-    return np.concatenate(entries)
-
-
 def pack_updates(run: ViewRunInfo, entries: Words) -> Words:
     """Return the stored form of a run's entries: the run's end, and then account << 32 | offset in ascending order.
 
@@ -60,10 +39,13 @@ def pack_updates(run: ViewRunInfo, entries: Words) -> Words:
     return np.append(np.uint64(run.end_position), np.sort(words))
 
 
-def find_stored_updates(run: ViewRunInfo, stored: Words, account: int) -> Words | None:
-    """Return the ascending positions of an account's updates in a run, or None if `stored` is not that run's array."""
-    if not len(stored) or stored[0] != run.end_position:
-        return None
+def are_updates_of(run: ViewRunInfo, stored: Words) -> bool:
+    """Return whether a stored array, which may be empty, is the result of `pack_updates` for a run."""
+    return len(stored) > 0 and stored.item(0) == run.end_position
+
+
+def find_stored_updates(run: ViewRunInfo, stored: Words, account: int) -> Words:
+    """Return the ascending positions of an account's updates in a run, given the run's array."""
     first, end = stored[1:].searchsorted(np.array([account << 32, account + 1 << 32], np.uint64))
     positions: Words = (stored[1:][first:end] & LOW_32_MASK) + np.uint64(run.first_position)
     return positions

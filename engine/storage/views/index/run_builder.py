@@ -3,20 +3,13 @@
 import contextlib
 from collections.abc import Callable
 
-import msgspec
-
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.views.index.block_rows import describe_spans
 from engine.storage.views.index.run import RunSection, RunSections, U64Array, build_run
-from engine.storage.views.index.run_list import (
-    NOT_RECORDED,
-    SEARCH_INDEX_VERSION,
-    ViewRunInfo,
-)
-from engine.storage.views.index.search_index import SearchEntries
+from engine.storage.views.index.run_list import SEARCH_INDEX_VERSION, ViewRunInfo
 from engine.storage.views.index.short_amounts import pack_short_amounts
 from engine.storage.views.index.tail import ViewsTail
 from engine.storage.views.index.text_index import ViewsTailWithTexts
@@ -32,10 +25,13 @@ def make_run(
     """
     movements = tail.snapshot_movements()
     value_bounds, booking_bounds = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
-    run = ViewRunInfo(tail.first_position, tail.end_position, *value_bounds, last_ns, *booking_bounds)
-    run, search_entries = add_search_index(run, tail.snapshot_search_entries())
+    search_entries = tail.snapshot_search_entries()
+    bounds = *value_bounds, last_ns, *booking_bounds
+    run = ViewRunInfo(tail.first_position, tail.end_position, *bounds, SEARCH_INDEX_VERSION, search_entries.first_ns())
+    words, times = search_entries.sorted_by_hash()
     pause()
-    sections = build_run(movements, pause, tail.is_system_owned) | search_entries
+    sections = build_run(movements, pause, tail.is_system_owned)
+    sections[RunSection.MENTIONS], sections[RunSection.MENTION_TIMES] = words, times
     if stores_amounts:
         pause()
         row_count = run.end_position - run.first_position
@@ -57,20 +53,7 @@ def rebuild_run(
                 )
                 require(tail.append(block, ledger_state), ExitCode.CHECK_FAILED, message)
                 last_ns = block.last_ns
-    info, sections = make_run(tail, last_ns, stores_amounts=stores_amounts)
-    if run.first_booked_ns == NOT_RECORDED:
-        info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
-        sections |= {section: words[:0] for section, words in sections.items() if section.name.startswith("BOOKED")}
-    return info, sections
-
-
-def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:
-    """Sort the search entries for one index run, and return the run's updated description and the arrays to store."""
-    indexed_run = msgspec.structs.replace(
-        run, mentions=SEARCH_INDEX_VERSION, first_mentioned_ns=search_entries.first_ns()
-    )
-    words, times = search_entries.sorted_by_hash()
-    return indexed_run, {RunSection.MENTIONS: words, RunSection.MENTION_TIMES: times}
+    return make_run(tail, last_ns, stores_amounts=stores_amounts)
 
 
 def _time_bounds(times: U64Array) -> tuple[int, int]:

@@ -25,9 +25,8 @@ PAGED_MANIFEST_VERSION: Final = 2
 SEARCH_INDEX_VERSION: Final = 2
 """Current format version of the transfer search index, which fixes the indexed fields and the hash.
 
-Indexes of an older version are rebuilt.
+`engine.storage.migrations` deletes the views of an older version.
 """
-NOT_RECORDED: Final = -1
 MANIFEST_RUNS_MAX: Final = 1024
 """Maximum number of runs in the manifest. It must be at least `PAGE_ITEMS`, so that the last run is never in a page."""
 PAGE_ITEMS: Final = 128
@@ -47,16 +46,14 @@ class ViewRunInfo(msgspec.Struct, frozen=True):
     last_value_ns: int
     last_ns: int
     """The timestamp of the last journal row that this index run covers."""
-    first_booked_ns: int = NOT_RECORDED
+    first_booked_ns: int = -1
     """The earliest booking time of the posted transfers in this index run.
 
-    It is `NOT_RECORDED` in runs from old releases, where booking times increase with positions.
+    The defaults of this field and the following fields let `engine.storage.migrations` recognize an old run.
     """
-    last_booked_ns: int = NOT_RECORDED
+    last_booked_ns: int = -1
     mentions: int = 0
-    """The format version of this index run's transfer search index, or 0 if an old release wrote the run
-    without one.
-    """
+    """The format version of this index run's transfer search index."""
     first_mentioned_ns: int = 0
     """The earliest booking time of any transfer in the run's search index."""
 
@@ -78,7 +75,7 @@ class RunPage(msgspec.Struct, frozen=True):
     first_index: int = 0
     """The index of `runs[0]` in the list of all runs."""
     previous_ns: int = 0
-    """The `last_ns` of the run before `runs[0]`."""
+    """The `last_ns` of the run before `runs[0]`. Only earlier releases read it."""
 
 
 class ViewsManifest(msgspec.Struct, frozen=True):
@@ -118,18 +115,13 @@ class RunList:
     Any thread may use it while the store is open. Reading a damaged page raises `EngineStopped`.
     """
 
-    def __init__(
-        self, manifest: ViewsManifest, read_page: Callable[[RunPageInfo], RunPage], *, as_stored: bool = False
-    ) -> None:
-        """List the runs of `manifest`. Booking times that are `NOT_RECORDED` get bounds, unless `as_stored` is set."""
-        self._read_page, self._as_stored = read_page, as_stored
-        root = RunPage(manifest.pages, manifest.runs, *_find_end(manifest.pages))
-        self._root = root if as_stored else _fill_booking_bounds(root)
-        self._end_index = root.first_index + len(root.runs)
+    def __init__(self, manifest: ViewsManifest, read_page: Callable[[RunPageInfo], RunPage]) -> None:
+        """List the runs of `manifest`."""
+        self._read_page = read_page
+        self._root = RunPage(manifest.pages, manifest.runs, *_find_end(manifest.pages))
+        self._end_index = self._root.first_index + len(manifest.runs)
         self.first_index = 0
         """The number of older runs that `from_position` has left out."""
-        self.unindexed = tuple(index for index, run in enumerate(manifest.runs) if not has_search_index(run))
-        """The indexes in `manifest.runs` of the runs without a current search index. Pages have no such runs."""
 
     def __len__(self) -> int:
         """Return the number of runs, without reading a page."""
@@ -143,14 +135,14 @@ class RunList:
         """Return one run, reading at most one page per level of the tree."""
         index, page = range(self.first_index, self._end_index)[index], self._root
         while (child := bisect_right(page.pages, index, key=lambda info: info.end_index)) < len(page.pages):
-            page = self._open(page.pages[child])
+            page = self._read_page(page.pages[child])
         return page.runs[index - page.first_index]
 
     def count_before(self, is_reached: RunFilter) -> int:
         """Return the number of runs before the first that `is_reached` accepts. It must accept all later runs too."""
         page = self._root
         while (child := bisect_left(page.pages, True, key=lambda info: is_reached(info.bounds))) < len(page.pages):
-            page = self._open(page.pages[child])
+            page = self._read_page(page.pages[child])
         return max(0, page.first_index + bisect_left(page.runs, True, key=is_reached) - self.first_index)
 
     def find(self, position: int) -> ViewRunInfo | None:
@@ -189,39 +181,26 @@ class RunList:
         while heap:
             _, _, item = heapq.heappop(heap)
             if isinstance(item, RunPageInfo):
-                push_items(self._open(item))
+                push_items(self._read_page(item))
             else:
                 yield item
 
     def _select_below(self, page: RunPage, is_wanted: RunFilter) -> Iterator[ViewRunInfo]:
         for info in page.pages:
             if info.end_index > self.first_index and is_wanted(info.bounds):
-                yield from self._select_below(self._open(info), is_wanted)
+                yield from self._select_below(self._read_page(info), is_wanted)
         yield from filter(is_wanted, page.runs[max(0, self.first_index - page.first_index) :])
-
-    def _open(self, info: RunPageInfo) -> RunPage:
-        page = self._read_page(info)
-        return page if self._as_stored else _fill_booking_bounds(page)
-
-
-def has_search_index(run: ViewRunInfo) -> bool:
-    """Return whether a stored run of the statement index includes a transfer search index of the current version."""
-    return run.mentions == SEARCH_INDEX_VERSION
 
 
 def page_out(manifest: ViewsManifest) -> tuple[ViewsManifest, dict[RunPageInfo, RunPage]]:
-    """Move a manifest's excess runs into pages, and return the manifest and the new pages to store together.
-
-    No run moves while a search index is missing, because building that index changes the run's description.
-    """
+    """Move a manifest's excess runs into pages, and return the manifest and the new pages to store together."""
     pages, new_pages, moved_count = list(manifest.pages), dict[RunPageInfo, RunPage](), 0
 
     def append(page: RunPage) -> None:
         pages.append(describe_page(page))
         new_pages[pages[-1]] = page
 
-    is_indexed = all(map(has_search_index, manifest.runs))
-    while is_indexed and len(manifest.runs) - moved_count > MANIFEST_RUNS_MAX:
+    while len(manifest.runs) - moved_count > MANIFEST_RUNS_MAX:
         append(RunPage((), manifest.runs[moved_count : moved_count + PAGE_ITEMS], *_find_end(pages)))
         moved_count += PAGE_ITEMS
         while len(pages) >= PAGE_ITEMS and pages[-PAGE_ITEMS].run_count == pages[-1].run_count:
@@ -236,7 +215,7 @@ def page_out(manifest: ViewsManifest) -> tuple[ViewsManifest, dict[RunPageInfo, 
 
 def describe_page(page: RunPage) -> RunPageInfo:
     """Compute the description of a stored page from its contents."""
-    items = [info.bounds for info in page.pages] or _fill_booking_bounds(page).runs
+    items = [info.bounds for info in page.pages] or page.runs
     bounds = ViewRunInfo(
         items[0].first_position,
         items[-1].end_position,
@@ -256,16 +235,3 @@ def describe_page(page: RunPage) -> RunPageInfo:
 def _find_end(pages: Sequence[RunPageInfo]) -> tuple[int, int]:
     """Return the `first_index` and `previous_ns` of the runs that follow `pages`."""
     return (pages[-1].end_index, pages[-1].bounds.last_ns) if pages else (0, 0)
-
-
-def _fill_booking_bounds(page: RunPage) -> RunPage:
-    """Fill in the earliest and latest booking time of each run that an old release wrote without them."""
-    if all(run.first_booked_ns != NOT_RECORDED for run in page.runs):
-        return page
-    runs = tuple(
-        msgspec.structs.replace(run, first_booked_ns=previous_ns, last_booked_ns=run.last_ns)
-        if run.first_booked_ns == NOT_RECORDED
-        else run
-        for run, previous_ns in zip(page.runs, (page.previous_ns, *(run.last_ns for run in page.runs)), strict=False)
-    )
-    return msgspec.structs.replace(page, runs=runs)

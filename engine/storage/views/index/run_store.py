@@ -30,14 +30,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.views.index.cold_runs import EMPTY_SLICE, LOCAL_SECTIONS, SECTION_DTYPES, ColdRun, unpack_slice
 from engine.storage.views.index.run import RunSection, RunSections, U32Array, U64Array
-from engine.storage.views.index.run_list import (
-    RunPage,
-    RunPageInfo,
-    ViewRunInfo,
-    ViewsManifest,
-    has_search_index,
-    page_out,
-)
+from engine.storage.views.index.run_list import RunPage, RunPageInfo, ViewRunInfo, ViewsManifest, page_out
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -67,9 +60,9 @@ CACHED_RUNS_MAX: Final = 64
 SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
 """Cache of the statement index's large memory-mapped arrays, keyed by their run's first position and `RunSection`.
 
-The addresses stay valid (`engine.storage.jit`), because each array is written once. An outdated search index is not
-read until it has been rebuilt. The addresses of arrays that have moved to cold storage are not used again, because a
-later transaction finds the run's `ColdRun` first. A search touches only the few pages that it needs.
+The addresses stay valid (`engine.storage.jit`), because each array is written once. The addresses of arrays that have
+moved to cold storage are not used again, because a later transaction finds the run's `ColdRun` first. A search touches
+only the few pages that it needs.
 """
 
 
@@ -151,11 +144,8 @@ class ViewStore:
             block = journal.block_for_log_index(manifest.log_index)
         except ColdStorageFailed:  # The runs lag behind the hot journal, and the replica must start without them.
             block = None
-        if (
-            block is not None
-            and (block.header.hash, block.header.end_position) == (manifest.block_hash, manifest.end_position)
-            and all(has_search_index(page.bounds) for page in manifest.pages)  # Pages are never rewritten.
-        ):
+        expected_end = manifest.block_hash, manifest.end_position
+        if block is not None and (block.header.hash, block.header.end_position) == expected_end:
             return manifest
         with write_transaction(self._environment, self._folder) as transaction:
             transaction.drop(self._runs, delete=False)
@@ -163,19 +153,15 @@ class ViewStore:
         return ViewsManifest()
 
     def write_run(
-        self,
-        manifest: ViewsManifest,
-        sections: RunSections,
-        run_index: int = -1,
-        pause: Callable[[], None] = lambda: None,
+        self, manifest: ViewsManifest, sections: RunSections, pause: Callable[[], None] = lambda: None
     ) -> ViewsManifest:
-        """Write the arrays of one run and then the manifest that lists it. Return the manifest after `page_out`.
+        """Write the arrays of a manifest's last run, and then the manifest. Return the manifest after `page_out`.
 
-        The run is `manifest.runs[run_index]`, by default the last. `pause` is called between transactions.
-        Arrays from an interrupted write are ignored and later overwritten. Raises `EngineStopped`.
+        `pause` is called between transactions. Arrays from an interrupted write are ignored and later overwritten.
+        Raises `EngineStopped`.
         """
         with self._record_damage():
-            return self._write_run(manifest, sections, manifest.runs[run_index].first_position, pause)
+            return self._write_run(manifest, sections, manifest.runs[-1].first_position, pause)
 
     def _write_run(
         self, manifest: ViewsManifest, sections: RunSections, first_position: int, pause: Callable[[], None]
@@ -253,7 +239,7 @@ class ViewRunReader:
         self._list_cache, self._folder, self._cold_storage = list_cache, folder, cold_storage
 
     def read_lists(self, run: ViewRunInfo) -> RunLists:
-        """Return the lists of a run that is not cold and has a current search index."""
+        """Return the lists of a run that is not cold."""
         lists = self._list_cache.get(run.first_position)
         if lists is None:
             if len(self._list_cache) >= CACHED_RUNS_MAX:
@@ -290,7 +276,7 @@ class ViewRunReader:
         return sections
 
     def read_account_updates(self, run: ViewRunInfo) -> Words:
-        """Return a run's array of account updates, or an empty array if an earlier release wrote the run."""
+        """Return a run's array of account updates, or an empty array if it is missing."""
         return np.frombuffer(self._transaction.get(_section_key(run.first_position, _UPDATES_SECTION), b""), np.uint64)
 
     def is_cold(self, run: ViewRunInfo) -> bool:

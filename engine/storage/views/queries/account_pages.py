@@ -149,9 +149,7 @@ class AccountPageReader:
         (ids, _, bounds), ledger_state, flip = ranges, self._ledger_state, TIME_MAX if newest_first else 0
         queries = np.empty((len(ids), QUERY_WORDS), np.uint64)
         first_ns, last_ns = _fill_queries(*ranges, np.uint64(ledger_state.hash_seed ^ ACCOUNT_SALT), queries)
-        if self._snapshot.runs.unindexed:
-            queries[:, IS_SERVED] = False
-        elif ledger_state.reshard_view is not None:
+        if ledger_state.reshard_view is not None:
             queries[:, IS_SERVED] = have_plain_history(ledger_state, ids)
         if source is RowSource.WITHOUT_MOVEMENTS:
             queries[:, MOVEMENTS] = LOW_32_MASK  # No account has this row.

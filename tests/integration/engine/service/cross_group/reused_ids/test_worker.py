@@ -203,14 +203,6 @@ def ids_of(words: Words) -> list[bytes]:
     return [one.tobytes() for one in words]
 
 
-async def test_node_deletes_the_fingerprints_of_an_earlier_release(tmp_path: Path) -> None:
-    config, leftover = two_groups(tmp_path), tmp_path / "data" / "id-fingerprints"
-    async with running(config):
-        leftover.write_bytes(bytes(8))
-    async with running(config):
-        assert not leftover.exists()
-
-
 # -- the worker, with groups that are told what to say
 
 

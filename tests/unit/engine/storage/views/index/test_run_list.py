@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from engine.exit_codes import EngineStopped
+from engine.storage import migrations
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.environment import unseal
 from engine.storage.verify.derived import check_views
 from engine.storage.views.index import run_list, run_store
 from engine.storage.views.index.run_list import (
-    NOT_RECORDED,
     SEARCH_INDEX_VERSION,
     RunList,
     RunPage,
@@ -121,19 +121,6 @@ def test_read_model_manifest_and_page_cache_stay_bounded_with_20000_index_segmen
         assert store.read_page.cache_info().currsize == run_store.CACHED_PAGES_MAX
 
 
-def test_index_segments_from_older_releases_move_into_catalog_pages_only_after_reindexing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    use_tiny_pages(monkeypatch)
-    runs = generate_runs(9, random.Random(1))
-    runs = tuple(replace(run, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED) for run in runs)
-    assert not page_out(ViewsManifest((replace(runs[0], mentions=0), *runs[1:])))[1]
-    manifest, pages = page_out(ViewsManifest(runs))
-    assert tuple(RunList(manifest, pages.__getitem__, as_stored=True)) == runs
-    first_times = [run.first_booked_ns for run in RunList(manifest, pages.__getitem__)]
-    assert first_times == [0, *(run.last_ns for run in runs[:-1])]
-
-
 @pytest.mark.long
 def test_routine_read_model_operations_load_no_catalog_page_of_old_index_segments(
     machine: StateMachine, history: History, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -144,9 +131,7 @@ def test_routine_read_model_operations_load_no_catalog_page_of_old_index_segment
     with closing(views.indexer._store) as store:
         index_journal(views)
         assert views.indexer._manifest.pages and store.read_page.cache_info().misses == 0, "start"
-        assert not (
-            views.indexer._carry_totals() or views.indexer._index_next_blocks() or views.indexer._index_older_run()
-        )
+        assert not (views.indexer._carry_totals() or views.indexer._index_next_blocks())
         assert store.read_page.cache_info().misses == 0, "idle poll"
         earlier_pages = views.indexer._manifest.pages
         apply_all(machine, [history.record() for _ in range(30)])
@@ -185,9 +170,10 @@ def test_paged_read_model_manifest_fails_the_journal_hash_check_of_older_release
 def test_paged_read_models_with_an_outdated_search_index_version_are_discarded(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_list, "SEARCH_INDEX_VERSION", SEARCH_INDEX_VERSION + 1)
+    monkeypatch.setattr(migrations, "SEARCH_INDEX_VERSION", SEARCH_INDEX_VERSION + 1)
+    migrations.migrate_views(tmp_path / "views", machine.store, machine.ledger_state)
     with closing(ViewStore(tmp_path / "views", map_bytes_max=1 << 26)) as store:
-        assert store.load_manifest_for(machine.store.journal) == ViewsManifest()
+        assert store.read_manifest() == ViewsManifest()
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from engine.storage.views.index.run_store import MANIFEST_KEY
 from engine.storage.views.index.search_index import find_term_slice
 from engine.storage.views.queries import transfer_search
 from engine.storage.views.queries.transfer_search import EXAMINED_ROWS_MAX, SearchPageRequest, TransferSearchQuery
-from engine.storage.views.views import SearchIndexNotReady, Views
+from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, number_id, opened, record_of
 from tests.support.storage.step_histories import GROUPS, World, group_of, opened_group
 from tests.support.storage.step_views import finish, following
@@ -267,7 +267,7 @@ def test_transfer_without_a_reference_adds_no_index_entry(tmp_path: Path) -> Non
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", [RunSection.MENTIONS, RunSection.BOOKED_ACCOUNTS], ids=lambda one: one.name)
-def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, first: RunSection) -> None:
+def test_views_without_a_search_index_are_rebuilt(tmp_path: Path, first: RunSection) -> None:
     history = Referring(8, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(60))])
@@ -275,21 +275,12 @@ def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, firs
         with unpaged, views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             expected = find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True))
-        # Read after the thread of the views has stopped, because it may write one more run until then.
-        old_runs = [(run.first_position, run.end_position) for run in views.indexer._runs]
         forget_from(tmp_path, first)
         machine.close()
-    assert (verify(tmp_path).views_position or 0) > 0
+    assert verify(tmp_path).views_position == 0
     with opened(tmp_path, ROOMY) as machine:
-        unstarted = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=100)
-        with pytest.raises(SearchIndexNotReady, match="0 % done"):
-            unstarted.find_transfers(TransferSearchQuery(history.accounts[1]), SearchPageRequest(True, 5))
-        unstarted.indexer._store.close()
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
-            until(lambda: all(run.mentions for run in views.indexer._runs))
-            runs = [(run.first_position, run.end_position) for run in views.indexer._runs]
-            assert runs[: len(old_runs)] == old_runs  # The tail may have become a new run by now.
             assert find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True)) == expected
         machine.close()
     verify(tmp_path)
