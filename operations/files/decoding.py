@@ -1,9 +1,9 @@
 """Decodes a file's bytes to text, and detects the statement format from its contents."""
 
 import codecs
+import json
 import re
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import PurePath
 from typing import Final
 
@@ -11,13 +11,8 @@ from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES, InputFile
 from operations.files.workbooks import convert_workbook, is_workbook
 
-BOMS: Final = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # Checked first, because it starts with the UTF-16 mark.
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+MARKED_ENCODINGS: Final = ("utf-8-sig", "utf-16", "utf-32")
+"""The results of `json.detect_encoding` for text that starts with a byte-order mark."""
 BINARY_FORMAT_MESSAGES: Final = {
     b"PK\x03\x04": "an Excel workbook of another type than .xlsx, or a ZIP archive: save it as .xlsx, or unpack it",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as .xlsx without a password, or as CSV",
@@ -79,31 +74,24 @@ class DecodedText:
         """The decoded text's length, its last character and whether it is all whitespace, ignoring
         `TRAILING_PADDING`.
         """
-        characters_seen = 0
-        for chunk in self._decode_chunks():
-            if bare := chunk.rstrip(TRAILING_PADDING):
-                self.length, self.last_character = characters_seen + len(bare), bare[-1]
-                self.is_blank &= bare.isspace()
-            characters_seen += len(chunk)
+        b"a".decode(encoding, "ignore")  # Rejects codecs that are not text encodings.
+        characters_seen, line = 0, 1
+        try:
+            for chunk in codecs.iterdecode(data, encoding):
+                if bare := chunk.rstrip(TRAILING_PADDING):
+                    self.length, self.last_character = characters_seen + len(bare), bare[-1]
+                    self.is_blank &= bare.isspace()
+                characters_seen, line = characters_seen + len(chunk), line + chunk.count("\n")
+        except UnicodeError as error:
+            valid_prefix = error.object[: error.start] if isinstance(error, UnicodeDecodeError) else b""
+            raise UnicodeError(line + valid_prefix.count(b"\n")) from error
 
     def __iter__(self) -> Iterator[str]:
         """Yield the text in chunks, which may end in the middle of a line."""
         remaining_length = self.length
-        for chunk in self._decode_chunks():
+        for chunk in codecs.iterdecode(self._data, self._encoding):
             yield chunk[:remaining_length]
             remaining_length -= min(remaining_length, len(chunk))
-
-    def _decode_chunks(self) -> Iterator[str]:
-        b"a".decode(self._encoding, "ignore")  # Rejects codecs that are not text encodings.
-        decoder, line = codecs.getincrementaldecoder(self._encoding)(), 1
-        for chunk in chain(self._data, [None]):
-            try:
-                text = decoder.decode(chunk or b"", chunk is None)
-            except UnicodeError as error:
-                valid_prefix = error.object[: error.start] if isinstance(error, UnicodeDecodeError) else b""
-                raise UnicodeError(line + valid_prefix.count(b"\n")) from error
-            line += text.count("\n")
-            yield text
 
 
 FileText = str | DecodedText
@@ -120,15 +108,16 @@ def decode_file(data: InputFile, encoding: str | None = None, sheet: str | None 
     for start, description in BINARY_FORMAT_MESSAGES.items():
         if first_chunk.startswith(start):
             raise MatchingError(f"the file is {description}")
-    bom_encoding = detect_bom(first_chunk)
+    detected_encoding = json.detect_encoding(first_chunk)  # It tells the Unicode encodings of any Latin text apart.
+    has_mark = detected_encoding in MARKED_ENCODINGS
     is_explicit = encoding and encoding.lower().replace("-", "") != "utf16"  # "utf-16" does not give the byte order.
-    chosen_encoding = bom_encoding or (is_explicit and encoding) or _guess_encoding(first_chunk)
+    chosen_encoding = encoding if encoding and is_explicit and not has_mark else detected_encoding
     try:
         text = DecodedText(data, chosen_encoding)
     except LookupError as error:
         raise MatchingError(f"there is no encoding {chosen_encoding}: pass a name such as --encoding cp1252") from error
     except UnicodeError as error:
-        if bom_encoding or encoding:
+        if has_mark or encoding:
             raise MatchingError(
                 f"line {error} is not {chosen_encoding}: the file is damaged, or in another encoding; download it "
                 "again, or correct --encoding"
@@ -168,21 +157,3 @@ def split_into_chunks(text: FileText) -> Iterator[str]:
 def split_into_lines(text: FileText) -> Iterator[str]:
     """Yield the lines of a text without their terminators."""
     return (line for chunk in split_into_chunks(text) for line in chunk.splitlines())
-
-
-def detect_bom(data: bytes) -> str | None:
-    """Return the encoding that a byte-order mark indicates, or None if there is no mark."""
-    return next((name for mark, name in BOMS if data.startswith(mark)), None)
-
-
-def detect_encoding(start: bytes) -> str:
-    """Return the Unicode encoding that the first bytes of a file suggest."""
-    return detect_bom(start) or _guess_encoding(start)
-
-
-def _guess_encoding(data: bytes) -> str:
-    """Guess the encoding of text without a byte-order mark. In UTF-16, every second byte of Latin text is zero."""
-    start = data[:200]
-    if start.count(0) * 3 > len(start):
-        return "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
-    return "utf-8"

@@ -4,11 +4,12 @@ Callers use this only after their own reader has refused the file. A wrong guess
 but can never reject a readable file.
 """
 
+import json
 import re
 from collections.abc import Collection
 from typing import Final
 
-from operations.files.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START, detect_encoding
+from operations.files.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START
 from operations.files.workbooks import is_workbook
 
 START_BYTES: Final = 1 << 14
@@ -62,7 +63,7 @@ def detect_format_name(start: bytes) -> str | None:
     """Return the name of the format of a file that starts with these bytes, or None for tables and unknown ones."""
     if name := next((name for magic, name in _BINARY.items() if start.startswith(magic)), None):
         return None if is_workbook(start) else name
-    text = start[:START_BYTES].decode(detect_encoding(start), "replace").lstrip("\x01\x02 \t\r\n")
+    text = start[:START_BYTES].decode(json.detect_encoding(start), "replace").lstrip("\x01\x02 \t\r\n")
     if text.startswith("<"):
         if namespace := _ISO_20022.search(text):
             return namespace[1]

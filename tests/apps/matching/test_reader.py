@@ -325,6 +325,12 @@ def test_parsed_lines_of_a_long_file_are_stored_compactly(tmp_path: Path) -> Non
     assert len(pickle.dumps(found)) < 20 * len(found.lines)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32", "utf-32-le"])
+@pytest.mark.parametrize("content", [MT940, BAI2, ADYEN], ids=["MT940", "BAI2", "CSV"])
+def test_unicode_file_is_read_like_utf_8_without_an_option(tmp_path: Path, content: str, encoding: str) -> None:
+    assert read(tmp_path, content.encode(encoding)) == read(tmp_path, content.encode())
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("content", [MT940, BAI2, CAMT, ADYEN], ids=["MT940", "BAI2", "camt.053", "CSV"])
 def test_parsing_does_not_depend_on_chunk_boundaries(
