@@ -28,12 +28,9 @@ def find_backup_status(snapshot: ClusterSnapshot) -> BackupStatus:
     """Return the status of the group with the oldest backup, because a restore needs all groups."""
     times_ns = []
     for group in snapshot.groups:
-        reports = [replica.said for replica in group.replicas if replica.said is not None]
-        known_ns = [report.backup_as_of for report in reports if report.HasField("backup_as_of")]
-        if not reports:
-            return BackupStatus(0, 0, f"group {group.number} has not responded")
+        known_ns = [replica.said.backup_as_of for replica in group.replicas if replica.said is not None]
         if not known_ns:
-            return BackupStatus(0, 0, f"group {group.number} runs an earlier release, which does not report backups")
+            return BackupStatus(0, 0, f"group {group.number} has not responded")
         if not max(known_ns):
             return BackupStatus(0, 0, f"no backup has reached group {group.number} since its replicas started")
         times_ns.append(max(known_ns))

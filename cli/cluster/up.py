@@ -60,7 +60,6 @@ from operations.local_cluster.up_state import (
     clear_halt_marker,
     find_supervisor_pid,
     hold_supervisor_lock,
-    is_reporting_reloads,
     wait_until_port_free,
     wait_until_reloaded,
     write_atomically,
@@ -271,14 +270,9 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     if secure:
         config = secure_cluster(folder / FILE_NAME)
     _require_no_omitted_members(config, logs)
-    requested_ns, reports_progress = time.monotonic_ns(), is_reporting_reloads(logs, pid)
+    requested_ns = time.monotonic_ns()
     clear_halt_marker(logs)
     os.kill(pid, RELOAD)
-    if not reports_progress:
-        _print_safely(
-            f"The supervisor, process {pid}, will print a message when all processes use {folder / FILE_NAME}."
-        )
-        return
     processes = sum(len(group.replicas) for group in config.groups) + len(config.routers)
     _print_safely(
         f"{processes} processes will apply the file one at a time. If it only adds groups, none is restarted."

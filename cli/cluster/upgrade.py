@@ -42,7 +42,6 @@ from operations.local_cluster.up_state import (
     LOGS_FOLDER,
     find_supervisor_pid,
     knows_insecure,
-    loads_anew,
     read_running_cluster,
 )
 from operations.options.common import server_options
@@ -197,12 +196,7 @@ def _require_restartable(
         f"`posting-engine up` is not running for {target.folder} on this machine: pass --restart with a command that "
         "restarts a process"
     )
-    if supervisor is not None and not loads_anew(target.folder / LOGS_FOLDER, supervisor):
-        problem = (
-            f"the running `posting-engine up` (process {supervisor}) is too old to start processes with the new version"
-        )
-        checks.refused.append(f"{problem}: stop it, and start it again, which upgrades all processes at once")
-    elif supervisor is None and restart is None:
+    if supervisor is None and restart is None:
         (checks.notes if only_checks else checks.refused).append(no_restarter)
     if supervisor is not None:  # This also covers replicas that are down and cannot report a problem.
         running_cluster = read_running_cluster(target.folder / LOGS_FOLDER, supervisor)

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from typing import Final
 
 import click
-import grpc
 
 from cli.ledger.accounts import describe_remaining_limit
 from engine.exit_codes import EngineStopped, ExitCode
@@ -130,9 +129,7 @@ def _build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineSt
 def _warn_about_missing_balances(results: Sequence[Result]) -> None:
     """Explain on standard error why balances are missing. The exit code depends only on the outcome."""
     warnings = [
-        "the server runs an older version that reports no balances: upgrade the server"
-        if fault.code is grpc.StatusCode.UNIMPLEMENTED
-        else f"the balances could not be read: {format_status(fault.told)}"
+        f"the balances could not be read: {format_status(fault.told)}"
         for result in results
         if (fault := result.balances_fault) is not None
     ]

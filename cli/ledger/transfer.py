@@ -3,11 +3,9 @@
 from typing import Final
 
 import click
-import grpc
 
 from cli.ledger.annotations import change_to_json, print_changes
 from cli.ledger.transfers import format_optional_id, get_flag_names, transfer_to_json
-from engine.exit_codes import EngineStopped
 from operations.common.account_names import format_typed_id
 from operations.common.connection import (
     STALE,
@@ -16,7 +14,6 @@ from operations.common.connection import (
     is_group_unavailable,
     print_staleness,
     require_complete,
-    status_code,
 )
 from operations.common.output import explain_outcome, json_option, print_json, print_line, print_table
 from operations.common.references import format_reference
@@ -54,8 +51,6 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Consistency, Int128, Uint128
 
-UNSUPPORTED_RPC_STATUS: Final = grpc.StatusCode.UNIMPLEMENTED
-"""The gRPC status that an older server returns for an RPC that it does not have."""
 COLUMNS: Final = (
     "when",
     "group",
@@ -73,16 +68,10 @@ COLUMNS: Final = (
 
 def fetch_history(
     server: Server, stored: StoredTransfer, consistency: Consistency | None
-) -> GetTransferHistoryResponse | None:
-    """Fetch a transfer's history, or return None if the server is too old to provide it."""
+) -> GetTransferHistoryResponse:
+    """Fetch a transfer's history. Raises `EngineStopped`."""
     request = GetTransferHistoryRequest(id=stored.transfer.id, consistency=consistency, with_repeats=True)
-    try:
-        history: GetTransferHistoryResponse = server.call(server.posting.GetTransferHistory, request)
-        return history
-    except EngineStopped as error:
-        if isinstance(error.__cause__, grpc.RpcError) and status_code(error.__cause__) is UNSUPPORTED_RPC_STATUS:
-            return None
-        raise
+    return server.call(server.posting.GetTransferHistory, request)
 
 
 def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse) -> str:

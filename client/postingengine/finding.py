@@ -27,8 +27,6 @@ STATE_FILTERS_IGNORED: Final = ErrorStatus(
     "OPTION_IGNORED",
     "no",
 )
-"""Names those filters in the error for a server that ignores them."""
-"""Names those filters in the error for a server that ignores them."""
 
 
 class Search(TypedDict, total=False):

@@ -35,7 +35,6 @@ _SAFETY_UNKNOWN: Final = uuid.SafeUUID.unknown
 _NS_PER_MS: Final = 1_000_000
 _ID_HALVES: Final = struct.Struct(">QQ")
 _VERSION_7: Final = 7 << 12
-_FIRST_BYTE_LIMIT: Final = 4
 _VARIANT: Final = 2 << 62
 _LOW_RANDOM_MASK: Final = (1 << 61) - 1
 """Mask for the random start of an id's lower half. The top bit stays clear to leave room for incrementing."""
@@ -105,11 +104,6 @@ new_id_bytes = _id_source.new
 def new_returned_id() -> IdBytes:
     """Return a new time-ordered id as `IdBytes`, the type that responses use."""
     return IdBytes(_id_source.new())
-
-
-def is_time_ordered(packed: bytes | bytearray, offset: int = 0) -> bool:
-    """Return whether the id at an offset is a version 7 UUID from before the year 2109."""
-    return packed[offset] < _FIRST_BYTE_LIMIT and packed[offset + 6] >> 4 == _VERSION_7 >> 12
 
 
 def new_id() -> uuid.UUID:

@@ -25,7 +25,7 @@ from postingengine.accounts import (
     ReadPoint,
     UnorderedReadPoint,
 )
-from postingengine.amounts import minor_units, signed, uint128, unsigned
+from postingengine.amounts import signed, uint128, unsigned
 from postingengine.faults import ErrorStatus, decode_status, invalid, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.metadata import NO_METADATA, check_metadata, decode_metadata
@@ -42,7 +42,7 @@ from postingengine.texts import (
     reference_fields,
     reference_told,
 )
-from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, misfit_of, time_ns
+from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, misfit_of
 from postingengine.v1 import account_pb2, posting_service_pb2, statement_pb2, transfer_pb2, types_pb2
 from postingengine.v1.outcomes import Outcome
 
@@ -92,29 +92,6 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
 @lru_cache
 def _list_account_flags(flags: int) -> tuple[account_pb2.AccountFlag, ...]:
     return tuple(cast(account_pb2.AccountFlag, 1 << bit) for bit in range(FLAG_BITS) if flags >> bit & 1)
-
-
-def transfer_message(transfer: Transfer) -> transfer_pb2.Transfer:
-    """Encode a transfer whose amount is in minor units and whose ledger is a number. The inverse of `transfer_of`."""
-    reference, text = reference_fields(transfer.reference)
-    followed = as_id(transfer.followed, "followed")
-    return transfer_pb2.Transfer(
-        id=as_id(transfer.id),
-        debit_account=as_id(transfer.debit, "debit"),
-        credit_account=as_id(transfer.credit, "credit"),
-        amount=uint128(minor_units(transfer.amount, 0)),
-        ledger=whole(transfer.ledger, "ledger", LEDGER_MAX),
-        kind=cast(transfer_pb2.TransferKind, int(transfer.kind)),
-        flags=[cast(transfer_pb2.TransferFlag, int(flag)) for flag in Flag(transfer.flags)],
-        followed=b"" if followed == NO_ID else followed,
-        reference=reference,
-        reference_text=text,
-        code=whole(transfer.code, "code", CODE_MAX),
-        timeout_s=transfer.expires_after_s,
-        effective_at=time_ns(transfer.effective_at, "effective_at"),
-        description=checked(transfer.description, "description", DESCRIPTION_BYTES_MAX),
-        metadata=check_metadata(transfer.metadata),
-    )
 
 
 def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.AccountUpdate:

@@ -146,8 +146,8 @@ class ReloadState(msgspec.Struct, frozen=True):
     """Whether the reload was refused before it changed anything."""
     doing: str = ""
     """A description of what the reload in progress is doing, such as which process is being restarted."""
-    loads_anew: bool = False
-    """Whether the supervisor restarts processes with the currently installed code. Older versions do not."""
+    loads_anew: bool = True
+    """Always True. The `upgrade` command of release 0.4.0 requires this field for a rollback."""
     knows_insecure: bool = False
     """Whether the supervisor accepts the key `insecure` in cluster.yml. Release 0.4.0 does not."""
     running: RunningCluster = RunningCluster()
@@ -171,21 +171,6 @@ def clear_halt_marker(logs: Path) -> None:
     """Delete the marker file that stops a rolling restart early, so that reloads run to completion again."""
     with contextlib.suppress(OSError):
         (logs / HALT_FILE).unlink()
-
-
-def is_reporting_reloads(logs: Path, process: int) -> bool:
-    """Return whether the supervisor reports the progress of reloads in a state file.
-
-    A supervisor from an older version may not.
-    """
-    state = _read_reload_state(logs)
-    return state is not None and state.process == process
-
-
-def loads_anew(logs: Path, process: int) -> bool:
-    """Return whether the supervisor restarts processes with newly installed code, which an upgrade requires."""
-    state = _read_reload_state(logs)
-    return state is not None and state.process == process and state.loads_anew
 
 
 def knows_insecure(logs: Path, process: int) -> bool:

@@ -13,8 +13,6 @@ from apps.gateway.resources.books import read_code_names
 from apps.gateway.values import format_amount, format_time
 from postingengine import Basis, FinancialLine, FinancialStatements, Total
 
-SINGLE_ACCOUNTS_MAX: Final = 20_000
-"""The most accounts that the gateway reads singly, if the engine is too old to add them up itself."""
 TIMEOUT_S: Final = 120.0
 CONCURRENT_TOTALS_MAX: Final = 4
 """Totals that one gateway computes at once, so that reports leave the engine time for payments."""
@@ -55,7 +53,6 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
                 by=query.by,
                 with_statements=query.with_statements,
                 metadata_key=query.metadata_key,
-                accounts_max=SINGLE_ACCOUNTS_MAX,
                 timeout_s=TIMEOUT_S if is_slow else None,
             )
     except TimeoutError:

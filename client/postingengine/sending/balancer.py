@@ -9,7 +9,7 @@
 Steps 3 and 4 use only the healthy routers whose round trips are nearly the shortest, so calls stay in their region.
 
 A connection that fails is avoided for a while. If no connection is known to be healthy, the addresses are tried in
-order. Nodes and older routers do not identify themselves, so they are used only in that way.
+order. Nodes do not identify themselves, so they are used only in that way.
 
 A transfer that a router is still posting is retried on the same connection, where the retry waits for the running work.
 Another router would start that work again, and would add load to groups that are already slow.

@@ -1,7 +1,7 @@
 """Sends a blocking caller's posts and reads from its own thread, over open connections and without an event loop.
 
-This path is only an optimization. After a fault, a timeout or a response from an older server, the post is handed to
-the coalescer, which retries it with the same ids. A read is repeated on the background event loop.
+This path is only an optimization. After a fault or a timeout, the post is handed to the coalescer, which retries it
+with the same ids. A read is repeated on the background event loop.
 """
 
 import socket

@@ -404,8 +404,8 @@ class Endpoint:
     async def identify(self) -> RouterProcess | None:
         """Send a health check, and return the router process that responds.
 
-        Returns None if the server is unreachable or not ready, or does not accept spread load. Nodes, older routers and
-        the routers of a standby do not accept it.
+        Returns None if the server is unreachable or not ready, or does not accept spread load. Nodes and the routers
+        of a standby do not accept it.
         """
         call = self._method(HEALTH_CHECK)(b"", timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000))
         try:

@@ -60,7 +60,7 @@ class DirectClient:
     async def _post(self, request: Any, response_type: Any, timeout_s: float) -> Any:
         routes, shared_request = self._routes, copy.deepcopy(request)
         # The asyncio client marks its posts as shared, and the blocking client does not.
-        is_shared = routes.takes_turns and not request.strict_order and self._cluster.rng.random() < SHARED_CHANCE
+        is_shared = not routes.has_one_group and not request.strict_order and self._cluster.rng.random() < SHARED_CHANCE
         shared_request.shared |= is_shared
         data = shared_request.SerializeToString()
         is_one_chain = request.transfers and all(TRANSFER_FLAG_LINKED in leg.flags for leg in request.transfers[:-1])

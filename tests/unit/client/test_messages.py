@@ -6,14 +6,34 @@ import pickle
 import pytest
 
 from postingengine import Flag, Kind, Outcome, Transfer
+from postingengine.amounts import uint128
 from postingengine.finding import transfers_request
-from postingengine.messages import stored_transfer, transfer_message, transfer_of
+from postingengine.messages import stored_transfer, transfer_of
 from postingengine.statements import ChainState, ReservationState, StoredTransfer
 from postingengine.v1 import finding_pb2, transfer_pb2
 
 A, B, C, D, E = (bytes([number]) * 16 for number in range(1, 6))
 BARE = Transfer(A, B, 5, 1, id=C)
 FULL = Transfer(A, B, 7 << 64, 2, Kind.COMMIT, C, Flag.LINKED | Flag.LATE, D, E, 3, 4, 10**18, "rent", {"k": "v"})
+
+
+def transfer_message(transfer: Transfer) -> transfer_pb2.Transfer:
+    return transfer_pb2.Transfer(
+        id=transfer.id,
+        debit_account=transfer.debit,
+        credit_account=transfer.credit,
+        amount=uint128(transfer.amount),
+        ledger=transfer.ledger,
+        kind=transfer.kind,
+        flags=list(transfer.flags),
+        followed=transfer.followed.strip(b"\0"),
+        reference=transfer.reference.strip(b"\0"),
+        code=transfer.code,
+        timeout_s=transfer.expires_after_s,
+        effective_at=transfer.effective_at,
+        description=transfer.description,
+        metadata=transfer.metadata,
+    )
 
 
 @pytest.mark.parametrize("transfer", [BARE, FULL])

@@ -34,7 +34,6 @@ from operations.local_cluster.up_state import (
     ReloadState,
     find_supervisor_pid,
     hold_supervisor_lock,
-    is_reporting_reloads,
     wait_until_reloaded,
     write_reload_state,
 )
@@ -306,7 +305,6 @@ async def test_reload_requested_during_another_reload_runs_afterwards(
     path, logs = write_cluster(two_groups_of_three(tmp_path), tmp_path), tmp_path / "logs"
     one = Supervisor(load_config(path), path, logs, lambda _: None)
     one.init_reload_state()
-    assert is_reporting_reloads(logs, os.getpid())
     seen: list[int] = []
     goes_on = asyncio.Event()
 
@@ -741,12 +739,9 @@ def test_repair_probe_detects_a_restored_replica_certificate(tmp_path: Path) -> 
     ) not in (None, before)
 
 
-def test_reload_state_shows_whether_the_supervisor_can_load_upgraded_code(tmp_path: Path) -> None:
-    assert not sole.loads_anew(tmp_path, os.getpid())
-    (tmp_path / sole.RELOADED_FILE).write_text(json.dumps({"process": os.getpid(), "begun_ns": 0, "fault": ""}))
-    assert not sole.loads_anew(tmp_path, os.getpid())
+def test_reload_state_has_the_field_that_a_rollback_requires(tmp_path: Path) -> None:
     Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).init_reload_state()
-    assert sole.loads_anew(tmp_path, os.getpid())
+    assert json.loads((tmp_path / sole.RELOADED_FILE).read_text())["loads_anew"] is True
 
 
 @pytest.mark.long
