@@ -17,6 +17,7 @@ from apps.matching.lines import (
     ParsedLines,
     ParsedStatement,
     build_skipped_statement,
+    parse_short_day,
     require_currency,
 )
 from operations.files.amounts import AccountCurrency, get_currency_decimals
@@ -220,7 +221,7 @@ def _parse_group(fields: list[str], location: str) -> _Group:
     ]  # Time, currency and modifier, with too many or too few commas.
     currency = next((field for field in trailing_fields if field.isalpha()), "")
     return _Group(
-        _parse_day(_get_field(fields, 3), location),
+        parse_short_day(_get_field(fields, 3), location),
         currency,
         ""
         if INTERIM_MODIFIERS.isdisjoint(
@@ -379,12 +380,3 @@ def _to_ledger_scale(units: int, account_currency: AccountCurrency, location: st
             "decimal places"
         )
     return ledger_units
-
-
-def _parse_day(text: str, location: str) -> date:
-    try:
-        return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:6]))
-    except ValueError as error:
-        raise MatchingError(
-            f"{location}: {text!r} is not a date (YYMMDD): export the statement from the bank again"
-        ) from error

@@ -376,3 +376,13 @@ def is_fee_of(line: StoredLine, previous: StoredLine) -> bool:
         and line.description[:DAY_CHARACTERS] == previous.description[:DAY_CHARACTERS]
     )
     return line.kind == LineKind.FEE and not line.batch and is_same_row and FEE_TEXT_PREFIX in line.description
+
+
+def parse_short_day(text: str, location: str) -> date:
+    """Parse a date in the form YYMMDD, which BAI2 and MT940 use. Raises `MatchingError`."""
+    try:
+        return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:6]))
+    except ValueError as error:
+        raise MatchingError(
+            f"{location}: {text or 'an empty field'} is not a date (YYMMDD): export the statement from the bank again"
+        ) from error

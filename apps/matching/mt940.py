@@ -21,6 +21,7 @@ from apps.matching.lines import (
     ParsedLines,
     ParsedStatement,
     build_skipped_statement,
+    parse_short_day,
     require_currency,
 )
 from apps.matching.remittance import (
@@ -320,7 +321,7 @@ def _infer_booking_day(month_day: str, value_day: date, period: tuple[date | Non
         return min(likely_days, key=lambda day: abs(day - value_day))
     month = int(month_day[:2])
     years = (month - value_day.month > _HALF_YEAR_MONTHS) - (value_day.month - month > _HALF_YEAR_MONTHS)
-    return _parse_day(f"{(value_day.year - years) % 100:02}{month_day}", location)
+    return parse_short_day(f"{(value_day.year - years) % 100:02}{month_day}", location)
 
 
 def _list_candidate_days(month_day: str, years: Iterable[int]) -> Iterator[date]:
@@ -336,16 +337,7 @@ def _parse_value_day(text: str, location: str) -> date:
     year, month_day = text[:2], text[2:]
     if month_day in ("0229", "0230"):
         month_day = f"02{min(int(month_day[2:]), monthrange(2000 + int(year), 2)[1])}"
-    return _parse_day(year + month_day, location)
-
-
-def _parse_day(text: str, location: str) -> date:
-    try:
-        return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:]))
-    except ValueError as error:
-        raise MatchingError(
-            f"{location}: {text} is not a date (YYMMDD): export the statement from the bank again"
-        ) from error
+    return parse_short_day(year + month_day, location)
 
 
 def _parse_units(text: str, account_currency: AccountCurrency, location: str) -> int:

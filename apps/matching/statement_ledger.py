@@ -342,31 +342,22 @@ class StatementLedger:
         )
 
     def _save_notes(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
+        self._post_notes(self._notes_account, "which statements were taken", _NOTE_HASH_PREFIX, notes, ledger, file)
+
+    def _post_notes(
+        self, account_id: bytes, purpose: str, hash_prefix: bytes, notes: Iterable[str], ledger: int, file: bytes
+    ) -> None:
+        """Store each note as a transfer to an internal account. Repeating the call changes nothing."""
         account = Account(
-            self._notes_account,
-            ledger,
-            reference=self.account,
-            description="which statements were taken",
-            kept_by=ACCOUNT_OWNER,
-            owner=self._owner,
+            account_id, ledger, reference=self.account, description=purpose, kept_by=ACCOUNT_OWNER, owner=self._owner
         )
         _require_posted(self._client.create_accounts([account]).results())
-        reversed_ids = self._load_notes(self._notes_account)[1]
-        for description in notes:
-            id = first_unspent_id(
-                custom(hashlib.sha256(_NOTE_HASH_PREFIX + self.account + file + description.encode()).digest()),
-                reversed_ids,
-            )
-            note_transfer = Transfer(
-                _shared_counter_account_id(ledger, self._owner),
-                self._notes_account,
-                1,
-                ledger,
-                id=id,
-                reference=file or NO_ID,
-                description=description,
-            )
-            _require_posted([self._client.post_transfer(note_transfer)])
+        reversed_ids, counter = self._load_notes(account_id)[1], _shared_counter_account_id(ledger, self._owner)
+        for note in notes:
+            digest = hashlib.sha256(hash_prefix + self.account + file + note.encode()).digest()
+            id = first_unspent_id(custom(digest), reversed_ids)
+            transfer = Transfer(counter, account_id, 1, ledger, id=id, reference=file or NO_ID, description=note)
+            _require_posted([self._client.post_transfer(transfer)])
 
     def delete_statement_numbers(self, numbers: Collection[StatementNumber], ledger: int) -> None:
         """Delete the records of these statement numbers."""
@@ -408,36 +399,11 @@ class StatementLedger:
 
     def save_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
         """Record which statement lines an imported file contains."""
-        account = Account(
-            self._files_account,
-            ledger,
-            reference=self.account,
-            description="which lines each file told",
-            kept_by=ACCOUNT_OWNER,
-            owner=self._owner,
+        spans = list(encode_spans(lines, self._posting_order))
+        notes = (
+            " ".join(spans[start : start + SPANS_PER_NOTE_MAX]) for start in range(0, len(spans), SPANS_PER_NOTE_MAX)
         )
-        _require_posted(self._client.create_accounts([account]).results())
-        reversed_ids, spans = self._load_notes(self._files_account)[1], list(encode_spans(lines, self._posting_order))
-        transfers = []
-        for start in range(0, len(spans), SPANS_PER_NOTE_MAX):
-            description = " ".join(spans[start : start + SPANS_PER_NOTE_MAX])
-            id = first_unspent_id(
-                custom(hashlib.sha256(_FILE_NOTE_HASH_PREFIX + self.account + file + description.encode()).digest()),
-                reversed_ids,
-            )
-            transfers.append(
-                Transfer(
-                    _shared_counter_account_id(ledger, self._owner),
-                    self._files_account,
-                    1,
-                    ledger,
-                    id=id,
-                    reference=file,
-                    description=description,
-                )
-            )
-        for transfer in transfers:
-            _require_posted([self._client.post_transfer(transfer)])
+        self._post_notes(self._files_account, "which lines each file told", _FILE_NOTE_HASH_PREFIX, notes, ledger, file)
 
     def delete_file(self, file: bytes, ledger: int) -> None:
         """Delete the record of which statement lines an imported file contains."""

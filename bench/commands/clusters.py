@@ -28,25 +28,12 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeC
 
 LEDGER_SCALE: Final = 2
 EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+"""These signals act like Ctrl-C, so that the temporary cluster is removed in each case."""
 
 
 def announce(line: str) -> None:
     """Print a line on standard error, because standard output is reserved for the results."""
     click.echo(escape_for_terminal(line), err=True)
-
-
-@contextmanager
-def interrupt_on_signals() -> Iterator[None]:
-    """Treat SIGTERM and a closed terminal like Ctrl-C, so that the temporary cluster is removed in each case."""
-    handlers = {number: signal.getsignal(number) for number in EXIT_SIGNALS}
-    for number, handler in handlers.items():
-        if handler is not signal.SIG_IGN:  # As under `nohup`.
-            signal.signal(number, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
 
 @contextmanager

@@ -3,15 +3,15 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import click
 
 from bench.commands import options
 from bench.commands.cluster_options import cluster_options, uses_running_cluster, validate_cluster_options
-from bench.commands.clusters import announce, confirm_running_cluster, interrupt_on_signals, run_temporary_cluster
+from bench.commands.clusters import EXIT_SIGNALS, announce, confirm_running_cluster, run_temporary_cluster
 from bench.commands.options import option
 from bench.commands.output import Outputs, output_options
 from bench.harness.accounts import OWNER
@@ -29,10 +29,9 @@ from bench.harness.flows.wallet import CUSTOMERS_MAX, HISTORY_DEFAULT, HISTORY_M
 from bench.harness.generator import TargetCluster, stop_on_first_signal
 from bench.harness.local_cluster import BenchCluster, wait_until_idle
 from bench.harness.machine import MachineConditions
-from bench.harness.plan import Arrivals
 from engine.exit_codes import EngineStopped
 from operations.common.cluster_file import ClusterShape, find_free_ports
-from operations.common.target import ClusterTarget
+from operations.common.signals import interrupt_on_signals
 from operations.options.common import ParsedParamType
 
 CLIENTS: Final = ("asyncio", "blocking", "http")
@@ -51,35 +50,15 @@ REPORTED_OPTIONS: Final = (
 )
 
 
-class FlowOptions(NamedTuple):
+@dataclass(frozen=True)
+class FlowOptions(options.RunOptions):
     """The values of the command's options."""
 
     mixes: tuple[Mix, ...]
     client: str
-    concurrency: int | None
-    processes: int
-    rate: float | None
-    arrivals: Arrivals
     payer: bool
-    duration_s: float
-    warm_up_s: float
     customers: int
     history: int
-    seed: int
-    as_json: bool
-    output: Path | None
-    report: Path | None
-    groups: int
-    replicas: int
-    routers: int
-    secure: bool
-    port: int | None
-    temp_folder: Path | None
-    target: ClusterTarget
-    also: tuple[str, ...]
-    ledger: str
-    yes: bool
-    run: str | None
     gateway: str | None
 
     @property
@@ -193,7 +172,7 @@ def _run_workload(workload: str, load: FlowOptions, wallet: Wallet, accounts_sum
     outputs = Outputs(load.as_json, load.output, load.report)
     outputs.require_distinct()
     _validate(load)
-    with interrupt_on_signals(), _provide_cluster(load, wallet) as (cluster, local_cluster):
+    with interrupt_on_signals(EXIT_SIGNALS), _provide_cluster(load, wallet) as (cluster, local_cluster):
         result = _run(load, wallet, cluster, local_cluster)
     pace = "at full speed" if load.rate is None else f"{load.rate:,g} flows per second"
     description = (

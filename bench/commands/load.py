@@ -3,9 +3,9 @@
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Any, Final, NamedTuple, get_args
+from typing import Any, Final, get_args
 
 import click
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from bench.commands import options
 from bench.commands.cluster_options import cluster_options, is_typed, uses_running_cluster, validate_cluster_options
 from bench.commands.clusters import (
-    interrupt_on_signals,
+    EXIT_SIGNALS,
     prepare_running_cluster,
     require_matching_groups,
     run_temporary_cluster,
@@ -23,7 +23,6 @@ from bench.commands.output import Outputs, output_options
 from bench.harness.generator import TargetCluster, run_generator
 from bench.harness.plan import (
     DURATION_S_MAX,
-    Arrivals,
     Phase,
     Plan,
     Side,
@@ -36,6 +35,7 @@ from bench.harness.results import RunResult
 from bench.harness.summary import summarize
 from engine.exit_codes import EngineStopped
 from operations.common.cluster_file import ClusterShape
+from operations.common.signals import interrupt_on_signals
 from operations.common.target import ClusterTarget
 from operations.options.common import GROUPS_MAX, TIME
 from postingengine.transfers import BATCH_TRANSFERS_MAX
@@ -45,34 +45,14 @@ FULL_SPEED_CONCURRENCY: Final = 8
 FIXED_RATE_CONCURRENCY: Final = 256
 
 
-class LoadOptions(NamedTuple):
+@dataclass(frozen=True)
+class LoadOptions(options.RunOptions):
     """The values of the options that `load_options` adds."""
 
-    rate: float | None
     batch: int | None
-    concurrency: int | None
-    arrivals: Arrivals
-    duration_s: float
-    warm_up_s: float
     cross_share: float | None
     accounts: int
-    seed: int
-    processes: int
     opening_balance: int
-    as_json: bool
-    output: Path | None
-    report: Path | None
-    groups: int
-    replicas: int
-    routers: int
-    secure: bool
-    port: int | None
-    temp_folder: Path | None
-    target: ClusterTarget
-    also: tuple[str, ...]
-    ledger: str
-    yes: bool
-    run: str | None
     generator: tuple[int, int]
     start_at: int | None
 
@@ -207,7 +187,7 @@ def _run_workload(
     if not uses_running_cluster(load.target):
         require_matching_groups(plan, buckets, load.groups)
     _validate_plan(plan, load)
-    with interrupt_on_signals(), _provide_cluster(load, plan, buckets) as cluster:
+    with interrupt_on_signals(EXIT_SIGNALS), _provide_cluster(load, plan, buckets) as cluster:
         # An account can be split only once, so the first generator does it for all.
         split = None if buckets is None or generator > 1 else partial(_split_account, cluster.target, buckets)
         result = RunResult(plan, [run_generator(cluster, plan, generator, load.processes, prepare_hot_account=split)])

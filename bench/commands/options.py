@@ -5,12 +5,14 @@ import re
 import secrets
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, get_args
 
 import click
 
 from bench.harness.plan import DURATION_S_MAX, GENERATORS_MAX, Arrivals
+from operations.common.target import ClusterTarget
 from operations.options.common import PORT_MAX, ParsedParamType
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
@@ -135,3 +137,30 @@ temporary_cluster_options = combine(
         help="Create the temporary cluster in this folder, to measure its disk. Defaults to $TMPDIR.",
     ),
 )
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The values of the options that all workloads share: the pace, the outputs and the cluster."""
+
+    concurrency: int | None
+    processes: int
+    rate: float | None
+    arrivals: Arrivals
+    duration_s: float
+    warm_up_s: float
+    seed: int
+    as_json: bool
+    output: Path | None
+    report: Path | None
+    groups: int
+    replicas: int
+    routers: int
+    secure: bool
+    port: int | None
+    temp_folder: Path | None
+    target: ClusterTarget
+    also: tuple[str, ...]
+    ledger: str
+    yes: bool
+    run: str | None

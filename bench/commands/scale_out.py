@@ -10,7 +10,7 @@ import click
 
 from bench.commands import options
 from bench.commands.cluster_options import is_typed
-from bench.commands.clusters import announce, interrupt_on_signals, run_temporary_cluster
+from bench.commands.clusters import EXIT_SIGNALS, announce, run_temporary_cluster
 from bench.commands.options import FiniteRange, option
 from bench.commands.output import Outputs, output_options
 from bench.harness.flows.mix import Mix, parse_mix
@@ -26,6 +26,7 @@ from bench.harness.scale_out.results import Measurement
 from bench.harness.scale_out.slow_clock import share_slow_clock
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_file import REPLICA_NAMES, ClusterShape
+from operations.common.signals import interrupt_on_signals
 from operations.options.common import GROUPS_MAX, ParsedParamType
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
@@ -213,7 +214,7 @@ def scale_out(
     with tempfile.TemporaryDirectory(prefix="posting-engine-clock-") as folder:
         limit = _choose_limit(shapes, load_options, cpu_share, Path(folder))
         try:
-            with interrupt_on_signals():
+            with interrupt_on_signals(EXIT_SIGNALS):
                 for results in _Series(load_options, limit, base, port, temp_folder).measure(shapes, loads):
                     measurements += results
         except (KeyboardInterrupt, EngineStopped) as error:

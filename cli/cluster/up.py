@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import signal
-import threading
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -48,6 +47,7 @@ from operations.common.cluster_file import (
 )
 from operations.common.connection import Server
 from operations.common.credentials import load_operator_credentials
+from operations.common.signals import interrupt_on_signals
 from operations.local_cluster.hosts import read_hosts
 from operations.local_cluster.kernels import compile_once
 from operations.local_cluster.security import secure_cluster
@@ -281,7 +281,7 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         wait_until_reloaded, logs, pid, requested_ns, RELOAD_S_MAX * (processes + 1), partial(_print_safely, err=True)
     )
     try:
-        with _interrupted_by_sigterm():
+        with interrupt_on_signals([signal.SIGTERM]):
             wait()
     except KeyboardInterrupt:  # Ctrl-C reaches this command, not the supervisor.
         with contextlib.suppress(OSError):
@@ -290,18 +290,6 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         wait()
         clear_halt_marker(logs)
     _print_safely(f"All processes use {folder / FILE_NAME}.")
-
-
-@contextlib.contextmanager
-def _interrupted_by_sigterm() -> Iterator[None]:
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous_handler)
 
 
 def _require_no_omitted_members(config: ClusterConfig, logs: Path) -> None:

@@ -71,7 +71,8 @@ def fetch_history(
 ) -> GetTransferHistoryResponse:
     """Fetch a transfer's history. Raises `EngineStopped`."""
     request = GetTransferHistoryRequest(id=stored.transfer.id, consistency=consistency, with_repeats=True)
-    return server.call(server.posting.GetTransferHistory, request)
+    history: GetTransferHistoryResponse = server.call(server.posting.GetTransferHistory, request)
+    return history
 
 
 def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse) -> str:
