@@ -11,7 +11,7 @@ from functools import partial
 from engine.access.callers import require_annotatable
 from engine.config import LimitsConfig
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status, parse_request
 from postingengine.v1.annotation_pb2 import (
     AnnotateTransfersRequest,
     AnnotateTransfersResponse,
@@ -24,7 +24,7 @@ from postingengine.wire import ANNOTATE_TRANSFERS
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
 from router.reading.reads import ReadHandlers
-from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
+from router.request_context import ServerContext, caller_metadata, request_deadline_s
 
 
 class AnnotationRouter:

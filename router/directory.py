@@ -16,10 +16,10 @@ from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts, unpa
 from engine.core.placement import compute_account_slots
 from engine.core.roles import Roles
 from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting, Ledger, Settings, SlotRange, list_slot_owners
+from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc import faults
 from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.groups.group_client import SEARCHES_ORIGINALS, GroupClient, create_group_client
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tls.certificates import Security

@@ -10,9 +10,9 @@ import grpc
 import xxhash
 
 from engine.pacing.backoff import Backoff
+from engine.pacing.waits import AdaptiveTimeout
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.stream_budget import StreamBudget, StreamShare
 from engine.rpc.tcp_transport.frames import Metadata

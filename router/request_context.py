@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words
 from engine.messages.batch import read_batch
+from engine.pacing.deadlines import time_to_answer_s
 from engine.process.logs import LogRateLimiter
 from engine.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.faults import (
@@ -26,8 +27,7 @@ from engine.rpc.faults import (
     UNAVAILABLE,
     CallFailed,
     Fault,
-    time_to_answer_s,
-    unreadable,
+    parse_request,
 )
 from engine.rpc.groups.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC0414
 from engine.rpc.grpc.server import Context, RequestObserver
@@ -37,7 +37,6 @@ from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
 
-M = TypeVar("M", bound=Message)
 ServerContext = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[[bytes, ServerContext], Awaitable[bytes]]
 MessageHandler = Callable[[Any, CallerContext], Awaitable[Message | bytes]]
@@ -72,14 +71,6 @@ def caller_metadata(context: ServerContext) -> Metadata:
             break
     identity, span = (CALLER_KEY, caller or context.peer()), CURRENT_SPAN.get()
     return (identity,) if span is None else (identity, (TRACEPARENT, span.traceparent))
-
-
-def parse_request(request_type: type[M], request: bytes) -> M:
-    """Parse a serialized request. Raises `CallFailed` if it is not a valid message of that type."""
-    try:
-        return request_type.FromString(request)
-    except DecodeError as error:
-        raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
 
 
 def build_handlers(

@@ -22,7 +22,7 @@ from engine.messages.responses import BatchResponse
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_balances
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, parse_request
 from engine.rpc.read_batches.internal_reads import InternalContext, Response
 from engine.rpc.read_batches.queue import LOOKUPS
 from postingengine.v1 import posting_service_pb2 as api
@@ -33,7 +33,7 @@ from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext, GroupFanOut, gather_or_cancel, gather_responses, require_all
 from router.reading.read_batches import BatchRouter
 from router.reading.receipts import ReceiptRouter
-from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
+from router.request_context import Handler, ServerContext, request_deadline_s
 
 LOG: Final = logging.getLogger(__name__)
 

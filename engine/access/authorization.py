@@ -32,8 +32,8 @@ from engine.rpc.faults import (
     Fault,
     Reason,
     fault_from_status,
+    parse_request,
     unavailable,
-    unreadable,
     with_item_index,
 )
 from postingengine.v1 import admin_service_pb2 as admin
@@ -283,7 +283,7 @@ class AccessControl:
             fault = self._record_denial(name, role, int(ledgers[is_denied.argmax()]))
             if fault is not None:
                 # Imported here because the module loads the compiled kernels, which a read-only process does not need.
-                from engine.messages.checks import spread_over_chains  # noqa: PLC0415
+                from engine.messages.batch import spread_over_chains  # noqa: PLC0415
 
                 items = np.flatnonzero(spread_over_chains(transfers, is_denied)).tolist()
                 faults = {item: with_item_index(fault, item) for item in items} | faults
@@ -398,10 +398,7 @@ class LedgerScope:
         self._require(() if requirement.request_ledgers is None else requirement.request_ledgers(request))
         if requirement.search_type is None or not self._is_enforced:
             return request
-        try:
-            search = requirement.search_type.FromString(request)
-        except DecodeError as error:
-            raise CallFailed(unreadable(requirement.search_type.DESCRIPTOR.name)) from error
+        search = parse_request(requirement.search_type, request)
         search.visible_ledgers[:] = sorted(self._ledgers.intersection(search.visible_ledgers) or self._ledgers)
         return search.SerializeToString()
 

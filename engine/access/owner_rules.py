@@ -6,7 +6,7 @@ A grant for an owner allows no RPC that `OWNER_RULES` omits. `engine.access.owne
 from collections.abc import Awaitable, Callable, Iterable, MutableSequence, Sequence
 from typing import Any, Final, NamedTuple, cast
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from engine.access.authorization import ADMIN_PREFIX, POSTING_PREFIX, AccessControl
 from engine.access.ledger_filters import retain
@@ -25,7 +25,7 @@ from engine.rpc.faults import (
     Reason,
     fault_from_status,
     fault_to_status,
-    unreadable,
+    parse_request,
     with_item_index,
 )
 from postingengine.read_frames import STREAM_READS
@@ -76,10 +76,7 @@ class OwnerCheck:
     def __init__(self, scope: OwnerScope, rule: OwnerRule, request: Any) -> None:
         """Parse the request. Raises `CallFailed` if it is malformed."""
         self._scope, self._rule, self._data = scope, rule, request
-        try:
-            self._request = None if rule.request_type is None else rule.request_type.FromString(request)
-        except DecodeError as error:
-            raise CallFailed(unreadable(getattr(rule.request_type, "__name__", ""))) from error
+        self._request = None if rule.request_type is None else parse_request(rule.request_type, request)
 
     @property
     def is_for_ledgers(self) -> bool:

@@ -153,7 +153,7 @@ class OwnerScope:
         on the unchecked transfer.
         """
         # Imported here because the module loads the compiled kernels, which a read-only process does not need.
-        from engine.messages.checks import spread_over_chains  # noqa: PLC0415
+        from engine.messages.batch import spread_over_chains  # noqa: PLC0415
 
         is_valid = np.ones(len(transfers), np.bool_)
         is_valid[[fault.item or 0 for fault in invalid]] = False

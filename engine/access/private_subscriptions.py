@@ -9,20 +9,17 @@ The names also apply under the policy `trial`, because a subscription must keep 
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
-
-from google.protobuf.message import DecodeError, Message
+from typing import Any, Final
 
 from engine.access.authorization import DESCRIBE_CLUSTER, POSTING_PREFIX, AccessControl
 from engine.access.ledger_filters import retain
 from engine.core.format_pin import is_pin
 from engine.core.roles import Policy, Role
 from engine.core.settings_change import NAME_CHARACTERS_MAX, PRIVATE_SUFFIX
-from engine.rpc.faults import CallFailed, Reason, invalid, unreadable
+from engine.rpc.faults import CallFailed, Reason, invalid, parse_request
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse, SubscriptionPlace
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
-M = TypeVar("M", bound=Message)
 Serve = Callable[[bytes, Any], Awaitable[bytes]]
 _SUFFIX_DIGEST_BYTES: Final = 8
 _LISTING_ROLES: Final = (Role.READ, Role.OPERATE, Role.AUDIT, Role.ADMIN)
@@ -38,7 +35,7 @@ async def _keep_place(access: AccessControl, caller: str, serve: Serve, data: by
     rights = access.get_owner_rights(caller, Role.READ)
     if access.is_unrestricted(caller, (Role.READ,)) or not (rights.ledgers or rights.owners):
         return await serve(data, context)
-    request = _parse(KeepPlaceRequest, data)
+    request = parse_request(KeepPlaceRequest, data)
     if is_pin(request):
         return await serve(data, context)
     if not 1 <= len(name := request.subscription) <= NAME_CHARACTERS_MAX:
@@ -60,7 +57,7 @@ async def _keep_place(access: AccessControl, caller: str, serve: Serve, data: by
 async def _describe_cluster(access: AccessControl, caller: str, serve: Serve, data: bytes, context: Any) -> bytes:
     if access.policy is not Policy.ENFORCED or access.is_unrestricted(caller, _LISTING_ROLES):
         return await serve(data, context)
-    request, short_name = _parse(DescribeClusterRequest, data), access.shorten_name(caller)
+    request, short_name = parse_request(DescribeClusterRequest, data), access.shorten_name(caller)
     request.private_suffix = suffix = build_private_suffix(short_name)
     description = DescribeClusterResponse.FromString(await serve(request.SerializeToString(), context))
     may_keep_shared = bool(access.granted_ledgers(caller, (Role.READ,)))
@@ -75,13 +72,6 @@ async def _describe_cluster(access: AccessControl, caller: str, serve: Serve, da
         for cursor in group.subscriptions:
             cursor.subscription = cursor.subscription.removesuffix(suffix)
     return description.SerializeToString()
-
-
-def _parse(message_type: type[M], data: bytes) -> M:
-    try:
-        return message_type.FromString(data)
-    except DecodeError as error:
-        raise CallFailed(unreadable(message_type.DESCRIPTOR.name)) from error
 
 
 PRIVATE_METHODS: Final = {POSTING_PREFIX + "KeepPlace": _keep_place, DESCRIBE_CLUSTER: _describe_cluster}

@@ -9,23 +9,28 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, Self, TypeAlias, T
 import numpy as np
 import numpy.typing as npt
 
-from engine.commit_driver.origin import Origin
-from engine.commit_driver.steps import ANY_PLACEMENT
+from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.id_claims import CLAIM_BYTES
 from engine.core.cross_group.runs.request import RunRequest, encode_requests
 from engine.core.cross_group.runs.results import RunResults, decode_results, split_results
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, encode_commands, encode_steps, join_steps, legs_carried
-from engine.core.cross_group.step_replies import StepReply, read_replies
-from engine.core.cross_group.step_responses import StepResponses, decode_step_responses, split_step_responses
+from engine.core.cross_group.step_responses import (
+    StepReply,
+    StepResponses,
+    decode_step_responses,
+    read_replies,
+    split_step_responses,
+)
 from engine.core.formats.records import RECORD_BYTES, REFERENCE, Words
 from engine.core.formats.texts import extract_reference
 from engine.messages.responses import Results
 from engine.messages.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.faults import CallFailed, Fault, Logged, fault_from_status
-from engine.rpc.wire.post_responses import split_packed_results
+from engine.rpc.groups.group_client import CALLER_KEY, IDS_CLAIMED, SEARCHES_ORIGINALS
+from engine.rpc.wire.posts import split_packed_results
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 STEP_LOAD: Final = 8
@@ -36,6 +41,31 @@ ALL_FIRST: Final = peer.ClaimIdsResponse()
 Buffers: TypeAlias = list[bytes | memoryview]
 Response = TypeVar("Response")
 _ASK: Final = Step.ASK
+MARK_FIELDS: Final[dict[object, str]] = {IDS_CLAIMED: "ids_claimed", SEARCHES_ORIGINALS: "searches_originals"}
+"""The field of `RequestPart` that carries each mark of a call."""
+
+
+class Origin:
+    """The call on whose behalf items are sent, with the properties that all of its items share."""
+
+    is_bulk = False
+    """Whether the call is so large that it would delay small calls that shared its requests."""
+    hurries_final_steps = False
+    """Whether the caller is about to read balances, and would then wait for the final steps."""
+    is_cancelled = False
+    """Set this after the caller has gone. Its open transactions continue, but no new ones start."""
+
+    def __init__(
+        self, sent_as: StepRequestOptions, deadline_s: float, abort_ns: int = 0, texts: Texts = NO_TEXTS
+    ) -> None:
+        """`deadline_s` is in event loop time. Recovery workers may abort a stuck transaction after `abort_ns` (UTC)."""
+        self.sent_as, self.deadline_s, self.abort_ns, self.texts = sent_as, deadline_s, abort_ns, texts
+        metadata = dict(sent_as.caller)
+        self.identity = str(metadata.pop(CALLER_KEY, ""))
+        self.marks = tuple(metadata.items())
+        """The request metadata other than the caller's identity."""
+        self.can_combine = all(map(MARK_FIELDS.__contains__, self.marks))
+        """False if the call has metadata that a combined request cannot carry, such as a trace context."""
 
 
 class Item(ABC):

@@ -30,7 +30,7 @@ from engine.commit_driver.items import Item, StepItem
 from engine.commit_driver.sender import GroupSender, StepFailpoints, build_bug_fault
 from engine.core.cross_group.rule_cache import RuleCache
 from engine.pacing.deadlines import DeadlineWatch
-from engine.pacing.round_time import STALL_ROUNDS, RoundTime
+from engine.pacing.waits import STALL_ROUNDS, RoundTime
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     MONEY_MAY_HAVE_MOVED,

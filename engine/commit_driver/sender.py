@@ -23,15 +23,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from google.rpc.status_pb2 import Status
 
-from engine.commit_driver.items import Buffers, Item, RunsItem, StepItem
-from engine.commit_driver.origin import MARK_FIELDS
+from engine.commit_driver.items import MARK_FIELDS, Buffers, Item, RunsItem, StepItem
 from engine.commit_driver.steps import ANY_PLACEMENT
 from engine.core.cross_group.states import Step
 from engine.core.formats.texts import encode_texts
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.messages.texts import GroupTexts, Texts
 from engine.pacing.deadlines import DeadlineWatch
-from engine.pacing.round_time import STALL_ROUNDS
+from engine.pacing.waits import STALL_ROUNDS
 from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
 from engine.rpc.faults import (
     INTERNAL_ERROR,
@@ -50,8 +49,7 @@ from engine.rpc.groups.group_client import (
     GroupClient,
 )
 from engine.rpc.tcp_transport.client import StartedCall
-from engine.rpc.tcp_transport.frames import STEP
-from engine.rpc.wire.message_parts import MessageParts, count_bytes
+from engine.rpc.tcp_transport.frames import STEP, MessageParts, count_bytes
 from engine.rpc.wire.steps import encode_envelope, join_if_small, prepend_row_buffers
 from engine.upgrade_gate.peer_gate import PeerGate
 

@@ -11,17 +11,15 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Final, TypeAlias
 
-from engine.commit_driver.items import StepItem
+from engine.commit_driver.items import Origin, StepItem
 from engine.commit_driver.lanes import Lane, Lanes
-from engine.commit_driver.origin import Origin
-from engine.core.cross_group.driver import ROUTER_CONTEXT, build_reserve_step
+from engine.core.cross_group.driver import ROUTER_CONTEXT, build_reserve_step, record_response
 from engine.core.cross_group.plan import PlannedTransaction, build_transaction, contains_original
 from engine.core.cross_group.prepare_order import is_ordered
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import step_time_ns
-from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT
-from engine.core.cross_group.withdrawal import find_bound_coordinator, ignores_fence, record_response
+from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, StepReply
+from engine.core.cross_group.withdrawal import find_bound_coordinator, ignores_fence
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import (
     IDS_NOT_CLAIMED,

@@ -1,6 +1,6 @@
-"""Parses a batch of transfers from a request, without decoding the records of a packed batch.
+"""Parses and validates the batch of transfers in a request, without decoding the records of a packed batch.
 
-`engine.rpc.wire.post_requests` decodes the usual packed requests. Other messages fall back to the generated class,
+`engine.rpc.wire.posts` decodes the usual packed requests. Other messages fall back to the generated class,
 which also detects malformed input.
 """
 
@@ -9,17 +9,18 @@ from typing import Final
 
 import msgspec
 import numpy as np
-from google.protobuf.message import DecodeError
+import numpy.typing as npt
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.checks.validation import fault_text, faults_of
+from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
+from engine.core.routing.batch_routing import has_account_commands
 from engine.messages.message_codec import transfers_to_rows
 from engine.messages.texts import Texts, attach_packed_texts
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
-from engine.rpc.wire.post_requests import SINGLE_RECORD_PREFIX, decode_packed_request, decode_single_attempt
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, parse_request
+from engine.rpc.wire.posts import decode_packed_request
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
-_SINGLE_RECORD_OFFSET: Final = len(SINGLE_RECORD_PREFIX)
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
 BALANCES_TRANSFERS_MAX: Final = 1000
@@ -67,11 +68,8 @@ def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = 
     Packed transfers that `stays_in_place` accepts are left in `data`, where they may be read-only and unaligned
     (`REQUEST_ROWS_TYPE`). That suits a router, because it copies them into the requests for their groups anyway.
     """
-    if attempt := decode_single_attempt(data):
-        rows = np.frombuffer(data, _WORD, RECORD_WORDS, _SINGLE_RECORD_OFFSET).reshape(1, RECORD_WORDS).copy()
-        return Batch(rows, True, attempt, [])
     if (fields := decode_packed_request(data)) is None:
-        return _parse_with_generated_class(data)
+        return batch_from_request(parse_request(PostTransfersRequest, data))
     packed, attempt, is_shared = fields
     rows = _view_packed(packed)
     if stays_in_place is not None and stays_in_place(rows):
@@ -145,9 +143,60 @@ def clamp_attempt(attempt: int) -> int:
     return ATTEMPT_MAX if attempt else 1
 
 
-def _parse_with_generated_class(data: bytes) -> Batch:
-    try:
-        request = PostTransfersRequest.FromString(data)
-    except DecodeError as error:
-        raise CallFailed(unreadable("PostTransfersRequest")) from error
-    return batch_from_request(request)
+# The checks of single items, which need no ledger state.
+
+_COMMAND_KINDS = np.uint64((0x100 - Kind.CREATE_ACCOUNT) << 16)
+"""Bit mask that detects account commands in the final 64-bit word of a 128-byte row.
+
+It covers the bits of the kind field that are set only for commands (CREATE_ACCOUNT, 64, and above) and never for
+transfers.
+"""
+_WITHOUT_KIND = ~np.uint64(0xFF << 16)
+_LINKED: Final = np.uint64(Flag.LINKED << 24)
+
+
+def find_item_faults(rows: Words, unreadable: list[Fault]) -> list[Fault]:
+    """Validate a batch of 128-byte transfer or command rows, and return a fault per invalid row in batch order.
+
+    `rows` has shape (n, 16). `unreadable` holds the faults of items that could not be converted to rows, or that this
+    group cannot accept. These faults take precedence. An item that could not be converted also invalidates the rest of
+    its linked chain.
+    """
+    codes = faults_of(rows)
+    if len(codes) == 1 and not codes.item(0):
+        return unreadable
+    (items,) = codes.nonzero()
+    if not items.size:
+        return unreadable
+    faults_by_item = {int(item): _build_item_fault(codes, int(item)) for item in items} | {
+        fault.item or 0: fault for fault in unreadable
+    }
+    return [faults_by_item[item] for item in sorted(faults_by_item)]
+
+
+def spread_over_chains(rows: Words, mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+    """Extend a boolean mask over `n` transfers so that marking one transfer marks its whole linked chain.
+
+    `mask` has shape (n,), and `rows` has shape (n, 16).
+    """
+    if not mask.any():
+        return mask
+    kind_words = rows[:, LAST_WORD]
+    links_to_next = ((kind_words & _LINKED) != 0) & ((kind_words & _COMMAND_KINDS) == 0)
+    chain_numbers = np.concatenate(([0], np.cumsum(~links_to_next[:-1])))
+    extended_mask: npt.NDArray[np.bool_] = np.isin(chain_numbers, chain_numbers[mask])
+    return extended_mask
+
+
+def refuse_commands(rows: Words) -> None:
+    """Make validation reject any account command in a batch of transfers, by clearing its kind field in place.
+
+    Account commands must use their own RPCs, which require their own roles.
+    """
+    if has_account_commands(rows):
+        rows[rows[:, LAST_WORD] & _COMMAND_KINDS != 0, LAST_WORD] &= _WITHOUT_KIND
+
+
+def _build_item_fault(codes: npt.NDArray[np.uint16], item: int) -> Fault:
+    reason, field, message = fault_text(int(codes[item]))
+    return invalid(reason, message, field=field, item=item)

@@ -14,7 +14,7 @@ from engine.core.formats.records import Words
 from engine.core.outcomes import ResultFlag
 from engine.messages.moved_amounts import UNKNOWN_AMOUNT
 from engine.rpc.faults import Fault, fault_to_status
-from engine.rpc.wire.post_responses import packed_moved_field, serialize_log_index, serialize_packed_results
+from engine.rpc.wire.posts import packed_moved_field, serialize_log_index, serialize_packed_results
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse

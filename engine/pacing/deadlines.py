@@ -1,9 +1,9 @@
-"""Enforces the deadlines of many submissions with one timer, because setting a timer for each costs too much."""
+"""The time by which a server must respond to a call, and one timer that enforces many such deadlines."""
 
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 
 class HasDeadline(Protocol):
@@ -19,8 +19,8 @@ Submission = TypeVar("Submission", bound=HasDeadline)
 class DeadlineWatch(Generic[Submission]):
     """Calls `expire` for each watched submission at its deadline. Use it only on the event loop.
 
-    The timer is set for the earliest deadline, and stays set after that submission has ended. Later submissions usually
-    have later deadlines, so they leave the timer alone.
+    A timer per submission would cost too much. The one timer is set for the earliest deadline, and stays set after that
+    submission has ended. Later submissions usually have later deadlines, so they leave the timer alone.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, expire: Callable[[Submission], None]) -> None:
@@ -52,3 +52,17 @@ class DeadlineWatch(Generic[Submission]):
             self._expire(submission)
         if self._watched:
             self._set_timer(min(submission.deadline_s for submission in self._watched))
+
+
+# A server responds shortly before the caller's deadline, so that the caller receives a specific fault instead of a bare
+# timeout.
+
+DEADLINE_MARGIN_FRACTION: Final = 0.2
+"""Fraction of the time until a caller's deadline that the server reserves for sending an error response."""
+DEADLINE_MARGIN_S_MAX: Final = 0.25
+"""Maximum seconds before a caller's deadline that the server reserves for sending an error response."""
+
+
+def time_to_answer_s(left_s: float) -> float:
+    """Return how much of the caller's remaining time the server may use before it must respond."""
+    return left_s - min(DEADLINE_MARGIN_FRACTION * left_s, DEADLINE_MARGIN_S_MAX)

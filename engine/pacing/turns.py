@@ -35,7 +35,7 @@ from math import inf
 from typing import Final
 
 from engine import short_path
-from engine.pacing.round_time import LOAD_LIFETIME_S, SAMPLE_WEIGHT, RoundTime, create_load_time
+from engine.pacing.waits import LOAD_LIFETIME_S, SAMPLE_WEIGHT, RoundTime, create_load_time
 
 WAIT_FRACTION: Final = 0.5
 """The longest wait for awaited senders, as a fraction of a turn's average duration."""

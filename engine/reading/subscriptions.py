@@ -6,11 +6,10 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 import grpc
-from google.protobuf.message import DecodeError
 
 from engine.access.callers import find_limited_caller
 from engine.process.capacities import Capacity
-from engine.rpc.faults import CallFailed, Reason, abort, overloaded, unavailable, unreadable
+from engine.rpc.faults import CallFailed, Reason, abort, overloaded, parse_request, unavailable
 from engine.rpc.grpc.server import Context
 from postingengine.v1.event_pb2 import SubscribeRequest
 
@@ -72,10 +71,7 @@ class Subscriptions:
             raise CallFailed(overloaded(_TOO_MANY.format(SUBSCRIPTIONS_MAX)))
         if caller is not None and self._limited_count >= LIMITED_SUBSCRIPTIONS_MAX:
             raise CallFailed(overloaded(_TOO_MANY.format(LIMITED_SUBSCRIPTIONS_MAX)))
-        try:
-            request = SubscribeRequest.FromString(data)
-        except DecodeError as error:
-            raise CallFailed(unreadable("SubscribeRequest")) from error
+        request = parse_request(SubscribeRequest, data)
         publisher_task = asyncio.ensure_future(self._publish(request, context))
         self._open.add(publisher_task)
         self._counts[caller] += 1

@@ -8,11 +8,12 @@ with the same ids.
 
 from enum import StrEnum
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import grpc
 from google.protobuf.any_pb2 import Any
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import DecodeError, Message
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
@@ -26,6 +27,7 @@ PUSHBACK_NO_LEADER_MS: Final = 50
 PUSHBACK_COLD_HISTORY_MS: Final = 500
 PUSHBACK_GROUP_FULL_MS: Final = 500
 MILLISECOND_NS: Final = 1_000_000
+M = TypeVar("M", bound=Message)
 
 
 class Reason(StrEnum):
@@ -240,6 +242,14 @@ def unreadable(kind: str) -> Fault:
     return invalid(Reason.BATCH_UNREADABLE, f"the request is not a {kind}, or contains text that is not UTF-8")
 
 
+def parse_request(request_type: type[M], request: bytes) -> M:
+    """Parse a serialized request. Raises `CallFailed` if it is not a valid message of that type."""
+    try:
+        return request_type.FromString(request)
+    except DecodeError as error:
+        raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
+
+
 def too_large(request_bytes: int, bytes_max: int) -> Fault:
     """Return the fault for a request that exceeds the size limit of every server."""
     message = f"the request has {request_bytes >> 10:,} KiB, more than {bytes_max >> 10:,} KiB: split it"
@@ -452,17 +462,3 @@ def _retry_after_ms(status: Status) -> int | None:
         if detail.Unpack(retry):
             return int(retry.retry_delay.ToNanoseconds()) // MILLISECOND_NS
     return None
-
-
-# A server responds shortly before the caller's deadline, so that the caller receives a specific fault instead of a bare
-# timeout.
-
-DEADLINE_MARGIN_FRACTION: Final = 0.2
-"""Fraction of the time until a caller's deadline that the server reserves for sending an error response."""
-DEADLINE_MARGIN_S_MAX: Final = 0.25
-"""Maximum seconds before a caller's deadline that the server reserves for sending an error response."""
-
-
-def time_to_answer_s(left_s: float) -> float:
-    """Return how much of the caller's remaining time the server may use before it must respond."""
-    return left_s - min(DEADLINE_MARGIN_FRACTION * left_s, DEADLINE_MARGIN_S_MAX)

@@ -9,15 +9,8 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final, Protocol, TypeAlias
 
-from engine.rpc.faults import (
-    DEADLINE_MARGIN_S_MAX,
-    INTERNAL_ERROR,
-    MONEY_MAY_HAVE_MOVED,
-    CallFailed,
-    Fault,
-    Logged,
-    deadline_passed,
-)
+from engine.pacing.deadlines import DEADLINE_MARGIN_S_MAX
+from engine.rpc.faults import INTERNAL_ERROR, MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, deadline_passed
 from engine.rpc.grpc.server import Context
 
 LOG: Final = logging.getLogger(__name__)

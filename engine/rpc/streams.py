@@ -16,20 +16,12 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.core.formats.records import RECORD_BYTES
-from engine.rpc.faults import (
-    INTERNAL_ERROR,
-    CallFailed,
-    Fault,
-    Reason,
-    fault_to_status,
-    overloaded,
-    time_to_answer_s,
-    unavailable,
-)
+from engine.pacing.deadlines import time_to_answer_s
+from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason, fault_to_status, overloaded, unavailable
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.wire.streams import REST_FOLLOWS, decode_request, encode_number, encode_results, split_short_request
+from engine.rpc.wire.posts import REST_FOLLOWS, decode_request, encode_number, encode_results, split_short_request
 from postingengine.v1.posting_service_pb2 import StreamTransfersResponse
 
 LOG: Final = logging.getLogger(__name__)

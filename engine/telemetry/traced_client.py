@@ -12,8 +12,7 @@ from engine.core.formats.records import as_words
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.groups.group_client import GroupClient, LeaderResponse
 from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall
-from engine.rpc.tcp_transport.frames import STEP, Metadata
-from engine.rpc.wire.message_parts import MessageParts, join_parts
+from engine.rpc.tcp_transport.frames import STEP, MessageParts, Metadata, join_parts
 from engine.telemetry.tracing import Tracing, get_traceparent
 
 GROUP_ATTRIBUTE: Final = "postingengine.group"

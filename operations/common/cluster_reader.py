@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.pacing.waits import unresponsive_wait_s
 from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_from_status
-from engine.rpc.groups.adaptive_timeout import unresponsive_wait_s
 from operations.common.cluster_file import load_folder_config
 from operations.common.connection import (
     NO_RESPONSE_CODES,

@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.pacing.waits import AdaptiveTimeout
 from engine.rpc.faults import (
     ABORTED,
     DEADLINE_EXCEEDED,
@@ -29,7 +30,6 @@ from engine.rpc.faults import (
     Reason,
     fault_from_status,
 )
-from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from operations.common.account_names import add_name_reader, add_rename_hint, remove_name_reader
 from operations.common.credentials import speaks_tls

@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.groups.adaptive_timeout import USUAL_CALLER_TIMEOUT_S
+from engine.pacing.waits import USUAL_CALLER_TIMEOUT_S
 from operations.common.account_names import TYPED_IDS_KEY, format_typed_id
 from operations.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, load_folder_config
 from operations.common.cluster_reader import AllGroupsServer, cluster_reader

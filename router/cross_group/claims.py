@@ -21,17 +21,15 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.commit_driver.items import QueriesItem
+from engine.commit_driver.items import Origin, QueriesItem
 from engine.commit_driver.lanes import Lane, Lanes
-from engine.commit_driver.origin import Origin
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, join_excerpts
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts, conflict_outcomes
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
-from engine.core.cross_group.step_replies import read_replies
-from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses
+from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses, read_replies
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.routing.id_span import IdSpan, find_id_span

@@ -10,8 +10,8 @@ from typing import Final
 
 import numpy as np
 
+from engine.commit_driver.items import Origin
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.transaction import (
     BucketUnderfunded,
     OriginalElsewhere,

@@ -4,14 +4,13 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from engine.commit_driver.items import AccountFlagsItem, LookupItem, StepItem
+from engine.commit_driver.items import AccountFlagsItem, LookupItem, Origin, StepItem
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.sender import PART_SIZE_MAX
 from engine.commit_driver.transaction import TransactionDriver
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
-from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import StepReply
 from engine.rpc.faults import CallFailed, Fault
 from router.posting.network import BatchContext
 

@@ -30,8 +30,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Final
 
-from engine.commit_driver.items import SearchClaimsItem
-from engine.commit_driver.origin import Origin
+from engine.commit_driver.items import Origin, SearchClaimsItem
 from engine.core.cross_group.id_claims import CLAIM_BYTES
 from engine.core.formats.records import Words
 from engine.rpc.faults import CallFailed, stale_placement

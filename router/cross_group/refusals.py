@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import numpy as np
 
+from engine.commit_driver.items import Origin
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.transaction import (
     BucketUnderfunded,
     OriginalElsewhere,
@@ -16,7 +16,7 @@ from engine.commit_driver.transaction import (
 )
 from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import first_refusal, leg_outcomes
-from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
+from engine.core.cross_group.move_legs import list_caller_legs
 from engine.core.cross_group.plan import (
     LegGroups,
     PlannedTransaction,
@@ -25,7 +25,7 @@ from engine.core.cross_group.plan import (
     takes_all_remaining,
 )
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import StepReply
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import AMOUNT_ALL, LAST_WORD, LINKED_BIT, Kind, Words
 from engine.core.outcomes import Outcome
@@ -94,11 +94,6 @@ async def check_credit_limit(
     elif debited_amount < remaining:
         return decide
     return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CREDIT_LIMIT_EXCEEDED)
-
-
-def is_conflicting_chain(own: PlannedTransaction, decision: TransactionState) -> bool:
-    """Return whether `own` is a chain of which another transaction has taken an id."""
-    return decision.transaction is not own and own.leg_count > 1 and not has_same_transfers(decision.transaction, own)
 
 
 async def refuse_conflicting_chain(

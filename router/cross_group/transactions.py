@@ -25,6 +25,7 @@ from engine.commit_driver.transaction import (
     TransactionDriver,
 )
 from engine.core.apply.batch_io import NO_POSITION
+from engine.core.cross_group.driver import is_conflicting_chain
 from engine.core.cross_group.excerpts import SHORT_CHAIN_LEGS_MAX
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import (
@@ -43,7 +44,7 @@ from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_u
 from router.cross_group.claims import name_reused_legs
 from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
-from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
+from router.cross_group.refusals import refuse_conflicting_chain
 from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
 from router.posting.network import BatchContext

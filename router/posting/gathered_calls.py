@@ -38,8 +38,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.checks.validation import faults_of
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.outcomes import took_effect
-from engine.messages.batch import batch_from_request
-from engine.messages.checks import refuse_commands
+from engine.messages.batch import batch_from_request, refuse_commands
 from engine.messages.message_codec import transfers_to_rows
 from engine.messages.moved_amounts import has_open_amount
 from engine.messages.responses import BatchResponse, transfer_results
@@ -47,7 +46,7 @@ from engine.messages.texts import Texts, packed_texts, select_referenced_texts
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_unknown, fault_from_status
 from engine.rpc.groups.group_client import ROW_CALLERS_KEY, ROW_CALLERS_MAX
 from engine.rpc.streams import SendPartialResponse
-from engine.rpc.wire.post_responses import SINGLE_RESULT_PREFIX, packed_moved_field, serialize_typed_result
+from engine.rpc.wire.posts import SINGLE_RESULT_PREFIX, packed_moved_field, serialize_typed_result
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import Uint128
 from router.posting.local_posts import mark_faults_in_doubt, next_attempt

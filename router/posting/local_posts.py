@@ -23,9 +23,8 @@ from engine.rpc.groups.group_client import (
     GroupClient,
     epoch_metadata,
 )
-from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
-from engine.rpc.wire.message_parts import MessageParts, join_parts
-from engine.rpc.wire.post_requests import encode_packed_request
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, MessageParts, Metadata, join_parts
+from engine.rpc.wire.posts import encode_packed_request
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.posting.network import LocalPostResponse
 

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.commit_driver.items import Origin
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.steps import StepRequestOptions
 from engine.config import LimitsConfig
 from engine.core.bounds import TRANSACTION_GROUPS_MAX

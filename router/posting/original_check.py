@@ -7,9 +7,8 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from engine.commit_driver.items import STEP_LOAD, AwaitedItem, Buffers, OriginalsItem
+from engine.commit_driver.items import STEP_LOAD, AwaitedItem, Buffers, Origin, OriginalsItem
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.sender import PART_SIZE_MAX
 from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, Words

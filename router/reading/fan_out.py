@@ -13,10 +13,9 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
 from google.protobuf.message import Message
 
-from engine.pacing.round_time import STALL_ROUNDS
+from engine.pacing.waits import STALL_ROUNDS, unresponsive_wait_s
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.groups.adaptive_timeout import unresponsive_wait_s
 from engine.rpc.groups.group_client import ATTEMPT_S_MIN, SNAPSHOT_TIME_KEY, GroupClient, epoch_metadata, is_read_only
 from engine.rpc.tcp_transport.frames import Metadata
 from router.admin.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, diagnose_no_leader, includes_leader, now_s

@@ -2,10 +2,9 @@
 
 from collections.abc import Callable
 
-from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext
+from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, record_response
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
-from engine.core.cross_group.withdrawal import record_response
 from tests.model.drivers import told
 from tests.model.world import Event, State, World, is_for_worker
 

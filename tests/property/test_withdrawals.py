@@ -10,7 +10,7 @@ import pytest
 from engine.core.cross_group.model.steps import ModelStepResult
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
-from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import read_states
 from engine.core.formats.log_record import ADJUSTMENT_RULES, WITHDRAWAL_RULES
 from engine.core.outcomes import Outcome
 from engine.storage.verify.verify import verify

@@ -59,7 +59,7 @@ for two different transfers.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import choose_bound_reason, list_variable_legs
@@ -108,6 +108,14 @@ class DriverContext(NamedTuple):
 
 
 ROUTER_CONTEXT: Final = DriverContext()
+
+
+def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
+    """Store the state that a group has reported. If it has reported none, forget its withdrawn prepare."""
+    if logged is not None:
+        states[group] = logged
+    elif group in states and states[group].state is State.RESERVED:
+        del states[group]
 
 
 def next_steps(
@@ -509,6 +517,11 @@ def _has_applied_decision(logged: TransactionState | None, transaction: PlannedT
         and logged.transaction.digest == transaction.digest
         and logged.state in (State.COMMITTED, State.HELD)
     )
+
+
+def is_conflicting_chain(own: PlannedTransaction, decision: TransactionState) -> bool:
+    """Return whether `own` is a chain of which another transaction has taken an id."""
+    return decision.transaction is not own and own.leg_count > 1 and not has_same_transfers(decision.transaction, own)
 
 
 def leg_outcomes(own: PlannedTransaction, logged: TransactionState) -> tuple[Outcome, ...]:

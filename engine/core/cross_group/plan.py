@@ -387,11 +387,6 @@ def unpack_sides(packed: bytes) -> tuple[LegGroups, ...]:
 _intern_side: Final = lru_cache(1 << 12)(LegGroups._make)
 
 
-def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
-    """Return the amount that the caller requested for a leg."""
-    return transaction.requested_amounts[leg]
-
-
 def locate_accounts(
     rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:

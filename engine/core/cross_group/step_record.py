@@ -54,7 +54,7 @@ from engine.core.cross_group.kernel.step_payload import (
     decode_step_runs,
     encode_step_runs,
 )
-from engine.core.cross_group.plan import ResolvedLeg, requested_leg_amount
+from engine.core.cross_group.plan import ResolvedLeg
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_layout import are_ascending_rows, check_row_ranges
 from engine.core.formats.records import (
@@ -527,7 +527,7 @@ def _list_amount_entries(command: StepCommand, legs: Sequence[int], first_row: i
     carried_legs = () if command.step is Step.EXPIRE else command.transaction.plan.resolved
     resolved_legs = {resolved.leg: resolved for resolved in carried_legs}
     for row, leg in enumerate(legs, first_row):
-        requested, coordinator_field = requested_leg_amount(command.transaction, leg), 0
+        requested, coordinator_field = command.transaction.requested_amounts[leg], 0
         if leg in resolved_legs:
             _, coordinator, amount, returned = resolved_legs[leg]
             coordinator_field = coordinator + 1

@@ -50,28 +50,19 @@ group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, 
 again at time 130, and group 1 accepts the DECIDE that names 130.
 """
 
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from engine.core.cross_group.move_legs import has_same_transfers
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import ON_RECORD
+from engine.core.cross_group.step_responses import ON_RECORD, StepReply
 from engine.core.outcomes import Outcome
 
 NO_PREPARE_NS: Final = (1 << 64) - 1
 """The `attempt_ns` of a DECIDE that relies on no participant, and therefore passes every fence."""
 FENCE_LEAD_NS_MAX: Final = 1_000_000_000
 """How far a fence may be ahead of a group that ignores it, for drivers to keep preparing until its time has passed."""
-
-
-def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
-    """Store the state that a group has reported. If it has reported none, forget its withdrawn prepare."""
-    if logged is not None:
-        states[group] = logged
-    elif group in states and states[group].state is State.RESERVED:
-        del states[group]
 
 
 def omit_fences(states: Mapping[int, TransactionState]) -> dict[int, TransactionState]:

@@ -20,11 +20,10 @@ import grpc
 from engine.config import ClusterConfig, GroupConfig, resolve_wildcard
 from engine.host.eager_tasks import enter_task
 from engine.pacing.backoff import Backoff
-from engine.pacing.round_time import STALL_ROUNDS, RoundTime, create_load_time
+from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX, STALL_ROUNDS, AdaptiveTimeout, RoundTime, create_load_time
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.groups.channels import ReplicaChannels
 from engine.rpc.groups.cut_off import CutOffDetector
 from engine.rpc.groups.near_replicas import NearReplicas, accepts_follower, is_linearizable
@@ -32,9 +31,18 @@ from engine.rpc.groups.outages import SHORT_DEADLINE_S_MAX, SHORT_PROBE_S, Outag
 from engine.rpc.groups.read_sender import ReadSender
 from engine.rpc.read_batches.queue import Read
 from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall, TransportCallFailed
-from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, STEP, Metadata, encode_greeting
+from engine.rpc.tcp_transport.frames import (
+    FRAME_BYTES_MAX,
+    READ_FRAME,
+    READ_METHODS,
+    STEP,
+    MessageParts,
+    Metadata,
+    count_bytes,
+    encode_greeting,
+    join_parts,
+)
 from engine.rpc.tls.certificates import Security
-from engine.rpc.wire.message_parts import MessageParts, count_bytes, join_parts
 from postingengine import read_frames
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse, ServedAt
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest

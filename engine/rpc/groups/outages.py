@@ -20,8 +20,8 @@ from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import Final
 
+from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Logged, Reason
-from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from postingengine.faults import OUTAGE_RETRY_MS
 
 DOWN_AFTER_S: Final = 1.0

@@ -13,11 +13,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from engine.pacing.deadlines import time_to_answer_s
 from engine.process import process as open_files
 from engine.rpc.faults import (
     CALLER_CANCELLED,
@@ -26,9 +27,8 @@ from engine.rpc.faults import (
     Fault,
     abort,
     overloaded,
-    time_to_answer_s,
+    parse_request,
     too_large,
-    unreadable,
 )
 from engine.rpc.grpc.call_acceptors import CallAcceptors
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_use
@@ -309,10 +309,7 @@ def with_message_parsing(
     """Turn a handler of messages into a handler of bytes."""
 
     async def call(data: bytes, context: Context) -> bytes:
-        try:
-            request = request_type.FromString(data)
-        except DecodeError as error:
-            raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
+        request = parse_request(request_type, data)
         return (await handler(request, context)).SerializeToString()
 
     return call

@@ -24,12 +24,12 @@ from engine.rpc.tcp_transport.frames import (
     READ_FRAME,
     READ_METHODS,
     FrameProtocol,
+    MessageParts,
     Metadata,
     ResponseKind,
     decode_response,
     encode_request,
 )
-from engine.rpc.wire.message_parts import MessageParts
 from postingengine.certificates import why
 
 LOG: Final = logging.getLogger(__name__)

@@ -20,13 +20,12 @@ import asyncio
 import struct
 from enum import IntEnum
 from functools import lru_cache
-from typing import ClassVar, Final, cast
+from typing import ClassVar, Final, TypeAlias, cast
 
 import msgspec
 import numpy as np
 
 from engine.rpc import sockets
-from engine.rpc.wire.message_parts import MessageParts, count_bytes
 
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
@@ -65,6 +64,12 @@ METADATA_CACHE_SIZE: Final = 256
 """Size of the metadata encoding and decoding caches. A router sends the same metadata with each request of a caller."""
 
 Metadata = tuple[tuple[str, str | bytes], ...]
+MessageParts: TypeAlias = bytes | tuple[bytes | memoryview, ...]
+"""A serialized message, either complete or as consecutive byte buffers that are sent without being joined.
+
+The buffers must never be modified afterwards, because a socket may still be sending them after the call has ended.
+"""
+
 
 GREETING: Final = struct.Struct("<8sI32s")
 _ALIGNMENT: Final = 8
@@ -109,6 +114,16 @@ class ResponseFrame(msgspec.Struct, frozen=True):
     call: int
     kind: ResponseKind
     data: bytes
+
+
+def join_parts(message: MessageParts) -> bytes:
+    """Return a message as one `bytes` object."""
+    return b"".join(message) if isinstance(message, tuple) else message
+
+
+def count_bytes(message: MessageParts) -> int:
+    """Return the size of a message in bytes."""
+    return sum(map(len, message)) if isinstance(message, tuple) else len(message)
 
 
 def encode_greeting(cluster_id: str, group: int) -> bytes:

@@ -7,8 +7,9 @@ from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
 from engine.config import split_address
+from engine.pacing.deadlines import time_to_answer_s
 from engine.rpc import sockets
-from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown, time_to_answer_s
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown
 from engine.rpc.grpc.server import CallLimiter, UnaryHandler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (

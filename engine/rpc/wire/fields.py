@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.rpc.wire.message_parts import MessageParts
+from engine.rpc.tcp_transport.frames import MessageParts
 
 JOINED_FIELD_BYTES_MAX: Final = 16 << 10
 """A field of at most this size is copied into its message, because that is cheaper than sending separate buffers."""

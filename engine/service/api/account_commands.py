@@ -7,7 +7,7 @@ import msgspec
 from engine.core.formats.records import RECORD_BYTES
 from engine.core.formats.tagged_settings import OWNER
 from engine.messages.account_codec import AccountCommands
-from engine.messages.checks import find_item_faults
+from engine.messages.batch import find_item_faults
 from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, with_item_index
 from engine.service.api.account_owners import find_owner_faults, report_other_owners

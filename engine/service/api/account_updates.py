@@ -32,7 +32,7 @@ import numpy as np
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import ACCOUNT_DTYPE, DEBIT, ID, AccountFlag, Kind, Words, as_words, copy_word_pairs
 from engine.messages.account_codec import AccountCommands, read_stated_overdraft
-from engine.messages.checks import find_item_faults
+from engine.messages.batch import find_item_faults
 from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, Reason, invalid, with_item_index
 from engine.service.api.account_commands import post_commands

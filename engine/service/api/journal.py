@@ -5,10 +5,9 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
-from google.protobuf.message import DecodeError
 
 from engine.core.reshard_history import list_group_lineage
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, unreadable
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, parse_request
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.wire.journal import encode_page
 from engine.service.replica import Replica
@@ -65,10 +64,7 @@ class JournalServicer:
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
         """Return the next page of the journal, or of the log if the request asks for log records."""
-        try:
-            request = ReadJournalRequest.FromString(data)
-        except DecodeError as error:
-            raise CallFailed(unreadable("ReadJournalRequest")) from error
+        request = parse_request(ReadJournalRequest, data)
         self._require_same_cluster(request)
         if request.logged:
             entries = self._replica.log.records_after(request.after_log_index, PAGE_BYTES_MAX)

@@ -19,12 +19,11 @@ from engine.core.cross_group.runs.results import encode_results
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
 from engine.core.cross_group.step_responses import STEP_RESPONSE, encode_step_responses
 from engine.core.formats.records import as_words
-from engine.messages.batch import Batch, require_count
-from engine.messages.checks import find_item_faults, refuse_commands
+from engine.messages.batch import Batch, find_item_faults, refuse_commands, require_count
 from engine.messages.moved_amounts import mask_open_amounts
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault, Reason, after_unknown, invalid
 from engine.rpc.short_calls import CallContinuation
-from engine.rpc.wire.post_responses import serialize_log_index, serialize_packed_results
+from engine.rpc.wire.posts import serialize_log_index, serialize_packed_results
 from engine.rpc.wire.steps import MUST_WAIT, encode_answers
 from engine.service.api.post_requests import PostRequest, finish_post, serve_post
 from engine.service.callers import (

@@ -12,8 +12,7 @@ from engine.access.callers import denied_transfers
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.formats.records import Words
 from engine.core.settings import owns_all_slots
-from engine.messages.batch import Batch, read_batch
-from engine.messages.checks import find_item_faults, refuse_commands
+from engine.messages.batch import Batch, find_item_faults, read_batch, refuse_commands
 from engine.messages.moved_amounts import mask_open_amounts
 from engine.messages.responses import BatchResponse, Results, empty_results, serialize_post_response
 from engine.messages.texts import NO_TEXTS, Texts

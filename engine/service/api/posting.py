@@ -19,18 +19,11 @@ from engine.messages.account_codec import AccountCommands, encode_accounts, enco
 from engine.messages.batch import clamp_attempt, require_count
 from engine.messages.near_ids import make_ids
 from engine.messages.responses import BatchResponse, account_results, empty_results, log_indexes
+from engine.pacing.deadlines import time_to_answer_s
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_balances
-from engine.rpc.faults import (
-    CallFailed,
-    Fault,
-    Reason,
-    outcome_unknown,
-    refused,
-    time_to_answer_s,
-    with_item_index,
-)
+from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, refused, with_item_index
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.read_batches.internal_reads import InternalContext, Response
 from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue

@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import cast
 
-from engine.rpc.faults import CallFailed, Reason, invalid, time_to_answer_s
+from engine.pacing.deadlines import time_to_answer_s
+from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.grpc.server import CallLimiter, Context
 from engine.rpc.read_batches.queue import Read, ReadQueue, ReadResult
 from engine.rpc.read_batches.results import DECLINED, ResultWriter

@@ -31,8 +31,8 @@ import contextvars
 from typing import Final, Protocol
 
 from engine.core.formats.records import RECORD_BYTES
-from engine.pacing.round_time import RoundTime
 from engine.pacing.turns import is_large
+from engine.pacing.waits import RoundTime
 from engine.service.pipeline.batcher import Batcher
 
 WAIT_TURNS: Final = 2

@@ -32,7 +32,7 @@ import numpy as np
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
-from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import StepReply
 from engine.service.in_doubt.prepare_gate import PrepareGate
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN, RESERVED_NS_COLUMN, OpenReferences
 

@@ -15,8 +15,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.host.eager_tasks import enter_task
-from engine.pacing.round_time import RoundTime
-from engine.rpc.faults import CallFailed, deadline_passed, time_to_answer_s
+from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import RoundTime
+from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.outages import OutageDetector
 from engine.service.applying.applier import Applier
 from engine.service.applying.open_references import run_on_readable

@@ -13,7 +13,7 @@ from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.host.shared_tasks import start_shared_task
-from engine.messages.checks import spread_over_chains
+from engine.messages.batch import spread_over_chains
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed

@@ -14,7 +14,7 @@ from engine.core.cross_group.driver import next_steps
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import build_steps, step_time_ns
-from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import read_states
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states

@@ -48,8 +48,7 @@ from engine.core.split.buckets import (
 )
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.value_counts import count_distinct_values
-from engine.messages.batch import require_count
-from engine.messages.checks import spread_over_chains
+from engine.messages.batch import require_count, spread_over_chains
 from engine.messages.message_codec import ID_BYTES
 from engine.messages.responses import BatchResponse, Results
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse

@@ -10,7 +10,7 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from engine.commit_driver import background
-from engine.pacing.round_time import RoundTime
+from engine.pacing.waits import RoundTime
 from engine.reading.streams import ReadStreams
 from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.api import direct_reads

@@ -9,13 +9,13 @@ from unittest import mock
 
 import grpc
 
-from engine.rpc.faults import CallFailed, Fault, time_to_answer_s
+from engine.pacing.deadlines import time_to_answer_s
+from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import CallLimiter, wrap_unary_handler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.client import StartedCall
-from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.wire.message_parts import MessageParts, join_parts
+from engine.rpc.tcp_transport.frames import MessageParts, Metadata, join_parts
 from tests.simulation.groups.process import CURRENT, Died, Process
 
 Handler = Callable[[bytes, Any], Awaitable[bytes]]

@@ -21,7 +21,6 @@ from engine.core.cross_group.plan import (
     check_plan,
     original_ids,
     originals_within_chain,
-    requested_leg_amount,
 )
 from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
@@ -194,7 +193,7 @@ class StepHistory(History):
         order = StepCommand(step, OURS, chain)
         if step in (*ENDS, Step.EXPIRE) and not legs_carried(order):
             step = Step.ASK
-        asked = tuple(requested_leg_amount(chain, leg) for leg in range(chain.leg_count))
+        asked = chain.requested_amounts
         if step is Step.DECIDE:
             return StepCommand(step, OURS, chain, self.decided(chain, asked))
         if step in (Step.COMMIT, Step.HOLD):

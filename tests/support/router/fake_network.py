@@ -36,11 +36,11 @@ from engine.core.formats.records import RECORD_BYTES, Flag, Words, as_words
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slot
 from engine.messages.responses import BatchResponse, empty_results, serialize_post_response
-from engine.pacing.round_time import create_load_time
+from engine.pacing.waits import create_load_time
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, outcome_unknown, unavailable
 from engine.rpc.groups.group_client import LeaderResponse
-from engine.rpc.wire.message_parts import join_parts
+from engine.rpc.tcp_transport.frames import join_parts
 from router.post_handlers import FAILPOINTS
 from router.posting.network import GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.split.split_map import SplitEntry, SplitMap

@@ -16,7 +16,7 @@ from engine.core.cross_group.runs.request import RunRequest, encode_runs
 from engine.core.cross_group.runs.results import RunResults, decode_results
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps
-from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import read_states
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse

@@ -27,8 +27,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.runs.results import CombinedResults, RunResults
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, encode_steps, join_steps, step_time_ns
-from engine.core.cross_group.step_replies import read_states
-from engine.core.cross_group.step_responses import StepResponses
+from engine.core.cross_group.step_responses import StepResponses, read_states
 from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind

@@ -14,7 +14,7 @@ from engine.core.cross_group.model.steps import ModelStepResult
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps
-from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import read_states
 from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.model.model import ModelBatchResult

@@ -14,13 +14,12 @@ from engine.config import LimitsConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting, Settings, SlotRange
-from engine.pacing.round_time import RoundTime
+from engine.pacing.waits import RoundTime
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_from_status, stale_placement, unavailable
 from engine.rpc.groups.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.streams import NumberedBatch, PostBatch
-from engine.rpc.tcp_transport.frames import STEP
-from engine.rpc.wire.message_parts import join_parts
+from engine.rpc.tcp_transport.frames import STEP, join_parts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
 from router.directory import Placement

@@ -21,7 +21,6 @@ from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
     leg_ids,
-    requested_leg_amount,
 )
 from engine.core.cross_group.required_funds import find_usable_returns
 from engine.core.cross_group.states import (
@@ -708,7 +707,7 @@ class StepModel(VariableLegRules, Model):
             )
             plan = TransactionPlan(tuple(leg.side for leg in legs), decoded_step.coordinator, resolved)
             transaction = build_transaction(b"".join(pack(leg.event) for leg in legs), plan)
-        amounts = [requested_leg_amount(transaction, leg) for leg in range(transaction.leg_count)]
+        amounts = list(transaction.requested_amounts)
         returned_amounts = [0] * transaction.leg_count
         for leg in legs:
             amounts[leg.number], returned_amounts[leg.number] = leg.amount, leg.returned

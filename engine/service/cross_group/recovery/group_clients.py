@@ -12,8 +12,7 @@ from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, unavailable
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.groups.outages import OutageDetector
-from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.wire.message_parts import MessageParts, join_parts
+from engine.rpc.tcp_transport.frames import MessageParts, Metadata, join_parts
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cross_group.recovery.step_sender import RecoveryStepSender
 from engine.service.cross_group.transaction_steps import handle_steps

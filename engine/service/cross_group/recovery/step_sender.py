@@ -11,22 +11,20 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Final, TypeAlias
 
-from engine.commit_driver.items import StepItem, select_texts
+from engine.commit_driver.items import Origin, StepItem, select_texts
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.origin import Origin
 from engine.commit_driver.sender import StepFailpoints, may_be_item_specific
 from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.core.caller_names import name_recovery_worker
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
-from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import IN_DOUBT
+from engine.core.cross_group.step_responses import IN_DOUBT, StepReply
 from engine.core.formats.records import as_words
 from engine.core.formats.texts import list_text_keys
 from engine.core.outcomes import Outcome
 from engine.failpoints import Failpoint
 from engine.messages.texts import Texts
+from engine.pacing.waits import AdaptiveTimeout
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason
-from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
 
 LOG: Final = logging.getLogger(__name__)

@@ -16,13 +16,12 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps, list_open_reservation_ids
-from engine.core.cross_group.driver import DriverContext, next_steps
+from engine.core.cross_group.driver import DriverContext, next_steps, record_response
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
-from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT
-from engine.core.cross_group.withdrawal import ignores_fence, omit_fences, record_response
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, StepReply
+from engine.core.cross_group.withdrawal import ignores_fence, omit_fences
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome

@@ -20,6 +20,7 @@ from engine.core.formats.records import Words
 from engine.core.reshard_history import find_shared_journal_end
 from engine.exit_codes import EngineStopped
 from engine.messages.message_codec import ID_BYTES
+from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX
 from engine.peer.v1.peer_service_pb2 import (
     FindIdsRequest,
     FindIdsResponse,
@@ -27,7 +28,6 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsResponse,
 )
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.service.activity import compute_aligned_delay_s
 from engine.service.background_tasks import PerGroupTasks
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients

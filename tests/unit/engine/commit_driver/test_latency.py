@@ -3,7 +3,7 @@
 import pytest
 
 from engine.commit_driver.lanes import SAMPLES, LatencyEstimate
-from engine.pacing.round_time import RoundTime
+from engine.pacing.waits import RoundTime
 
 
 @pytest.mark.parametrize(("low_s", "load", "is_distant"), [(0.07, 50, True), (0.07, 1000, False), (0.03, 50, False)])

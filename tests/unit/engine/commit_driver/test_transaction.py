@@ -6,8 +6,7 @@ import pytest
 
 from engine.commit_driver.transaction import OriginalElsewhere, TransactionDriver
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepReply
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from tests.support.core.protocol_rows import laid_out, row

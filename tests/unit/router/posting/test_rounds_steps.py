@@ -9,7 +9,7 @@ from engine.commit_driver.items import OriginalsItem
 from engine.core.cross_group.states import State, Step
 from engine.core.formats.records import AMOUNT_ALL, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.pacing.round_time import LOADED_ROUND_S_MAX, STALL_ROUNDS
+from engine.pacing.waits import LOADED_ROUND_S_MAX, STALL_ROUNDS
 from engine.peer.v1.peer_service_pb2 import PART_KIND_ORIGINALS, PART_KIND_STEPS, PART_KIND_TRANSFERS
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
 from router.cross_group import planning, transactions

@@ -23,7 +23,6 @@ from engine.core.cross_group.step_record import (
     split_into_words,
     step_time_ns,
 )
-from engine.core.cross_group.step_replies import read_states
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
     OTHER_TRANSACTION,
@@ -37,6 +36,7 @@ from engine.core.cross_group.step_responses import (
     decode_step_responses,
     encode_step_responses,
     join_step_responses,
+    read_states,
     split_step_responses,
 )
 from engine.core.formats.records import AMOUNT_ALL, Kind, as_words

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from engine.pacing.round_time import RoundTime
+from engine.pacing.waits import RoundTime
 from engine.rpc.groups import group_client
 from engine.rpc.groups.group_client import GroupClient, LeaderClaim, LeaderWatch, extract_leader_claim
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription

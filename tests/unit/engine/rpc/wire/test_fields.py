@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from engine.rpc.tcp_transport.frames import count_bytes, join_parts
 from engine.rpc.wire.fields import prepend_field, split_leading_field
-from engine.rpc.wire.message_parts import count_bytes, join_parts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 PACKED = PostTransfersRequest.PACKED_FIELD_NUMBER

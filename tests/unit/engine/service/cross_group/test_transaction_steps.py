@@ -11,8 +11,13 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps
-from engine.core.cross_group.step_replies import read_states
-from engine.core.cross_group.step_responses import IN_DOUBT, ReportedState, StepResponses, build_step_responses
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    ReportedState,
+    StepResponses,
+    build_step_responses,
+    read_states,
+)
 from engine.core.formats.records import Kind
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.cross_group.transaction_steps import MULTI_LEG_PER_JOB_MAX, handle_steps

@@ -17,7 +17,7 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.ledger_state import LedgerState
-from engine.pacing.round_time import RoundTime, create_load_time
+from engine.pacing.waits import RoundTime, create_load_time
 from engine.rpc.faults import CallFailed
 from engine.service.in_doubt import transaction_waiters
 from engine.service.in_doubt.transaction_waiters import RecoveryBackoff, TransactionWaiter

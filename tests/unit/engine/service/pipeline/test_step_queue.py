@@ -14,8 +14,7 @@ from engine.core.bounds import (
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_batched_steps, build_steps, decode_steps
-from engine.core.cross_group.step_replies import read_states
-from engine.core.cross_group.step_responses import ReportedState, StepResponses, build_step_responses
+from engine.core.cross_group.step_responses import ReportedState, StepResponses, build_step_responses, read_states
 from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.marks import MARK_BYTES

@@ -11,8 +11,7 @@ from engine.core.cross_group.kernel.open_transactions import FIELD_HASH
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps
-from engine.core.cross_group.step_replies import read_states
-from engine.core.cross_group.step_responses import ON_RECORD, ReportedState, build_step_responses
+from engine.core.cross_group.step_responses import ON_RECORD, ReportedState, build_step_responses, read_states
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Kind, as_records, as_words
 from engine.core.placement import compute_account_slot

@@ -11,7 +11,7 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
-from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import read_states
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag

@@ -21,7 +21,7 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.pacing.round_time import RoundTime
+from engine.pacing.waits import RoundTime
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import (
     CallFailed,
@@ -33,7 +33,7 @@ from engine.rpc.faults import (
     stale_placement,
     unavailable,
 )
-from engine.rpc.wire.message_parts import join_parts
+from engine.rpc.tcp_transport.frames import join_parts
 from engine.service.cross_group.recovery import worker
 from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.cross_group.recovery.worker import RecoverableTransaction, RecoveryWorker

@@ -2,7 +2,7 @@
 
 import pytest
 
-from engine.pacing.round_time import LOAD_LIFETIME_S, LOADED_ROUND_S_MAX, create_load_time
+from engine.pacing.waits import LOAD_LIFETIME_S, LOADED_ROUND_S_MAX, create_load_time
 
 
 def measure(duration_s, clock):
