@@ -54,12 +54,9 @@ def sync_file(descriptor: int) -> None:
         os.fsync(descriptor)
 
 
-def sync_data(descriptor: int) -> None:
-    """Make a file's contents and size survive a power failure, but not always its times. Raises `OSError`."""
-    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
-        os.fdatasync(descriptor)
-    else:
-        sync_file(descriptor)
+def has_durable_data_sync() -> bool:
+    """Return whether `os.fdatasync` makes a file's contents and size survive a power failure, as on Linux."""
+    return hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC")
 
 
 def preallocate(descriptor: int, length: int) -> None:

@@ -22,10 +22,9 @@ from engine.replication.raft.identity import (
 )
 from engine.replication.transport.messages import FEATURE_TAG_COUNT
 from engine.replication.wal.disk import BytesLike, Disk
-from engine.replication.wal.recovery import recover
+from engine.replication.wal.recovery import open_segmented_log, recover
 from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, decode_segment_header
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
-from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles
 
 
@@ -163,7 +162,7 @@ def create_restored_logs(
     }
     for name, folder in folders.items():
         disk.make_folder(folder)
-        log = SegmentedLog.open(folder / LOG_FOLDER, LogIdentity(cluster, group, name), disk=disk)
+        log = open_segmented_log(folder / LOG_FOLDER, LogIdentity(cluster, group, name), disk=disk)
         try:
             log.reset(log_index, term)
             log.save_vote(term, NO_VOTE)

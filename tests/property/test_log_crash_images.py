@@ -11,7 +11,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped
 from engine.replication.wal import recovery, segment_format, segments
-from engine.replication.wal.recovery import DiscardedTail, RecoveredLog
+from engine.replication.wal.recovery import DiscardedTail, RecoveredLog, open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles, SegmentWrite
@@ -76,7 +76,7 @@ class History:
 
     def _opened(self) -> SegmentedLog:
         self.worker = StepWorker()
-        self.log = SegmentedLog.open(
+        self.log = open_segmented_log(
             FOLDER, OWNER, disk=self.disk, worker=self.worker, segment_bytes=SEGMENT_BYTES, cache_bytes=2000
         )
         self.log.on_durable = self._confirm
@@ -150,7 +150,7 @@ class History:
 
     def check(self, cut: int, image: MemoryDisk) -> SegmentedLog:
         """Recover the image of a crash at `cut`: some state since the last confirmed one, and no other."""
-        log = SegmentedLog.open(FOLDER, OWNER, disk=image, segment_bytes=SEGMENT_BYTES)
+        log = open_segmented_log(FOLDER, OWNER, disk=image, segment_bytes=SEGMENT_BYTES)
         moments = [moment for moment, _ in self.confirmed]
         known = bisect_right(moments, cut)
         first = self.confirmed[known - 1][1] - 1 if known else 0

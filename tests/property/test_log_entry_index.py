@@ -3,8 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.replication.wal.recovery import EntryIndex
-from engine.replication.wal.segmented_log import RecordCache
+from engine.replication.wal.segmented_log import EntryIndex, RecordCache
 
 STEPS = st.lists(
     st.one_of(

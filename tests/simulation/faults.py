@@ -11,10 +11,9 @@ from engine.replication.raft.message_filter import AppendResponse, FilteredAppen
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.read_index import ReadIndex
 from engine.replication.raft.sender import AppendSender
-from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import IncomingSnapshot, SnapshotReceiver
 from engine.replication.raft.voters import VoterRegistry
-from engine.replication.wal.segments import SegmentFiles
+from engine.replication.wal.disk import Disk
 from tests.simulation.replica import Replica
 from tests.simulation.store import SimulatedStore
 
@@ -38,23 +37,23 @@ def no_flush() -> AbstractContextManager[None]:
 def short_write_unsynced() -> AbstractContextManager[None]:
     """Make the short path write a record without syncing it."""
 
-    def write_bytes(self: SegmentFiles, number: int, offset: int, data: bytes) -> None:
-        self.disk.pwrite(self.descriptors[number], (data,), offset)
+    def write_without_sync(self: Disk, descriptor: int, data: bytes, offset: int) -> None:
+        self.pwrite(descriptor, (data,), offset)
 
-    return patched(SegmentFiles, "write_bytes", write_bytes)
+    return patched(Disk, "write_and_sync", write_without_sync)
 
 
 def short_commit_without_quorum() -> AbstractContextManager[None]:
     """Make the short path commit its record as soon as the leader has synced it."""
-    propose = SingleRecordPath.propose
+    propose = AppendSender.propose_single
 
-    def propose_and_commit(self: SingleRecordPath, record: bytes, log_index: int) -> bool:
-        is_proposed = propose(self, record, log_index)
+    def propose_and_commit(self: AppendSender, record: bytes) -> bool:
+        is_proposed = propose(self, record)
         if is_proposed:
-            self._core.commit(log_index)
+            self._core.commit(self._wal.last_index)
         return is_proposed
 
-    return patched(SingleRecordPath, "propose", propose_and_commit)
+    return patched(AppendSender, "propose_single", propose_and_commit)
 
 
 def no_vote_sync() -> AbstractContextManager[None]:

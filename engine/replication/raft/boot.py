@@ -32,6 +32,7 @@ from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.voters import VoterSet, read_voters
 from engine.replication.wal.disk import Disk
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT
@@ -117,7 +118,7 @@ def open_log(
     """
     machine.disk.make_folder(folder)
     files = DiskFiles(machine.disk, folder, machine.run_blocking)
-    log = SegmentedLog.open(
+    log = open_segmented_log(
         folder / LOG_FOLDER,
         LogIdentity(placement.cluster, placement.group, placement.replica),
         worker=machine.make_worker(),

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Any, Final
 
+from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.follower_acks import StalenessTracker
-from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.transport.frames import ReceivedRecord, split_records
 from engine.replication.transport.messages import (
     Ack,
@@ -48,9 +48,9 @@ def _is_from_blank_replica(message: AnyMessage) -> bool:
 class MessageDispatcher:
     """Routes incoming peer messages to the Raft components, one message at a time."""
 
-    def __init__(self, components: RaftComponents, freshness: StalenessTracker, single: SingleRecordPath) -> None:
+    def __init__(self, components: RaftComponents, freshness: StalenessTracker) -> None:
         """Set up a handler per Raft message type. `freshness` receives the commit indexes that leaders report."""
-        self._components, self._single = components, single
+        self._components = components
         self.freshness = freshness
         self._polled_at_s = -inf
         """When the leader last polled this follower's clock, and got an acknowledgement with the response."""
@@ -80,7 +80,7 @@ class MessageDispatcher:
     def dispatch(self, peer: str, message: AnyMessage, payload: memoryview) -> bool | None:
         """Pass one message from a peer replica to the handler for its type.
 
-        Returns True if the message leaves nothing to write or send, as on the short path (`single_record`).
+        Returns True if the message leaves nothing to write or send, as on the short path (`sender`).
         Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
         """
         if peer in self._components.membership.provisional_peers:
@@ -147,7 +147,7 @@ class MessageDispatcher:
             self.reject_append(peer, components.wal.last_index + 1, reset=False)
             return False
         extends_log = self._extends_log(peer, append)
-        is_acknowledged = extends_log and self._single.append(peer, append, records)
+        is_acknowledged = extends_log and self._append_single(peer, append, records)
         self._record_leader_message(peer, append.term)
         if extends_log:
             components.message_filter.forget(peer)
@@ -160,6 +160,24 @@ class MessageDispatcher:
             components.hashes.record_from_leader(append.hashed_index, append.state_hash)
         self._note_committed(append.commit_index, components.clocks.earliest_send_time_s(peer))
         return is_acknowledged
+
+    def _append_single(self, leader: str, append: Append, records: list[ReceivedRecord]) -> bool:
+        """Append, sync and acknowledge the only record of an append that continues this log, on the short path.
+
+        The leader must have committed all earlier records. Otherwise more appends are probably on their way, and they
+        should share one sync.
+        """
+        if len(records) != 1 or append.commit_index != append.previous_index:
+            return False
+        (record, log_index, term, checksum), components = records[0], self._components
+        log = components.wal.segmented_log
+        if not (log.can_append_now(len(record)) and short_path.is_taken()):
+            return False
+        log.append_now(term, record, checksum)
+        components.acks.record_match(leader, append.term, log_index)
+        if (due_ack := components.acks.take_due_ack(append.term, log.durable_index)) is not None:
+            components.transport.send_now(*due_ack)
+        return True
 
     def _is_ack_redundant(self, leader: str, term: int) -> bool:
         """Return whether a heartbeat's response would only repeat the one that the leader's last clock poll got."""
@@ -197,7 +215,7 @@ class MessageDispatcher:
         components.sender.handle_ack(peer, ack)
         if not ack.learner:
             self._followed_at_s[peer] = components.clocks.earliest_send_time_s(peer)
-        return self._single.commit()
+        return components.sender.commit_single()
 
     def _handle_vote_request(self, peer: str, request: VoteRequest, _: memoryview) -> None:
         if self._may_vote and self._components.electorate.has_current_voters(peer):

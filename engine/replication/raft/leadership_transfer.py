@@ -229,7 +229,9 @@ class LeadershipTransfer:
         self._settings = settings
         self._disk, self._now = disk, now
         self.probation = Probation(now)
-        self._deadline_s: float | None = None
+        self.active = False
+        """Whether a leadership transfer is in progress. It is abandoned at `_deadline_s`."""
+        self._deadline_s = 0.0
         self._retry_at_s = 0.0
         self._timeout_now_sent = False
         self._candidates: tuple[str, ...] = ()
@@ -243,11 +245,6 @@ class LeadershipTransfer:
         Time is counted only while a follower has already applied those records.
         """
         self._stall_transfer_times_s: list[float] = []
-
-    @property
-    def active(self) -> bool:
-        """Whether a leadership transfer is in progress."""
-        return self._deadline_s is not None
 
     def begin(self, *among: str) -> str:
         """Start a leadership transfer to the best follower in `among`, or to the best of all if `among` is empty.
@@ -266,11 +263,8 @@ class LeadershipTransfer:
             return f"{candidates} to {'have a vote' if connected_candidates else 'be up'}"
         if unmet_condition := self._unmet_condition(peer):
             return f"replica {peer} to {unmet_condition}"
-        self._deadline_s, self._timeout_now_sent, self._candidates = (
-            self._now() + self._settings.transfer_s_max,
-            False,
-            among,
-        )
+        self.active, self._deadline_s = True, self._now() + self._settings.transfer_s_max
+        self._timeout_now_sent, self._candidates = False, among
         return ""
 
     def begin_term(self) -> None:
@@ -283,7 +277,7 @@ class LeadershipTransfer:
         """Cancel any leadership transfer and reset the leader's health checks, after this replica's Raft role
         changed.
         """
-        self._deadline_s = self._inherited_backlog = self._stuck = None
+        self.active, self._inherited_backlog, self._stuck = False, None, None
 
     def step(self) -> None:
         """Check the leader's health, and ask the next leader to campaign (`TimeoutNow`) once it has the whole log.
@@ -297,11 +291,11 @@ class LeadershipTransfer:
             self._check_disk_lag()
             self._check_disk_space()
             self._check_priority()
-        if self._deadline_s is None:
+        if not self.active:
             return
         peer = self._choose_successor(self._candidates)
         if self._now() > self._deadline_s:
-            self._deadline_s, self._retry_at_s = None, self._now() + TRANSFER_RETRY_DELAY_S
+            self.active, self._retry_at_s = False, self._now() + TRANSFER_RETRY_DELAY_S
         elif peer is not None and not self._timeout_now_sent and self._sender.has_whole_log(peer):
             self._transport.send(peer, TimeoutNow(self._core.term))
             self._timeout_now_sent = True

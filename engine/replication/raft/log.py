@@ -10,9 +10,10 @@ immediately and schedules a turn. Each turn does the following:
    starts its write, sends any acknowledgement that is due and delivers committed records.
 3. The callbacks of finished proposals and role changes run.
 
-A single small record on an idle log skips the turns (`single_record`).
+A single small record on an idle log skips the turns (the short path in `sender`).
 
 A replica without peers elects itself during `start`, opens no port, and ticks only for the write-ahead log's upkeep.
+It tracks neither state hashes nor its progress, because both serve only comparisons with peers.
 
 A record is delivered to `apply` only after it is committed and also durable locally, so the store is never ahead of its
 own log. A fatal error is passed to `stop_process` as an `EngineStopped`, after which the log does nothing more.
@@ -52,7 +53,6 @@ from engine.replication.raft.message_filter import PySyncObjMessage
 from engine.replication.raft.pysyncobj_log import MAINTENANCE_INTERVAL_S, PySyncObjLog
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import QUIET_AFTER_TICKS, QUIET_TICK_S, TICK_S, TIMER_RESOLUTION_S, RaftSettings
-from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.frames import FrameRefused
@@ -233,9 +233,10 @@ class RecordDelivery:
                 delivered_index = log_index
             core.applied_index = log_index
             self._pending.settle(log_index, term)
-        if log_index > start_index:
-            self._backlog.record_delivered(delivered_index, log_index)
-        self._freshness.record_applied(log_index)
+        if core.nodes:
+            if log_index > start_index:
+                self._backlog.record_delivered(delivered_index, log_index)
+            self._freshness.record_applied(log_index)
         if log_index - start_index == DELIVERED_PER_TURN_MAX:
             self._turn_soon()
 
@@ -667,8 +668,7 @@ class RaftLog:
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
-        self._single = SingleRecordPath(components)
-        self._inbox = MessageDispatcher(components, self._freshness, self._single)
+        self._inbox = MessageDispatcher(components, self._freshness)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
         self._transport_listener = TransportListener(
             components, self._inbox, self._scheduler, self._deliver_now, self._absorb_heartbeat
@@ -687,7 +687,7 @@ class RaftLog:
         log_index, term = self._wal.last_index + 1, self._core.term
         step = READ_PRESSURE_STEP if self._read_index.rounds or self._pending.has_barriers else -1
         self._read_pressure = min(max(self._read_pressure + step, 0), READ_PRESSURE_MAX)
-        if at_once and self._read_pressure < READ_PRESSURE_STEP and self._single.propose(record, log_index):
+        if at_once and self._read_pressure < READ_PRESSURE_STEP and self._sender.propose_single(record):
             if self._sender.is_only_voter:
                 self._became_durable()
         else:
@@ -756,6 +756,8 @@ class RaftLog:
 
         A leader sends it to its followers, which compare it with theirs.
         """
+        if not self._core.nodes:
+            return
         self._backlog.record_applied(log_index)
         try:
             self._hashes.record_local(log_index, state_hash)
@@ -872,7 +874,7 @@ class RaftLog:
             self._core.record_pause()
 
     def _tick(self) -> None:
-        self._idle_index = self._backlog.applied_index
+        self._idle_index = self._backlog.applied_index if self._core.nodes else self._core.applied_index
         self._leadership_transfer.probation.observe_leader(self._core.leader)
         may_campaign = self._election.before_tick()
         if self._core.is_leader:

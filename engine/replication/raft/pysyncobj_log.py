@@ -45,6 +45,8 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         """Returns the Raft term at a log index, which may be a retained record or the one just before the oldest."""
         self.entry_at = log.entry_at
         """Returns one record, from the cache or from disk."""
+        self.start_sync = log.start_sync
+        """Starts writing and syncing the appended records."""
         self._commit_index = commit_index
 
     def set_commit_source(self, commit_index: Callable[[], int]) -> None:
@@ -88,10 +90,6 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
     def on_durable(self, became_durable: Callable[[], None], failed: Callable[[EngineStopped], None]) -> None:
         """Register the callbacks for a completed write batch and for a disk failure."""
         self._log.on_durable, self._log.on_failure = became_durable, failed
-
-    def start_sync(self, *, may_block: bool = True) -> None:
-        """Start writing and syncing the appended records. See `SegmentedLog.start_sync`."""
-        self._log.start_sync(may_block=may_block)
 
     def discard_through(self, log_index: int, keep_bytes: int) -> None:
         """Discard records up to `log_index`, but retain at least the newest `keep_bytes`."""

@@ -4,6 +4,18 @@ PySyncObj would slice its whole log for every follower and resend in-flight reco
 each follower has a bounded window of unacknowledged bytes, which is filled once per turn unless `FastQuorum` defers it.
 PySyncObj always counts the leader's own copy, even before it is durable, so the match indexes that it sees are capped
 at the durable quorum index (flaw 6).
+
+**The short path** replicates one small record while nothing else is in flight. Such a record has nothing to share a
+message or a sync with, so each step runs as soon as its event arrives, and not in a turn:
+
+1. The leader sends the record to its fastest followers, and then writes and syncs its own copy (`propose_single`).
+2. Each of those followers writes and syncs the record, and then acknowledges it (`MessageDispatcher._append_single`).
+3. The acknowledgement that completes the quorum commits the record (`commit_single`).
+
+Each step returns False, having changed nothing, unless all of its conditions hold. The general path then does that
+step, so a record that was proposed on one path can be appended or committed on the other. The steps repeat no safety
+rule: `RaftLog.propose` checks leadership and capacity, `MessageDispatcher` checks that an append continues the log,
+`AckTracker` acknowledges only durable records, and `RaftCore.commit` applies the commit rule.
 """
 
 import asyncio
@@ -11,6 +23,9 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
+from crc32c import crc32c
+
+from engine import short_path
 from engine.core.bounds import LOG_RECORD_BYTES_TARGET
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
@@ -141,6 +156,7 @@ class AppendBatch(NamedTuple):
 
 
 EMPTY_BATCH: Final = AppendBatch(0, [], [], [], [])
+_NO_INDEX: Final = -1
 
 
 class FollowerState:
@@ -208,6 +224,8 @@ class AppendSender:
         """The voters other than this replica."""
         self._cached_batch = EMPTY_BATCH
         self._announced_commit_index = 0
+        self._single_index = _NO_INDEX
+        """The index of the last record that `propose_single` sent."""
         self.quorum_index = 0
         """The highest log index that is durable on a majority of the voters."""
         self.followers: dict[str, FollowerState] = {}
@@ -249,28 +267,38 @@ class AppendSender:
                     pass
         self._announce_commit()
 
-    def is_idle(self) -> bool:
-        """Return whether every record is committed and the fastest followers have acknowledged all of them."""
-        last_index = self._wal.last_index
-        return last_index == self._core.commit_index and self._fastest_are_at(last_index)
+    def propose_single(self, record: bytes) -> bool:
+        """Send, append and sync the next record, if all earlier records are committed and on the fastest followers.
 
-    def send_single(self, record: bytes, checksum: int) -> None:
-        """Send the record that the leader appends next to the fastest followers immediately. `is_idle` must be true."""
-        term, last_index, size = self._core.term, self._wal.last_index, len(record)
-        append = Append(term, last_index, last_index, self._wal.term_at(last_index), [term], [size], [checksum])
-        for peer in self._fast_quorum.fastest:
-            self._transport.send_now(peer, append, (record,))
-            follower = self.followers[peer]
-            follower.sent_commit_index = last_index
-            follower.record_sent(last_index + 1, size)
+        The record is sent first, so that the followers sync at the same time as the leader.
+        """
+        log, last_index, size = self._wal.segmented_log, self._wal.last_index, len(record)
+        is_idle = last_index == self._core.commit_index and self._fastest_are_at(last_index)
+        if not (is_idle and log.can_append_now(size) and short_path.is_taken()):
+            return False
+        term, checksum = self._core.term, crc32c(record)
+        if self._core.nodes:
+            append = Append(term, last_index, last_index, self._wal.term_at(last_index), [term], [size], [checksum])
+            for peer in self._fast_quorum.fastest:
+                self._transport.send_now(peer, append, (record,))
+                follower = self.followers[peer]
+                follower.sent_commit_index = last_index
+                follower.record_sent(last_index + 1, size)
+        self._single_index = log.append_now(term, record, checksum)
+        if self._core.nodes:
+            self._fast_quorum.defer(self._single_index, size)
+        return True
 
-    def defer_single(self, log_index: int, size: int) -> None:
-        """Send the record of `send_single` to the other followers too, unless it is committed soon."""
-        self._fast_quorum.defer(log_index, size)
-
-    def note_single_committed(self) -> None:
-        """Record that the record of `defer_single` is committed, and that no record follows it."""
+    def commit_single(self) -> bool:
+        """On the leader, commit the record of `propose_single`, if a quorum has it and no record follows it."""
+        if not (self._core.is_leader and self.quorum_index == self._single_index == self._wal.last_index):
+            return False
+        self._single_index = _NO_INDEX
+        if not short_path.is_taken():
+            return False
+        self._core.commit(self.quorum_index)
         self._fast_quorum.cancel_timer()
+        return True
 
     def send_heartbeats(self) -> None:
         """Send each follower the next log records that fit its send window, or an empty append as a heartbeat."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.host.files import preallocate, sync_data, sync_file
+from engine.host.files import has_durable_data_sync, preallocate, sync_file
 from engine.host.paths import is_dir
 from engine.host.unix import fcntl
 
@@ -22,10 +22,11 @@ BytesLike = bytes | bytearray | memoryview
 BUFFERS_PER_WRITE_MAX: Final = 1024
 """The most buffers that one `pwritev` call accepts (IOV_MAX on Linux)."""
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_HAS_DURABLE_DATA_SYNC: Final = has_durable_data_sync()
 
 
 class Disk:
-    """Access to the real file system. A simulated disk overrides every method and issues its own descriptors."""
+    """Access to the real file system. A simulated disk overrides every system call and issues its own descriptors."""
 
     def make_folder(self, folder: Path) -> None:
         """Create the folder and any missing parents, and sync them so that they survive a power failure."""
@@ -114,9 +115,17 @@ class Disk:
     def sync(self, descriptor: int) -> None:
         """Make the file's contents and size durable. Raises SYNC_FAILED on any error."""
         try:
-            sync_data(descriptor)
+            if _HAS_DURABLE_DATA_SYNC:
+                os.fdatasync(descriptor)
+            else:
+                sync_file(descriptor)
         except OSError as error:
             raise _build_sync_error(error) from error
+
+    def write_and_sync(self, descriptor: int, data: bytes, offset: int) -> None:
+        """Write `data` at `offset`, and make it durable."""
+        self.pwrite(descriptor, (data,), offset)
+        self.sync(descriptor)
 
     def sync_folder(self, folder: Path) -> None:
         """Make the folder's entries durable."""

@@ -20,15 +20,13 @@ can never reappear. The last batch is also rewritten and synced before it counts
 have left pages that the kernel considers clean but never wrote.
 """
 
-from array import array
-from bisect import bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import (
     FORMAT_VERSION,
     READ_CHUNK_BYTES,
@@ -49,220 +47,20 @@ from engine.replication.wal.segment_format import (
     size_on_disk,
     unpack_position,
 )
-from engine.replication.wal.segments import SegmentFiles
+from engine.replication.wal.segmented_log import (
+    CACHE_BYTES_DEFAULT,
+    DiscardedTail,
+    EntryIndex,
+    RecoveredLog,
+    SegmentedLog,
+)
+from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles
+from engine.replication.worker import ImmediateWorker, Worker
 
 if TYPE_CHECKING:
     from engine.replication.wal.entry_scan import EntrySeries
 
-# The in-memory index of each entry's disk position and term, which uses 12 bytes per entry. Entries are kept in chunks
-# with payload totals, so that no operation has to visit every entry.
-
-CHUNK_ENTRIES: Final = 1 << 14
-
-
-class _IndexChunk:
-    """The disk positions and payload lengths of up to `CHUNK_ENTRIES` consecutive log entries."""
-
-    __slots__ = ("lengths", "payload_bytes", "positions")
-
-    def __init__(self) -> None:
-        self.positions, self.lengths = array("Q"), array("I")
-        self.payload_bytes = 0
-        """The total payload bytes of the log entries in this chunk of the index that have not been discarded."""
-
-
-class EntryIndex:
-    """Maps each log index from `first_index` to `last_index` to its disk position, length and term.
-
-    The base is the index just before `first_index`, and its term is known too. Positions are encoded by
-    `segment_format.pack_position`. Terms never decrease along the log, so they are stored as runs of (first index,
-    term).
-    """
-
-    def __init__(self, base_index: int = 0, base_term: int = 0, *, chunk_entries: int = CHUNK_ENTRIES) -> None:
-        """Create an empty index whose first entry will follow `base_index`."""
-        self._chunk_entries = chunk_entries
-        self.reset(base_index, base_term)
-
-    def reset(self, base_index: int, base_term: int) -> None:
-        """Discard all entries and continue after `base_index`."""
-        self.base_index, self.base_term = base_index, base_term
-        self.last_index = base_index
-        """The highest retained index, or the base index if the log is empty."""
-        self._chunks = [_IndexChunk()]
-        self._first_slot_index = base_index + 1
-        """The log index that corresponds to the first array element of the first chunk.
-
-        The entry with that index may already be discarded.
-        """
-        self._run_starts: list[int] = []
-        self._run_terms: list[int] = []
-        self.payload_bytes = 0
-
-    @property
-    def first_index(self) -> int:
-        """The lowest retained index, or the next index to append if the log is empty."""
-        return self.base_index + 1
-
-    @property
-    def last_term(self) -> int:
-        """The term at `last_index`."""
-        return self._run_terms[-1] if self.last_index > self.base_index else self.base_term
-
-    def append(self, term: int, position: int, length: int) -> int:
-        """Add an entry at the end and return its log index."""
-        index = self.last_index = self.last_index + 1
-        if not self._run_terms or self._run_terms[-1] != term:
-            self._run_starts.append(index)
-            self._run_terms.append(term)
-        chunk = self._chunks[-1]
-        if len(chunk.positions) == self._chunk_entries:
-            self._chunks.append(chunk := _IndexChunk())
-        chunk.positions.append(position)
-        chunk.lengths.append(length)
-        chunk.payload_bytes += length
-        self.payload_bytes += length
-        return index
-
-    def extend(self, term: int, positions: list[int], lengths: list[int]) -> None:
-        """Add many entries of one term at the end."""
-        first = 0
-        while first < len(positions):
-            self.append(term, positions[first], lengths[first])  # This starts a chunk or a term if one is needed.
-            chunk = self._chunks[-1]
-            end = min(len(positions), first + 1 + self._chunk_entries - len(chunk.positions))
-            chunk.positions.fromlist(positions[first + 1 : end])
-            chunk.lengths.fromlist(added_lengths := lengths[first + 1 : end])
-            chunk.payload_bytes += (added_bytes := sum(added_lengths))
-            self.payload_bytes += added_bytes
-            self.last_index += len(added_lengths)
-            first = end
-
-    def locate(self, index: int) -> tuple[int, int]:
-        """Return a log entry's (disk position of its header, payload length).
-
-        Raises IndexError if it is not retained.
-        """
-        if not self.base_index < index <= self.last_index:
-            raise IndexError(
-                f"log index {index} is out of range: the log has {self.first_index} to {self.last_index}; report this "
-                "as a bug"
-            )
-        chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
-        chunk = self._chunks[chunk_index]
-        return chunk.positions[slot], chunk.lengths[slot]
-
-    def term_at(self, index: int) -> int:
-        """Return the Raft term at a log index, which may be a retained entry or the one just before the oldest.
-
-        Raises IndexError for any other index.
-        """
-        starts = self._run_starts
-        if starts and starts[-1] <= index <= self.last_index:
-            return self._run_terms[-1]  # fast path: most lookups are in the newest term
-        if index == self.base_index:
-            return self.base_term
-        self.locate(index)
-        return self._run_terms[bisect_right(self._run_starts, index) - 1]
-
-    def truncate_from(self, index: int) -> None:
-        """Remove the retained log entries from `index` onwards. The index at which the log starts does not change."""
-        index = max(index, self.base_index + 1)
-        chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
-        for chunk in self._chunks[chunk_index + 1 :]:
-            self.payload_bytes -= chunk.payload_bytes
-        del self._chunks[chunk_index + 1 :]
-        if chunk_index < len(self._chunks):
-            chunk = self._chunks[chunk_index]
-            discarded_bytes = sum(chunk.lengths[slot:])
-            del chunk.positions[slot:], chunk.lengths[slot:]
-            chunk.payload_bytes -= discarded_bytes
-            self.payload_bytes -= discarded_bytes
-        self.last_index = min(self.last_index, index - 1)
-        while self._run_starts and self._run_starts[-1] >= index:
-            self._run_starts.pop()
-            self._run_terms.pop()
-
-    def discard_through(self, index: int) -> None:
-        """Discard the log entries up to and including `index`, which must be retained. The log then starts after it."""
-        term = self.term_at(index)
-        chunk_index, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
-        for chunk in self._chunks[:chunk_index]:
-            self.payload_bytes -= chunk.payload_bytes
-        del self._chunks[:chunk_index]
-        if chunk_index:
-            self._first_slot_index += chunk_index * self._chunk_entries
-            self.base_index = self._first_slot_index - 1
-        if self._chunks:
-            chunk = self._chunks[0]
-            discarded_bytes = sum(chunk.lengths[self.base_index + 1 - self._first_slot_index : slot])
-            chunk.payload_bytes -= discarded_bytes
-            self.payload_bytes -= discarded_bytes
-        else:
-            self._chunks.append(_IndexChunk())
-        discarded_run_count = bisect_right(self._run_starts, index) - 1
-        if discarded_run_count > 0:
-            del self._run_starts[:discarded_run_count], self._run_terms[:discarded_run_count]
-        self.base_index, self.base_term = index, term
-
-    def last_index_within(self, bytes_max: int) -> int:
-        """Return the highest log index such that the retained entries up to it have at most `bytes_max` payload bytes.
-
-        Returns the index just before the first entry if even that entry is larger.
-        """
-        index = self.base_index
-        for chunk in self._chunks:
-            if chunk.payload_bytes > bytes_max:
-                first_slot = index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0
-                return index + bisect_right(list(accumulate(chunk.lengths[first_slot:])), bytes_max)
-            bytes_max -= chunk.payload_bytes
-            index += len(chunk.positions) - (index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0)
-        return index
-
-    def bytes_through(self, index: int) -> int:
-        """Return the total payload size of the retained entries up to and including `index`."""
-        chunk_index, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
-        if chunk_index == len(self._chunks):
-            return self.payload_bytes
-        first_slot = self.base_index + 1 - self._first_slot_index if not chunk_index else 0
-        return sum(chunk.payload_bytes for chunk in self._chunks[:chunk_index]) + sum(
-            self._chunks[chunk_index].lengths[first_slot:slot]
-        )
-
-
-class DiscardedTail(NamedTuple):
-    """The number and size of the unconfirmed records that recovery discarded after the end of the log."""
-
-    records: int
-    bytes: int
-
-
-@dataclass
-class RecoveredLog:
-    """The state of a log as rebuilt from its segments."""
-
-    index: EntryIndex
-    term: int
-    voted_for: str | None
-    end: int
-    """The disk position (segment number and offset) just after the last valid log record."""
-    segment_numbers: list[int]
-    """The numbers of the log's segments in ascending order, or empty if the log was never started."""
-    dropped: DiscardedTail
-    bytes_read: int
-
-    @property
-    def has_segments(self) -> bool:
-        """Whether the log has any segment. This is false for a new or wiped folder."""
-        return bool(self.segment_numbers)
-
-    @property
-    def torn(self) -> bool:
-        """Whether valid records of an interrupted write remain on disk after the end of the log.
-
-        Writing must then continue in a new segment file.
-        """
-        return self.dropped.records > 0
+_LOCK: Final = "lock"
 
 
 class _Segment(NamedTuple):
@@ -270,6 +68,31 @@ class _Segment(NamedTuple):
     header: SegmentHeader
     start: StartOfSegment | None
     """The decoded first (START) record of the segment, or None if the segment is an unused spare, torn or corrupt."""
+
+
+def open_segmented_log(
+    folder: Path,
+    identity: LogOwner,
+    *,
+    worker: Worker | None = None,
+    disk: Disk | None = None,
+    segment_bytes: int = SEGMENT_BYTES_DEFAULT,
+    cache_bytes: int = CACHE_BYTES_DEFAULT,
+) -> SegmentedLog:
+    """Lock the folder and recover its log, or create a new log there. This blocks, and may run on any thread.
+
+    Raises `EngineStopped` with FOLDER_IN_USE, CLUSTER_MISMATCH, DATA_DAMAGED, DATA_MISSING, DISK_FULL or SYNC_FAILED.
+    """
+    disk = disk or Disk()
+    disk.make_folder(folder)
+    lock = disk.lock(folder / _LOCK)
+    files = SegmentFiles(disk, folder, identity, segment_bytes)
+    try:
+        return SegmentedLog(files, recover(files), worker or ImmediateWorker(), lock, cache_bytes)
+    except EngineStopped:
+        files.close()
+        disk.close(lock)
+        raise
 
 
 def recover(files: SegmentFiles) -> RecoveredLog:

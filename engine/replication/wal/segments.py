@@ -108,12 +108,6 @@ class SegmentFiles:
         for segment_number in written_segments:
             self.disk.sync(self.descriptors[segment_number])
 
-    def write_bytes(self, number: int, offset: int, data: bytes) -> None:
-        """Write to a segment that exists, and sync it."""
-        descriptor = self.descriptors[number]
-        self.disk.pwrite(descriptor, (data,), offset)
-        self.disk.sync(descriptor)
-
     def is_small_write(self, writes: Sequence[SegmentWrite]) -> bool:
         """Return whether a batch is a single small write to an existing segment."""
         first_write = writes[0]

@@ -18,7 +18,7 @@ from engine.core.formats.log_record import decode_log_record
 from engine.replication.new_group_log import NewGroupSnapshotStore
 from engine.replication.raft.identity import IDENTITY_FILE, DiskFiles, decode_identity, make_replacement
 from engine.replication.raft.log import RaftLog
-from engine.replication.wal.segmented_log import SegmentedLog
+from engine.replication.wal.recovery import open_segmented_log
 from engine.service.backups.restore import create_logs
 from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.cold.cold_storage import open_cold_storage
@@ -493,10 +493,10 @@ def deploy(seed: int, shape: Shape) -> Iterator[DisasterCluster]:
     asyncio.set_event_loop(loop)
     with contextlib.ExitStack() as stack:
         cluster = DisasterCluster(seed, loop, stack.enter_context(_folder(loop)), shape)
-        small_logs = mock.Mock(open=partial(SegmentedLog.open, segment_bytes=shape.segment_bytes))
+        small_logs = partial(open_segmented_log, segment_bytes=shape.segment_bytes)
         for context in (
             cheap_processes(LARGE_ROWS if shape.is_large else VIEW_ROWS),
-            mock.patch("engine.replication.inspection.SegmentedLog", small_logs),
+            mock.patch("engine.replication.inspection.open_segmented_log", small_logs),
             mock.patch("engine.replication.raft.boot.DiskFiles", RealSnapshotFiles),
             _product(cluster),
             deterministic(cluster, seed),

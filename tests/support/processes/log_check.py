@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from engine.replication.raft.boot import LOG_FOLDER
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segmented_log import SegmentedLog
 from tests.support.processes.log_process import OWNER, SEGMENT_BYTES, Answer, Store
 
@@ -11,7 +12,7 @@ from tests.support.processes.log_process import OWNER, SEGMENT_BYTES, Answer, St
 def check(folder: Path, answers: Iterable[Answer]) -> None:
     """Check that every acknowledged record is in the log or the store, and that the store is within the log's range."""
     store = Store(folder / "store")
-    log = SegmentedLog.open(folder / "log" / LOG_FOLDER, OWNER, segment_bytes=SEGMENT_BYTES)
+    log = open_segmented_log(folder / "log" / LOG_FOLDER, OWNER, segment_bytes=SEGMENT_BYTES)
     try:
         assert log.base_index <= store.applied_index <= log.last_index
         for answer in answers:

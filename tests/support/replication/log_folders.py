@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Final
 
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.worker import Worker
@@ -17,7 +18,7 @@ CACHE_BYTES: Final = 1000
 
 def open_log(disk: MemoryDisk, worker: Worker | None = None) -> SegmentedLog:
     """Open the write-ahead log on the given in-memory disk."""
-    return SegmentedLog.open(
+    return open_segmented_log(
         FOLDER, OWNER, disk=disk, worker=worker, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES
     )
 

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from engine.host.files import preallocate, sync_data, sync_file
+from engine.exit_codes import EngineStopped
+from engine.host.files import has_durable_data_sync, preallocate, sync_file
+from engine.replication.wal import disk
 
 FULL_SYNC = 51
 """The value of `F_FULLFSYNC` on macOS."""
@@ -23,14 +25,14 @@ def syncs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_linux_syncs_data_with_fdatasync_and_metadata_with_fsync(syncs: list[str]) -> None:
-    sync_data(3)
+    disk.Disk().sync(3)
     sync_file(3)
     assert syncs == ["fdatasync", "fsync"]
 
 
-@pytest.mark.parametrize("sync", [sync_data, sync_file])
+@pytest.mark.parametrize(("sync", "error"), [(disk.Disk().sync, EngineStopped), (sync_file, OSError)])
 def test_macos_flushes_the_disk_cache_and_never_settles_for_a_weaker_sync(
-    sync: Callable[[int], None], syncs: list[str], monkeypatch: pytest.MonkeyPatch
+    sync: Callable[[int], None], error: type[Exception], syncs: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(descriptor: int, command: int) -> None:
         syncs.append(f"fcntl {descriptor} {command}")
@@ -39,7 +41,8 @@ def test_macos_flushes_the_disk_cache_and_never_settles_for_a_weaker_sync(
     with monkeypatch.context() as macos:
         macos.setattr(fcntl, "F_FULLFSYNC", FULL_SYNC, raising=False)
         macos.setattr(fcntl, "fcntl", refuse)
-        with pytest.raises(OSError, match="not supported"):
+        macos.setattr(disk, "_HAS_DURABLE_DATA_SYNC", has_durable_data_sync())
+        with pytest.raises(error, match="not supported"):
             sync(3)
     assert syncs == [f"fcntl 3 {FULL_SYNC}"]
 

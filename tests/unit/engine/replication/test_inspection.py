@@ -6,8 +6,8 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.inspection import inspect_log
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
-from engine.replication.wal.segmented_log import SegmentedLog
 
 OWNER = LogOwner("ab" * 16, 3, "node-a")
 RECORDS = 20
@@ -16,7 +16,7 @@ RECORDS = 20
 @pytest.fixture(params=["", "records"])
 def log(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """A log in the layout of an earlier release's single replica, or in the Raft layout."""
-    made = SegmentedLog.open(tmp_path / request.param, OWNER, segment_bytes=4096)
+    made = open_segmented_log(tmp_path / request.param, OWNER, segment_bytes=4096)
     made.save_vote(2, "node-a")
     for number in range(RECORDS):
         made.append(2, bytes([number]) * 300)

@@ -16,8 +16,8 @@ from engine.replication.raft.boot import (
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.wal.disk import Disk
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
-from engine.replication.wal.segmented_log import SegmentedLog
 from tests.support.replication.log_folders import append_records, records_of
 
 OWNER = LogOwner("ab" * 16, 3, "a")
@@ -56,7 +56,7 @@ async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_v
 ) -> None:
     (tmp_path / "log-disk").mkdir()
     (folder := tmp_path / "log").symlink_to("log-disk")
-    log = SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES)
+    log = open_segmented_log(folder, OWNER, segment_bytes=SEGMENT_BYTES)
     log.save_vote(4, "a")
     append_records(log, RECORDS, term=4)
     held = records_of(log)
@@ -95,7 +95,7 @@ def test_conversion_syncs_each_rename_before_the_next_so_that_a_power_failure_eq
         def sync_folder(self, folder: Path) -> None:
             unsynced_folders.discard(folder)
 
-    SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=SEGMENT_BYTES).close()
+    open_segmented_log(tmp_path / "log", OWNER, segment_bytes=SEGMENT_BYTES).close()
     convert_to_raft_log(PLACEMENT, tmp_path / "log", OrderCheckingDisk())
     assert any(tmp_path.glob("log/records/segment-*")) and not unsynced_folders
 
@@ -104,10 +104,10 @@ def test_conversion_syncs_each_rename_before_the_next_so_that_a_power_failure_eq
 def test_interrupted_conversion_keeps_the_records_of_an_earlier_release(tmp_path: Path, is_staged: bool) -> None:
     folder = tmp_path / "log"
     if not is_staged:
-        SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES).close()
+        open_segmented_log(folder, OWNER, segment_bytes=SEGMENT_BYTES).close()
         with pytest.raises(Dies):
             convert_to_raft_log(PLACEMENT, folder, DyingDisk(1))
-    log = SegmentedLog.open(tmp_path / "log-alone" if is_staged else folder, OWNER, segment_bytes=SEGMENT_BYTES)
+    log = open_segmented_log(tmp_path / "log-alone" if is_staged else folder, OWNER, segment_bytes=SEGMENT_BYTES)
     log.save_vote(4, "a")
     append_records(log, RECORDS, term=4)
     log.close()

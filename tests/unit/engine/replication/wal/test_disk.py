@@ -9,8 +9,8 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.wal.disk import BUFFERS_PER_WRITE_MAX, Disk
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
-from engine.replication.wal.segmented_log import SegmentedLog
 
 OWNER = LogOwner("ab" * 16, 3, "node-a")
 
@@ -148,12 +148,12 @@ def test_folder_lock_cannot_be_acquired_again_until_it_is_released(tmp_path: Pat
 
 
 def test_log_on_a_real_disk_keeps_its_records_after_reopening(tmp_path: Path) -> None:
-    log = SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=1 << 16)
+    log = open_segmented_log(tmp_path / "log", OWNER, segment_bytes=1 << 16)
     records = [bytes([number]) * 5000 for number in range(60)]
     for record in records:
         log.append(1, record)
     log.close()
-    log = SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=1 << 16)
+    log = open_segmented_log(tmp_path / "log", OWNER, segment_bytes=1 << 16)
     assert [log.entry_at(index).record for index in range(1, 61)] == records
     log.close()
 

@@ -6,8 +6,8 @@ from random import Random
 from crc32c import crc32c
 
 from engine.replication.wal.entry_scan import read_valid_records
-from engine.replication.wal.recovery import EntryIndex
 from engine.replication.wal.segment_format import RecordKind, decode_record, encode_record_header
+from engine.replication.wal.segmented_log import EntryIndex
 
 SEED = 0xFEDCBA98
 

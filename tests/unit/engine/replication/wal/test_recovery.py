@@ -6,6 +6,7 @@ import pytest
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -15,7 +16,6 @@ from engine.replication.wal.segment_format import (
     scan_record_headers,
     size_on_disk,
 )
-from engine.replication.wal.segmented_log import SegmentedLog
 from tests.support.replication.log_folders import (
     FOLDER,
     OWNER,
@@ -199,7 +199,7 @@ def test_bytes_of_a_recycled_segment_are_never_taken_for_records() -> None:
 def test_log_of_another_owner_is_rejected_as_a_cluster_mismatch(other: LogOwner) -> None:
     image = closed_log(5)
     with pytest.raises(EngineStopped, match="belongs to replica node-a of group 3") as stopped:
-        SegmentedLog.open(FOLDER, other, disk=MemoryDisk(image), segment_bytes=SEGMENT_BYTES)
+        open_segmented_log(FOLDER, other, disk=MemoryDisk(image), segment_bytes=SEGMENT_BYTES)
     assert stopped.value.code is ExitCode.CLUSTER_MISMATCH
 
 

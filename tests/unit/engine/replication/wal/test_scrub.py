@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.scrub import scrub_segments
 from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
@@ -19,7 +20,7 @@ RECORD_BYTES = 500
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[SegmentedLog]:
     """Three segments and the beginning of a fourth."""
-    made = SegmentedLog.open(tmp_path, LogOwner("ab" * 16, 0, "a"), segment_bytes=SEGMENT_BYTES)
+    made = open_segmented_log(tmp_path, LogOwner("ab" * 16, 0, "a"), segment_bytes=SEGMENT_BYTES)
     while len(list(tmp_path.glob("segment-*"))) < 4:
         made.append(1, bytes(RECORD_BYTES))
         made.sync_now()

@@ -5,6 +5,7 @@ from typing import Final
 
 import pytest
 
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segment_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -51,7 +52,7 @@ def crc32c_by_the_book(data: bytes, start: int = 0) -> int:
 
 def write_every_kind(disk: MemoryDisk) -> SegmentedLog:
     """One segment with a record of each kind, closed cleanly."""
-    log = SegmentedLog.open(FOLDER, OWNER, disk=disk, segment_bytes=SEGMENT_BYTES)
+    log = open_segmented_log(FOLDER, OWNER, disk=disk, segment_bytes=SEGMENT_BYTES)
     log.save_vote(1, "node-ä")
     for record in (b"first record", b"second", b"third, of another leader"):
         log.append(1, record)
@@ -79,7 +80,7 @@ def test_wal_segment_format_v1_is_written_byte_for_byte_like_the_golden_file() -
 def test_wal_reads_a_golden_segment_file_in_format_v1() -> None:
     content = golden_bytes().ljust(SEGMENT_BYTES, b"\0")
     disk = MemoryDisk(Image({FOLDER / "segment-0000000001": content}))
-    log = SegmentedLog.open(FOLDER, OWNER, disk=disk, segment_bytes=SEGMENT_BYTES)
+    log = open_segmented_log(FOLDER, OWNER, disk=disk, segment_bytes=SEGMENT_BYTES)
     assert (log.base_index, log.term_at(9), log.last_index, log.last_term) == (9, 2, 10, 3)
     assert (log.term, log.voted_for) == (1, "node-ä")
     assert log.entry_at(10).record == bytes(range(200))

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.wal.recovery import open_segmented_log
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles
 from tests.support.replication.log_folders import (
@@ -485,7 +486,7 @@ def test_changed_segment_size_applies_to_new_segments() -> None:
     log = open_log(disk)
     append_records(log, 10)
     log.close()
-    log = SegmentedLog.open(FOLDER, OWNER, disk=disk, segment_bytes=2 * SEGMENT_BYTES)
+    log = open_segmented_log(FOLDER, OWNER, disk=disk, segment_bytes=2 * SEGMENT_BYTES)
     append_records(log, 90)
     log.close()
     sizes = {len(disk.content(segment_path(number))) for number in segment_numbers(disk)}
