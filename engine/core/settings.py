@@ -1,6 +1,7 @@
 """The replicated settings, which affect how log records are applied and can be changed only by a log record."""
 
 from enum import IntEnum
+from functools import cached_property
 from typing import Annotated, Final, cast
 
 import msgspec
@@ -77,7 +78,7 @@ class ChainRouting(IntEnum):
     ON = 2
 
 
-class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):
     """The replicated settings of a cluster.
 
     Every group logs its own copy. The fields `changes` and `tested_codes` differ between the copies, because they
@@ -115,6 +116,12 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     tested_codes: tuple[int, ...] = ()
     """The codes of this group's accounts that conditions have tested, in ascending order. No ledger rule reads them."""
 
+    @cached_property
+    def only_group(self) -> int | None:
+        """The group that has every account of the cluster, or None if several groups own slots."""
+        groups = {slot_range.group for slot_range in self.slots}
+        return groups.pop() if len(groups) == 1 else None
+
 
 def encode_settings(settings: Settings) -> bytes:
     """Encode the settings as msgpack with keys in declaration order, as the payload of a SETTINGS log record."""
@@ -142,22 +149,14 @@ def decode_settings(data: bytes) -> Settings:
     return msgspec.msgpack.decode(data, type=Settings)
 
 
-def owns_all_slots(settings: Settings, group: int) -> bool:
-    """Return whether a group has every account of the cluster."""
-    for slot_range in settings.slots:  # noqa: SIM110 - a generator would cost more, and every direct post runs this
-        if slot_range.group != group:
-            return False
-    return True
-
-
 def allows_reused_ids(settings: Settings) -> bool:
     """Return whether two groups could post different transfers under one id while these settings are in effect."""
-    return not (settings.unique_ids or owns_all_slots(settings, settings.slots[0].group))
+    return not settings.unique_ids and settings.only_group is None
 
 
 def can_adopt_placement_keys(settings: Settings) -> bool:
     """Return whether a change to `KEYED_HASH_VERSION` would move no account, and keep the slots of ids without keys."""
-    return settings.placement_hash == UNKEYED_HASH_VERSION and owns_all_slots(settings, settings.slots[0].group)
+    return settings.placement_hash == UNKEYED_HASH_VERSION and settings.only_group is not None
 
 
 def list_slot_owners(settings: Settings) -> list[int]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from engine.access.callers import get_caller_identity
 from engine.core.bounds import IDENTITY_BYTES_MAX
-from engine.core.settings import ChainRouting, owns_all_slots
+from engine.core.settings import ChainRouting
 from engine.reading.home_records import needs_other_groups
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
@@ -179,7 +179,7 @@ def must_check_ids(sender: RequestMetadata, replica: Replica) -> bool:
     settings = replica.machine.ledger_state.settings
     if sender.has_claimed_ids or settings is None or not (settings.unique_ids or replica.identity.config.unique_ids):
         return False
-    if owns_all_slots(settings, replica.identity.group):
+    if settings.only_group == replica.identity.group:
         return False
     if not settings.unique_ids:
         raise CallFailed(IDS_NOT_CLAIMED)

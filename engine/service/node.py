@@ -23,7 +23,6 @@ from engine.config import (
     settings_differences,
 )
 from engine.core.roles import Roles
-from engine.core.settings import owns_all_slots
 from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
 from engine.host.clock_offset import has_test_clock
 from engine.host.memory import read_used_memory_bytes
@@ -149,7 +148,7 @@ class DirectPostListener:
     def _find_greeting_number(self) -> int:
         """Bind a new connection to the current placement, unless this group owns every account."""
         settings, group = self._replica.machine.ledger_state.settings, self._replica.identity.group
-        if settings is None or owns_all_slots(settings, group):
+        if settings is None or settings.only_group == group:
             return CLIENT_GREETING_GROUP
         return leader_greeting_number(group, settings.placement_epoch)
 

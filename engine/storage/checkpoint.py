@@ -265,7 +265,8 @@ class Checkpoints:
         self._database = store.environment.open_db(DATABASE, create=not readonly)
         self._prefetcher = ValuePrefetcher(store.environment)
         self.manifest = self._read_manifest()
-        self._copy: LedgerStateCopy | None = None
+        self.state_copy: LedgerStateCopy | None = None
+        """The incomplete copy for the checkpoint in progress, which needs calls of `continue_copy`."""
         self._copied: _CopiedCheckpoint | None = None
         self._unwritten_chunks: list[_Chunk] = []
         self._next_manifest: CheckpointManifest | None = None
@@ -356,7 +357,7 @@ class Checkpoints:
     @property
     def in_progress(self) -> bool:
         """Whether a checkpoint has been started and is not complete yet."""
-        return self._next_manifest is not None or self._copied is not None or self._copy is not None
+        return self._next_manifest is not None or self._copied is not None or self.state_copy is not None
 
     def count_journal_bytes(self, journal_bytes: int) -> None:
         """Count newly saved journal bytes toward the next checkpoint."""
@@ -372,7 +373,7 @@ class Checkpoints:
 
     def begin(self, ledger_state: LedgerState) -> None:
         """Start a checkpoint of the changes since the previous one."""
-        self._copy = LedgerStateCopy(ledger_state)
+        self.state_copy = LedgerStateCopy(ledger_state)
 
     def continue_copy(
         self, ledger_state: LedgerState, head: JournalHead, chunks: int | None = CHUNKS_COPIED_PER_RECORD
@@ -381,8 +382,8 @@ class Checkpoints:
 
         The ledger state must reflect the journal exactly up to `head`.
         """
-        if self._copy is not None and self._copy.step(ledger_state, chunks):
-            self._copied, self._copy = self._finish_copy(self._copy, ledger_state, head), None
+        if self.state_copy is not None and self.state_copy.step(ledger_state, chunks):
+            self._copied, self.state_copy = self._finish_copy(self.state_copy, ledger_state, head), None
 
     def queue_for_writing(self) -> None:
         """Hand a completely copied checkpoint to `write`.

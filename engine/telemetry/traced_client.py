@@ -5,9 +5,9 @@ from typing import Final
 
 import grpc
 
-from engine.core.cross_group.runs.request import decode_runs, is_run_payload
+from engine.core.cross_group.runs.request import decode_runs
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import decode_steps
+from engine.core.cross_group.step_record import decode_steps, is_run_payload
 from engine.core.formats.records import as_words
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.groups.group_client import GroupClient, LeaderResponse

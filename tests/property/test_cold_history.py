@@ -11,8 +11,8 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from engine.core.cross_group.runs.request import decode_runs, is_run_payload
-from engine.core.cross_group.step_record import decode_steps
+from engine.core.cross_group.runs.request import decode_runs
+from engine.core.cross_group.step_record import decode_steps, is_run_payload
 from engine.core.formats.log_record import ISOLATION_RULES, WITHDRAWAL_RULES, RecordKind, decode_log_record
 from engine.core.formats.records import Words, as_records
 from engine.storage.apply.state_machine import StateMachine

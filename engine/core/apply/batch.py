@@ -15,7 +15,7 @@ from engine.core.apply.array_loops import list_requested_amounts
 from engine.core.apply.batch_io import NO_ORIGINS, RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.apply.cutover import apply_slot_cutover, can_apply_cutover
 from engine.core.business_days import DayEnds
-from engine.core.checks.invariants import require_invariant
+from engine.core.checks.invariants import build_invariant_error
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import Sides
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
@@ -163,7 +163,8 @@ def execute_staged_batch(
     with ledger_state.kernel_lock:
         stored_count = _apply_batch(ledger_state.tables, work)
     rows, requested = join_rows(expiry_rows, work.batch, stored_count, counts), NO_REQUESTED_AMOUNTS
-    require_invariant(stored_count <= len(work.batch), "a request has at most one stored outcome (I2)")
+    if stored_count > len(work.batch):
+        raise build_invariant_error("a request has at most one stored outcome (I2)")
     if counts[HAS_AMOUNT_DIFFERENCES]:
         requested = collect_requested_amounts(work, stored_count, expired_count)
     return BatchResult(

@@ -25,11 +25,16 @@ from engine.exit_codes import EngineStopped, ExitCode
 def require_invariant(holds: bool, rule: str) -> None:
     """Raise `EngineStopped(APPLY_FAILED)` unless an invariant holds. `rule` states the invariant."""
     if not holds:
-        raise EngineStopped(
-            ExitCode.APPLY_FAILED,
-            f"this replica stopped without saving its last records, because it broke the invariant that {rule}: keep "
-            "its data folder, and report this error",
-        )
+        raise build_invariant_error(rule)
+
+
+def build_invariant_error(rule: str) -> EngineStopped:
+    """Return the error that stops a replica which has broken the invariant that `rule` states."""
+    return EngineStopped(
+        ExitCode.APPLY_FAILED,
+        f"this replica stopped without saving its last records, because it broke the invariant that {rule}: keep its "
+        "data folder, and report this error",
+    )
 
 
 def require_tables_fit(ledger_state: LedgerState) -> None:

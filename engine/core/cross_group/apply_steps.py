@@ -17,6 +17,7 @@ from engine.core.apply.array_loops import (
     spread_amounts,
 )
 from engine.core.apply.batch import (
+    MISSING_ROW_MESSAGE,
     NO_REQUESTED_AMOUNTS,
     advance_position,
     allocate_work_arrays,
@@ -29,9 +30,13 @@ from engine.core.apply.batch import (
     start_batch,
 )
 from engine.core.apply.batch_io import NO_ORIGINS, PreloadedRows, StepBatchResult
+from engine.core.checks.invariants import require_invariant
 from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.jit import entry
+from engine.core.cross_group.kernel.open_transactions import read_record_count, read_step_kind
 from engine.core.cross_group.kernel.prepare import NET_WORDS
-from engine.core.cross_group.kernel.steps import scan_steps
+from engine.core.cross_group.kernel.steps import apply_step_batch, scan_steps
+from engine.core.cross_group.states import NEXT_STATE, State, Step
 from engine.core.cross_group.step_record import (
     PAYLOAD_HEADER,
     STEP_AMOUNT,
@@ -40,7 +45,6 @@ from engine.core.cross_group.step_record import (
     step_words,
 )
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
-from engine.core.cross_group.transition_check import execute_steps
 from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.records import (
     CREDIT,
@@ -50,13 +54,20 @@ from engine.core.formats.records import (
     Words,
     extract_kinds,
 )
+from engine.core.formats.words import BYTE_MASK
 from engine.core.kernel.arrays import (
     HAS_AMOUNT_DIFFERENCES,
     HAS_ORIGINS,
+    INCONSISTENT,
+    STEPS_TYPE,
+    TRANSACTION_COUNT,
     StepArrays,
     WorkArrays,
 )
+from engine.core.kernel.constants import STEP_EXPIRE
+from engine.core.kernel.u128 import I64
 from engine.core.ledger_state import LedgerState
+from engine.exit_codes import EngineStopped, ExitCode
 
 _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
@@ -126,7 +137,7 @@ def apply_staged_steps(
     expiry_rows = expire_reservations(ledger_state, time_ns)
     counts = start_batch(ledger_state, work, time_ns, expired_count := len(expiry_rows), rules)
     ledger_state.ensure_capacity(*_scan_steps(ledger_state.tables, work, arrays))
-    stored_count = execute_steps(ledger_state, work, arrays)
+    stored_count = _execute_steps(ledger_state, work, arrays)
     rows = join_rows(expiry_rows, steps.rows, stored_count, counts)
     advance_position(ledger_state, rows, time_ns, rules)
     requested, amounts, reported_amounts = NO_REQUESTED_AMOUNTS, _NO_AMOUNTS, _NO_AMOUNTS
@@ -218,3 +229,64 @@ def find_retried_positions(applied_steps: StagedSteps) -> npt.NDArray[np.uint64]
     """Return the journal positions of the transactions of earlier records whose RESERVE or DECIDE step was repeated."""
     positions = np.empty(len(applied_steps.arrays.steps), np.uint64)
     return positions[: _list_repeated_steps(applied_steps.work, applied_steps.arrays, positions)]
+
+
+# Runs the kernel, and checks that the steps it stored made legal transitions (I9).
+
+_ILLEGAL: Final = 2
+
+
+def _build_open_changes() -> np.ndarray[tuple[int, int], np.dtype[np.int8]]:
+    """Return the change in the number of open transactions by step and reported state, or `_ILLEGAL`."""
+    changes = np.full((max(Step) + 1, max(State) + 1), _ILLEGAL, np.int8)
+    for before, step, after in (
+        *((before, step, after) for (before, step), after in NEXT_STATE.items()),
+        (State.NONE, Step.RESERVE, State.REFUSED),
+        (State.NONE, Step.DECIDE, State.REFUSED),
+        (State.NONE, Step.DECIDE, State.HELD),
+        (State.NONE, Step.ABORT, State.NONE),  # A fence and a withdrawal are reported as NONE.
+        (State.RESERVED, Step.RELEASE, State.NONE),
+    ):
+        changes[step, after] = (after is State.RESERVED) - (before is State.RESERVED)
+    return changes
+
+
+_OPEN_CHANGES: Final = _build_open_changes()
+
+
+@entry((STEPS_TYPE,))
+def sum_transitions(arrays: StepArrays) -> tuple[bool, I64, I64]:
+    """Return whether all stored steps reached a legal state, their journal rows, and their net opened transactions."""
+    row_count = opened_count = np.int64(0)
+    for index in range(len(arrays.steps)):
+        if arrays.changed[index]:
+            step, state = read_step_kind(arrays.steps, np.int64(index)), arrays.responses[index, 0] & BYTE_MASK
+            if np.int64(step) >= _OPEN_CHANGES.shape[0] or np.int64(state) >= _OPEN_CHANGES.shape[1]:
+                return False, row_count, opened_count
+            if _OPEN_CHANGES[step, state] == _ILLEGAL:
+                return False, row_count, opened_count
+            row_count += np.int64(1) if step == STEP_EXPIRE else read_record_count(arrays.steps, np.int64(index))
+            opened_count += _OPEN_CHANGES[step, state]
+    return True, row_count, opened_count
+
+
+_apply_step_batch: Final = skip_type_checks(apply_step_batch)
+_sum_transitions: Final = skip_type_checks(sum_transitions)
+
+
+def _execute_steps(ledger_state: LedgerState, work: WorkArrays, arrays: StepArrays) -> int:
+    """Run the kernel on staged steps, and return the number of journal rows. Raises `EngineStopped(APPLY_FAILED)`."""
+    counters = ledger_state.counter_words
+    open_count = counters[TRANSACTION_COUNT]
+    with ledger_state.kernel_lock:
+        stored_count: int = _apply_step_batch(ledger_state.tables, work, arrays)
+    if work.counts.item(INCONSISTENT):
+        raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    are_legal, row_count, opened_count = _sum_transitions(arrays)
+    require_invariant(are_legal, "a stored step leads to a state of the protocol's table (I9)")
+    require_invariant(row_count == stored_count, "a step stores all of its legs or none (I9)")
+    require_invariant(
+        counters[TRANSACTION_COUNT] == open_count + opened_count,
+        "each prepare opens one transaction, and each decision closes one (I9)",
+    )
+    return stored_count

@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs
-from engine.core.cross_group.step_layout import are_ascending_rows, check_row_ranges
 from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
     PAYLOAD_HEADER,
@@ -21,6 +20,8 @@ from engine.core.cross_group.step_record import (
     STEPS_VERSION,
     StepRecord,
     StepsDecodeError,
+    are_ascending_rows,
+    check_row_ranges,
     decode_steps,
     step_words,
 )

@@ -2,6 +2,9 @@
 
 One compiled pass checks the structure of all steps, and encodes each transaction that a step carries in full
 (`engine.core.cross_group.plan`). The leader hashes those encodings, so that replicas need not do so during apply.
+
+Further passes summarize valid steps, and check their routes. All passes are compiled, because a leader runs them for
+every request of a router, and array operations would cost ten times as much.
 """
 
 import hashlib
@@ -20,13 +23,23 @@ from engine.core.conditions import CONDITION_FLAGS
 from engine.core.cross_group.digests import HEAD_WORDS, digest_encodings
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, PLAN_VERSION, RESOLVED_PLAN_VERSION
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
-from engine.core.cross_group.step_fields import DIGEST_WORD, SIDES_TYPE, read_kind_and_flags, read_row_range, read_step
-from engine.core.cross_group.step_record import STEP, Sides, StepRecord, step_words
+from engine.core.cross_group.step_fields import (
+    DIGEST_WORD,
+    ROWS_WORD,
+    SIDES_TYPE,
+    STEP_WORD,
+    TIME_WORD,
+    read_kind_and_flags,
+    read_row_range,
+    read_step,
+)
+from engine.core.cross_group.step_record import STEP, Sides, StepRecord, step_words, view_step_arrays
 from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
     DEPENDENT_KINDS,
     FLAGS_SHIFT,
+    FLAGS_WORD,
     FOLLOWED,
     ID,
     LAST_WORD,
@@ -35,6 +48,10 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
+from engine.core.kernel.accounts import BUCKET
+from engine.core.kernel.arrays import TABLES_TYPE, LedgerTables
+from engine.core.kernel.tables import find_account
+from engine.core.kernel.u128 import ALL_ONES, ZERO
 
 Halves = npt.NDArray[np.uint32]
 Indexes = npt.NDArray[np.int64]
@@ -346,3 +363,113 @@ def _encode_transactions(
         count += 1
         ends[count] = end
     return count, row_count
+
+
+# What a leader must know to pack valid steps into a log record.
+
+
+class StepScan(NamedTuple):
+    """A summary of some two-phase commit steps."""
+
+    kinds: int
+    """The bit `1 << step` of each `Step` that occurs."""
+    remote_ns: int
+    """The latest timestamp that the steps carry from another group, or 0."""
+    break_count: int
+    """The number of steps whose kind, groups, reason or time does not continue the steps before them."""
+    has_chain: bool
+
+
+@entry((CONTIGUOUS_REQUEST_ROWS_TYPE, CONTIGUOUS_REQUEST_ROWS_TYPE, SIDES_TYPE))
+def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64, int, bool]:
+    kinds = break_count = 0
+    has_chain = False
+    remote_ns = increment_ns = np.uint64(0)
+    for index in range(len(steps)):
+        (step, _, _, leg_count), (first_row, end_row, _) = read_step(steps, index), read_row_range(steps, index)
+        kinds |= 1 << (step & 31)
+        has_chain |= max(leg_count, end_row - first_row) > 1
+        time_ns = steps[index, TIME_WORD]
+        if step == Step.DECIDE:
+            remote_ns = max(remote_ns, time_ns)
+        elif time_ns and (step == Step.COMMIT or step == Step.HOLD):  # noqa: PLR1714
+            remote_ns = max(remote_ns, time_ns + np.uint64(leg_count - 1))
+        if index:
+            previous_increment_ns, increment_ns = increment_ns, time_ns - steps[index - 1, TIME_WORD]
+            break_count += (
+                increment_ns > np.uint64(1)
+                or (index > 1 and increment_ns != previous_increment_ns)
+                or steps[index, STEP_WORD] != steps[index - 1, STEP_WORD]
+                or steps[index, ROWS_WORD] != steps[index - 1, ROWS_WORD] + np.uint64(1)
+                or sides[first_row, 0] != sides[first_row - 1, 0]
+                or sides[first_row, 1] != sides[first_row - 1, 1]
+            )
+    return kinds, remote_ns, break_count, has_chain
+
+
+def scan_steps(record: StepRecord) -> StepScan:
+    """Summarize two-phase commit steps whose row ranges are valid."""
+    return StepScan._make(_scan_steps(*view_step_arrays(record)))
+
+
+# Which groups the transactions of valid steps need.
+
+NO_SINGLE_GROUP: Final = -1
+_STEP_TYPES: Final = (CONTIGUOUS_REQUEST_ROWS_TYPE, CONTIGUOUS_REQUEST_ROWS_TYPE, SIDES_TYPE)
+
+
+@entry((*_STEP_TYPES, types.int64, types.boolean, types.boolean[::1]))
+def mark_opening_rows(
+    steps: Words, rows: Words, sides: Sides, group: int, has_other_originals: bool, is_opening: npt.NDArray[np.bool_]
+) -> bool:
+    """Mark the callers' transfers that no other group has stored. Return False if another group may store one first.
+
+    `has_other_originals` says that other groups take part as the coordinators of original transfers.
+    """
+    for index in range(len(steps)):
+        step, (first_row, end_row, coordinator) = read_step(steps, index)[0], read_row_range(steps, index)
+        has_third_group = is_from_caller = False
+        for row in range(first_row, end_row):
+            is_from_caller |= rows[row, DEBIT] != ALL_ONES  # The engine chooses the ids of moves between buckets.
+            for side in range(2):
+                has_third_group |= sides[row, side] != group and sides[row, side] != coordinator
+        if is_from_caller and step == Step.RESERVE and (has_third_group or has_other_originals):
+            return False
+        is_first = step == Step.RESERVE or step == Step.ABORT or (step == Step.DECIDE and not has_third_group)  # noqa: PLR1714
+        for row in range(first_row, end_row):
+            is_opening[row] = is_from_caller and is_first
+    return True
+
+
+@entry((TABLES_TYPE, *_STEP_TYPES, types.boolean[:, ::1], types.int64[::1]))
+def find_single_groups(
+    tables: LedgerTables,
+    steps: Words,
+    rows: Words,
+    sides: Sides,
+    is_anchor: npt.NDArray[np.bool_],
+    groups: npt.NDArray[np.int64],
+) -> bool:
+    """Find the chains in RESERVE steps that cross groups only because of split accounts, and return whether any does.
+
+    `groups`, shape (s,), receives the group that could run each chain alone, or `NO_SINGLE_GROUP`. For the rows of all
+    chains in RESERVE steps, `is_anchor`, shape (n, 2), receives whether this group has no bucket of each account.
+    """
+    has_any = False
+    for index in range(len(steps)):
+        (step, _, _, leg_count), (first_row, end_row, _) = read_step(steps, index), read_row_range(steps, index)
+        groups[index] = NO_SINGLE_GROUP
+        if step != Step.RESERVE or leg_count == 1:
+            continue
+        group, fixed_count, is_single = 0, 0, True
+        for row in range(first_row, end_row):
+            is_dependent = rows[row, FOLLOWED] | rows[row, FOLLOWED + 1] != ZERO
+            for side in range(2):
+                account = find_account(tables, rows[row, DEBIT + 2 * side], rows[row, DEBIT + 2 * side + 1])
+                is_anchor[row, side] = account < 0 or tables.accounts[account, FLAGS_WORD] & BUCKET == ZERO
+                if is_dependent or is_anchor[row, side]:
+                    is_single &= fixed_count == 0 or group == sides[row, side]
+                    group, fixed_count = int(sides[row, side]), fixed_count + 1
+        if is_single:
+            groups[index], has_any = group, True
+    return has_any

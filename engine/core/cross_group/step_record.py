@@ -47,7 +47,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
+from engine.core.compiler.jit import cached_jit, entry
 from engine.core.cross_group.kernel.step_payload import (
     RUN_WORDS,
     TIME_INCREMENT_SHIFT,
@@ -56,7 +58,6 @@ from engine.core.cross_group.kernel.step_payload import (
 )
 from engine.core.cross_group.plan import ResolvedLeg
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_layout import are_ascending_rows, check_row_ranges
 from engine.core.formats.records import (
     AMOUNT,
     ID,
@@ -69,7 +70,7 @@ from engine.core.formats.records import (
     extract_flags,
     extract_outcomes,
 )
-from engine.core.formats.words import LOW_64_BITS
+from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS, SHIFT_32
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 
 STEPS_VERSION: Final = 1
@@ -143,6 +144,18 @@ _RESERVE, _DECIDE, _APPLYING_STEPS = Step.RESERVE, Step.DECIDE, (Step.COMMIT, St
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
 _STEP_WORDS: Final = np.dtype((np.uint64, STEP.itemsize // 8))
+_RESERVED_BYTE_MASK: Final = np.uint64(0xFF << 40)
+_BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
+_ONE: Final = np.uint64(1)
+_RUN: Final = struct.Struct("<IBBHHHHHQ")
+"""The binary layout of a run, which encodes consecutive two-phase commit steps with equal fields.
+
+The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
+"""
+U32_COLUMN: Final = types.Array(types.uint32, 1, "A", readonly=True, aligned=False)
+U16_COLUMN: Final = types.Array(types.uint16, 1, "A", readonly=True, aligned=False)
+"""The Numba types of one field of an array of steps or responses."""
+_RUNS_VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
 _LEG_OFFSET: Final = 126
 
 
@@ -206,6 +219,43 @@ def _encode_runs(record: StepRecord) -> bytes:
     return b"".join((header, runs[:run_count].data, digests.data, record.amounts.tobytes()))
 
 
+def is_canonical(payload: bytes) -> bool:
+    """Return whether `encode_steps` would produce this valid payload of ordinary steps, so that a block may repeat it.
+
+    That requires that all unused bytes are zero, and that no adjacent runs could merge.
+    """
+    version, zero, count, row_count, amount_count = PAYLOAD_HEADER.unpack_from(payload)
+    if zero or not count:
+        return False
+    if version not in COMPACT_VERSIONS:
+        return not row_count % 2 or payload.endswith(bytes(4), 0, len(payload) - amount_count * STEP_AMOUNT.itemsize)
+    if count == 1:  # The usual case needs no array.
+        length, _, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
+        return bool(not unused_field and length > time_increment == (version == TIME_INCREMENT_VERSION))
+    # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
+    return _are_canonical_runs(
+        read_words(payload, RUN_WORDS, count, PAYLOAD_HEADER.size), version == TIME_INCREMENT_VERSION
+    )
+
+
+@cached_jit(types.boolean(types.Array(types.uint64, 2, "C", readonly=True), types.boolean))
+def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
+    """Return whether `encode_steps` would produce these runs, in a format version with or without increments."""
+    has_increments = False
+    for index in range(len(runs)):
+        length, increment_ns = runs[index, 0] & LOW_32_MASK, runs[index, 1] >> _INCREMENT_SHIFT
+        if runs[index, 0] & _RESERVED_BYTE_MASK or increment_ns > np.uint64(length > _ONE):
+            return False
+        has_increments |= increment_ns == _ONE
+        if index + 1 < len(runs):
+            differences = (runs[index + 1, 0] ^ runs[index, 0]) >> SHIFT_32
+            differences |= (runs[index + 1, 1] ^ runs[index, 1]) & _BELOW_INCREMENT_MASK
+            gap_ns = runs[index + 1, 2] - runs[index, 2]
+            if not differences and (gap_ns <= _ONE if length == _ONE else gap_ns == increment_ns * length):
+                return False
+    return has_increments == needs_increments
+
+
 def measured_step_mask(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
     """Return a mask of the RESERVE and DECIDE steps whose amount the router measured across a split account's buckets.
 
@@ -223,6 +273,11 @@ def step_words(steps: npt.NDArray[np.void]) -> Words:
 def view_step_arrays(record: StepRecord) -> tuple[Words, Words, Sides]:
     """Return the steps, rows and sides of a record in the form that compiled functions take."""
     return step_words(record.steps), np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
+
+
+def is_run_payload(payload: bytes | memoryview) -> bool:
+    """Return whether the payload of a request or a STEPS log record holds runs instead of ordinary steps."""
+    return payload[:2] == _RUNS_VERSION_BYTES
 
 
 def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) -> StepRecord:
@@ -337,6 +392,28 @@ def _check_row_ranges(record: StepRecord) -> None:
 def _check_amounts(record: StepRecord) -> None:
     if len(record.amounts) and not are_ascending_rows(record.amounts["row"], len(record.rows)):
         raise StepsDecodeError("an amount in a cross-group record refers to a missing row, or is out of order")
+
+
+@entry((U32_COLUMN, U16_COLUMN, types.int64))
+def check_row_ranges(
+    first_rows: npt.NDArray[np.uint32], counts: npt.NDArray[np.uint16], row_count: int
+) -> tuple[bool, bool]:
+    """Return whether the steps' ranges follow one another up to `row_count`, and whether one of them is empty."""
+    end, are_contiguous, has_empty_range = 0, True, False
+    for index in range(len(counts)):
+        are_contiguous &= first_rows[index] == end
+        has_empty_range |= counts[index] == 0
+        end += counts[index]
+    return are_contiguous and end == row_count, has_empty_range
+
+
+@entry((U32_COLUMN, types.int64))
+def are_ascending_rows(rows: npt.NDArray[np.uint32], row_count: int) -> bool:
+    """Return whether row indexes ascend strictly and are below `row_count`."""
+    are_valid = True
+    for index in range(len(rows)):
+        are_valid &= rows[index] < row_count and (index == 0 or rows[index - 1] < rows[index])
+    return are_valid
 
 
 def build_batched_steps(

@@ -23,6 +23,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.jit import entry
 from engine.core.cross_group.plan import (
     PlannedTransaction,
     decode_transaction,
@@ -35,8 +36,14 @@ from engine.core.cross_group.states import (
     TransactionState,
     initial_reservations,
 )
-from engine.core.cross_group.step_layout import sum_section_sizes
-from engine.core.cross_group.step_record import AMOUNT_LAYOUT, PAYLOAD_HEADER, STEP_AMOUNT, join_tables
+from engine.core.cross_group.step_record import (
+    AMOUNT_LAYOUT,
+    PAYLOAD_HEADER,
+    STEP_AMOUNT,
+    U16_COLUMN,
+    U32_COLUMN,
+    join_tables,
+)
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import Outcome
 
@@ -164,7 +171,7 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
         np.frombuffer(data, STEP_RESERVATION, reservations, reservations_offset),
         bytes(data[transactions_offset:]),
     )
-    sizes = sum_section_sizes(*[responses.entries[field] for field in _COUNT_FIELDS])
+    sizes = _sum_section_sizes(*[responses.entries[field] for field in _COUNT_FIELDS])
     if sizes != (amounts, reservations, len(responses.transactions)):
         raise StepResponsesDecodeError(
             "the responses to two-phase commit commands are malformed: the counts in their header do not match their "
@@ -315,6 +322,19 @@ def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.boo
         (responses["reason"] == Outcome.CHAIN_ABORTED) | (responses["reason"] == Outcome.ACCOUNT_IS_SPLIT)
     )
     return is_doubted
+
+
+@entry((U32_COLUMN, U16_COLUMN, U32_COLUMN))
+def _sum_section_sizes(
+    amounts: npt.NDArray[np.uint32], reservations: npt.NDArray[np.uint16], transaction_bytes: npt.NDArray[np.uint32]
+) -> tuple[int, int, int]:
+    """Return the sizes of the three sections that some responses declare."""
+    amount_count = reservation_count = size_bytes = 0
+    for index in range(len(amounts)):
+        amount_count += amounts[index]
+        reservation_count += reservations[index]
+        size_bytes += transaction_bytes[index]
+    return amount_count, reservation_count, size_bytes
 
 
 # Decoding into the objects that a driver needs, without arrays.

@@ -1,11 +1,10 @@
 """Summarizes the two-phase commit steps in a STEPS log record without visiting each step.
 
 `step_record` describes the format. It stores consecutive steps with equal fields once, as a *run*. A record with
-thousands of one-leg steps has only a few runs, and usually one. The runs are enough to tell which steps occur, which
-groups run them and whether the journal can store the payload unchanged.
+thousands of one-leg steps has only a few runs, and usually one. The runs are enough to tell which groups run the
+steps, and when their coordinators decided.
 """
 
-import struct
 from typing import Final
 
 import numpy as np
@@ -18,51 +17,21 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSIONS,
     PAYLOAD_HEADER,
-    STEP_AMOUNT,
-    TIME_INCREMENT_VERSION,
     Sides,
     StepsDecodeError,
     decode_steps,
     read_runs,
-    read_words,
 )
 from engine.core.formats.records import Words
 from engine.core.formats.words import BYTE_MASK, LOW_32_MASK, SHIFT_32
 
-_RESERVED_BYTE_MASK: Final = np.uint64(0xFF << 40)
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
-_BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
-_ONE: Final = np.uint64(1)
 _STEP_BYTE: Final = 4
 """The offset of the `Step` in the bytes of a run."""
 _READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
-_RUN: Final = struct.Struct("<IBBHHHHHQ")
-"""The binary layout of a run, which encodes consecutive two-phase commit steps with equal fields.
-
-The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
-"""
 _STEPS_WITH_DECISION_TIME: Final = frozenset((Step.COMMIT, Step.HOLD))
 _CARRIES_DECISION_TIME: Final = np.isin(np.arange(256), sorted(_STEPS_WITH_DECISION_TIME))
 """Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
-
-
-def is_canonical(payload: bytes) -> bool:
-    """Return whether `encode_steps` would produce this valid payload of ordinary steps, so that a block may repeat it.
-
-    That requires that all unused bytes are zero, and that no adjacent runs could merge.
-    """
-    version, zero, count, row_count, amount_count = PAYLOAD_HEADER.unpack_from(payload)
-    if zero or not count:
-        return False
-    if version not in COMPACT_VERSIONS:
-        return not row_count % 2 or payload.endswith(bytes(4), 0, len(payload) - amount_count * STEP_AMOUNT.itemsize)
-    if count == 1:  # The usual case needs no array.
-        length, _, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
-        return bool(not unused_field and length > time_increment == (version == TIME_INCREMENT_VERSION))
-    # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
-    return _are_canonical_runs(
-        read_words(payload, RUN_WORDS, count, PAYLOAD_HEADER.size), version == TIME_INCREMENT_VERSION
-    )
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
@@ -144,21 +113,3 @@ def _read_runs_if_compact(payload: bytes) -> Words | None:
     if version not in COMPACT_VERSIONS or len(payload) < PAYLOAD_HEADER.size + 8 * RUN_WORDS * runs:
         return None
     return read_runs(payload, runs)
-
-
-@cached_jit(types.boolean(_READ_ONLY_WORDS, types.boolean))
-def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
-    """Return whether `encode_steps` would produce these runs, in a format version with or without increments."""
-    has_increments = False
-    for index in range(len(runs)):
-        length, increment_ns = runs[index, 0] & LOW_32_MASK, runs[index, 1] >> _INCREMENT_SHIFT
-        if runs[index, 0] & _RESERVED_BYTE_MASK or increment_ns > np.uint64(length > _ONE):
-            return False
-        has_increments |= increment_ns == _ONE
-        if index + 1 < len(runs):
-            differences = (runs[index + 1, 0] ^ runs[index, 0]) >> SHIFT_32
-            differences |= (runs[index + 1, 1] ^ runs[index, 1]) & _BELOW_INCREMENT_MASK
-            gap_ns = runs[index + 1, 2] - runs[index, 2]
-            if not differences and (gap_ns <= _ONE if length == _ONE else gap_ns == increment_ns * length):
-                return False
-    return has_increments == needs_increments

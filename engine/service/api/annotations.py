@@ -13,7 +13,7 @@ from engine.access.callers import require_annotatable
 from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.outcomes import took_effect
-from engine.core.settings import list_slot_owners, owns_all_slots
+from engine.core.settings import list_slot_owners
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.messages.message_codec import ids_to_words
 from engine.messages.responses import log_indexes
@@ -93,7 +93,7 @@ async def _plan_changes(
         for plan in await replica.read(consistency, deadline_s, job, is_short=len(part) <= SHORT_IDS_MAX):
             if plan is not None:
                 plans.append(plan)
-            elif owns_all_slots(replica.settings(), replica.identity.group):
+            elif replica.settings().only_group == replica.identity.group:
                 raise CallFailed(build_unknown_transfer_fault(changes[len(plans)].transfer, len(plans)))
             elif is_forwarded(parse_request_metadata(context), context):
                 raise CallFailed(_UNDECIDED)

@@ -14,9 +14,8 @@ from typing import Any, Final, TypeAlias
 from msgspec.structs import replace
 
 from engine import short_path
-from engine.core.cross_group.runs.request import is_run_payload
 from engine.core.cross_group.runs.results import encode_results
-from engine.core.cross_group.step_record import PAYLOAD_HEADER
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, is_run_payload
 from engine.core.cross_group.step_responses import STEP_RESPONSE, encode_step_responses
 from engine.core.formats.records import as_words
 from engine.messages.batch import Batch, find_item_faults, refuse_commands, require_count

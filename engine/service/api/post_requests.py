@@ -11,7 +11,6 @@ import numpy.typing as npt
 from engine.access.callers import denied_transfers
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.formats.records import Words
-from engine.core.settings import owns_all_slots
 from engine.messages.batch import Batch, find_item_faults, read_batch, refuse_commands
 from engine.messages.moved_amounts import mask_open_amounts
 from engine.messages.responses import BatchResponse, Results, empty_results, serialize_post_response
@@ -126,7 +125,7 @@ async def _serialize_response(
 
 def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
     """Return whether a sender needs the amounts moved. A router of several groups looks them up itself."""
-    return sender.epoch is None or owns_all_slots(replica.settings(), replica.identity.group)
+    return sender.epoch is None or replica.settings().only_group == replica.identity.group
 
 
 async def post(

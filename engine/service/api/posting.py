@@ -14,7 +14,6 @@ from engine.access.callers import apply_caller_limits, denied_read, limit_short_
 from engine.core.accounts.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
-from engine.core.settings import owns_all_slots
 from engine.messages.account_codec import AccountCommands, encode_accounts, encode_updates
 from engine.messages.batch import clamp_attempt, require_count
 from engine.messages.near_ids import make_ids
@@ -335,7 +334,7 @@ class PostingServicer:
         return [response]
 
     def _require_all_accounts(self) -> None:
-        if not owns_all_slots(self._replica.settings(), self._replica.identity.group):
+        if self._replica.settings().only_group != self._replica.identity.group:
             raise CallFailed(_ROUTER_REQUIRED)
 
     async def _post_accounts(

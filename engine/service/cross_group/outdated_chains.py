@@ -7,7 +7,7 @@ a chain that another group has already prepared under the old plan.
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.checks.step_routes import NO_SINGLE_GROUP, find_single_groups
+from engine.core.cross_group.step_checks import NO_SINGLE_GROUP, find_single_groups
 from engine.core.cross_group.step_record import StepRecord, view_step_arrays
 from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED
 from engine.core.settings import ChainRouting

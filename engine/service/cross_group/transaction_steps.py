@@ -17,9 +17,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.checks.step_scan import scan_steps
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step, build_transition_table
+from engine.core.cross_group.step_checks import scan_steps
 from engine.core.cross_group.step_record import (
     StepRecord,
     select_steps,

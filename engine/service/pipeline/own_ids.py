@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.checks.step_routes import mark_opening_rows
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_checks import mark_opening_rows
 from engine.core.cross_group.step_record import StepRecord, view_step_arrays
 from engine.core.formats.records import ID, Words, as_words
 from engine.core.ledger_state import LedgerState

@@ -18,9 +18,9 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.core.bounds import LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
-from engine.core.checks.step_scan import scan_steps
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_checks import scan_steps
 from engine.core.cross_group.step_record import (
     STEP,
     STEP_AMOUNT,

@@ -35,7 +35,6 @@ from engine.core.formats.records import (
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.core.settings import owns_all_slots
 from engine.messages.message_codec import ID_BYTES, ids_to_words
 from engine.messages.texts import parse_metadata_filter, resolve_search_reference
 from engine.reading.page_tokens import (
@@ -209,7 +208,7 @@ class AccountSearchReader:
                 listed = [account for account in listed if not account.state.redacted]
             is_filtered = False
             if (state_filter := searches[item].state_filter) is not None:
-                has_all_buckets = owns_all_slots(replica.settings(), replica.identity.group)
+                has_all_buckets = replica.settings().only_group == replica.identity.group
                 listed = state_filter.select(listed, keeps_buckets=not has_all_buckets)
                 is_filtered = has_all_buckets or not any(map(is_split, listed))
             response = ListAccountsResponse(accounts=listed, is_filtered_by_state=is_filtered)

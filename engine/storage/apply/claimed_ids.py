@@ -10,7 +10,7 @@ import numpy as np
 from engine.core.apply.batch_io import PreloadedRows
 from engine.core.cross_group.id_claims import DIGEST, build_claims
 from engine.core.cross_group.plan import rows_as_requested
-from engine.core.formats.log_record import UNCLAIMED, list_flagged_ranges
+from engine.core.formats.log_record import UNCLAIMED, LogRecord, list_flagged_ranges
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, LINKED_BIT, Words, as_words, copy_word_pairs
 from engine.core.kernel.arrays import ID_CLAIMED
 from engine.storage.ids.index import IdempotencyIndex
@@ -18,19 +18,19 @@ from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 
-_NO_INDEXES: Final = np.empty(0, np.int64)
+NO_INDEXES: Final = np.empty(0, np.int64)
 
 
-def find_claimed_rows(ids: IdempotencyIndex, preamble: bytes, rows: Words) -> Indexes:
+def find_claimed_rows(ids: IdempotencyIndex, record: LogRecord) -> Indexes:
     """Return the indexes of a log record's rows that have the caller flag `UNCLAIMED` and a claimed id.
 
     The result is the same on every replica, because the id index holds each claim's whole id.
     """
-    if not (ids.has_claims and (ranges := list_flagged_ranges(preamble, UNCLAIMED))):
-        return _NO_INDEXES
-    if not len(indexes := ids.find_claims(copy_word_pairs(rows, ID))[0]):
+    if not (ranges := list_flagged_ranges(record.preamble, UNCLAIMED)):
+        return NO_INDEXES
+    if not len(indexes := ids.find_claims(copy_word_pairs(record.rows, ID))[0]):
         return indexes
-    is_unclaimed = np.zeros(len(rows), np.bool_)
+    is_unclaimed = np.zeros(len(record.rows), np.bool_)
     for start, count, _ in ranges:
         is_unclaimed[start : start + count] = True
     return indexes[is_unclaimed[indexes]]

@@ -33,21 +33,16 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.apply_steps import StagedSteps, stage_amounts
 from engine.core.cross_group.kernel.step_payload import decode_step_runs
 from engine.core.cross_group.runs.apply import StagedRuns, list_settled_ranges
-from engine.core.cross_group.runs.request import (
-    SETTLED_ROWS_MAX,
-    RunRequest,
-    decode_runs,
-    is_run_payload,
-    require_valid_runs,
-)
-from engine.core.cross_group.step_layout import are_ascending_rows
+from engine.core.cross_group.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.core.cross_group.step_record import (
     PAYLOAD_HEADER,
     StepsDecodeError,
+    are_ascending_rows,
     decode_steps,
+    is_canonical,
+    is_run_payload,
     read_runs,
 )
-from engine.core.cross_group.step_summary import is_canonical
 from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import (
     CALL_ORDER_RULES,
@@ -66,7 +61,7 @@ from engine.core.kernel.arrays import DEADLINE_COUNT, GROUP, LAST_TIMESTAMP, Wor
 from engine.core.split.apply_marks import attach_marks
 from engine.core.split.marks import MARK_BYTES
 from engine.storage.apply.batch_loader import BatchLoader
-from engine.storage.apply.claimed_ids import find_claimed_rows, mark_claimed_rows
+from engine.storage.apply.claimed_ids import NO_INDEXES, find_claimed_rows, mark_claimed_rows
 from engine.storage.apply.journal_writer import HashedIds
 from engine.storage.apply.open_originals import preload_local_originals, preload_step_originals
 from engine.storage.apply.reused_arrays import SMALL_ROWS_MAX, ReusedArrays, StepViews
@@ -145,7 +140,8 @@ class RecordStager:
     def stage(self, data: bytes | memoryview) -> StagedRecord:
         """Do steps 1 and 2 for the next record. Raises `LogRecordDamaged` or `StepsDecodeError`."""
         record = decode_log_record(data)
-        staged = StagedRecord(record, find_claimed_rows(self._index, record.preamble, record.rows), len(record.rows))
+        claimed_rows = find_claimed_rows(self._index, record) if self._index.has_claims else NO_INDEXES
+        staged = StagedRecord(record, claimed_rows, len(record.rows))
         if record.kind is _EVENTS:
             self._allocate_buffer(staged)
             staged.hashed_ids = self._stage_transfers(staged, record.rows, self._is_small(staged) and not record.extra)

@@ -204,17 +204,15 @@ class StateMachine:
     def finish_apply(self) -> None:
         """Finish applying a log record after `begin_apply`, by appending its journal block if that is still pending.
 
-        This also copies a little more of the ledger state for any checkpoint in progress.
+        This also copies a little more of the ledger state for any checkpoint in progress, and waits for a save if too
+        much is unsaved.
         """
         pending_block, self._records.pending_block = self._records.pending_block, None
         if pending_block is not None:
             self._writer.append(pending_block)
             self._failed = False
-        self._continue_upkeep()
-
-    def _continue_upkeep(self) -> None:
-        """Copy more of any checkpoint in progress, and wait for a save if too much is unsaved."""
-        self._checkpoints.continue_copy(self.ledger_state, self._writer.head)
+        if self._checkpoints.state_copy is not None:
+            self._checkpoints.continue_copy(self.ledger_state, self._writer.head)
         if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
             self.end_save(wait=True)
             if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:

@@ -14,10 +14,10 @@ import numpy.typing as npt
 
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.cross_group.batched_transactions import batched_digests
-from engine.core.cross_group.runs.request import RunRequest, decode_runs, is_run_payload
+from engine.core.cross_group.runs.request import RunRequest, decode_runs
 from engine.core.cross_group.runs.results import CombinedResults, RunResults
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import decode_steps
+from engine.core.cross_group.step_record import decode_steps, is_run_payload
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepResponses
 from engine.core.formats.log_record import LogRecord, RecordKind, decode_log_record
 from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, AccountFlag, Flag, Kind, Words, as_words

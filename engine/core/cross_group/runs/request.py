@@ -53,7 +53,6 @@ NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 NO_RUNS: Final[Words] = np.empty((0, RUN_WORDS), np.uint64)
 NO_SETTLEMENTS: Final[Words] = np.empty((0, SETTLEMENT_WORDS), np.uint64)
 
-_VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
 _STEP_OFFSET: Final = 4
 """The offset of the `Step` in the bytes of a run."""
 _DECIDE: Final = int(Step.DECIDE)
@@ -113,11 +112,6 @@ class RunRequest(NamedTuple):
         for settlement in self.settlements.tolist():
             times_ns.append(settlement[SETTLEMENT_DECIDED_NS] + (settlement[SETTLEMENT_COUNT] & 0xFFFF_FFFF) - 1)
         return times_ns
-
-
-def is_run_payload(payload: bytes | memoryview) -> bool:
-    """Return whether the payload of a request or a STEPS log record holds runs instead of ordinary steps."""
-    return payload[:2] == _VERSION_BYTES
 
 
 def are_reserve_runs(payload: bytes, row_count: int) -> bool:

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.runs.request import are_reserve_runs, is_run_payload
+from engine.core.cross_group.runs.request import are_reserve_runs
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import Sides
+from engine.core.cross_group.step_record import Sides, is_run_payload
 from engine.core.formats.log_record import COMBINED_VERSION, RUN_RULES, RecordKind, read_format_version
 from engine.core.formats.records import LAST_WORD, STEP_SHIFT, TIMESTAMP, Words
 from engine.core.kernel.constants import STEP_ABORT, STEP_DECIDE

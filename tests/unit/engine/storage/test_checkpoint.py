@@ -85,7 +85,7 @@ def test_incrementally_copied_checkpoint_is_consistent_at_one_log_index(
         apply_all(machine, records[:2])
         machine._checkpoints.begin(machine.ledger_state)
         for number, record in enumerate(records[2:]):
-            copied.append(machine._checkpoints._copy is None)
+            copied.append(machine._checkpoints.state_copy is None)
             apply_all(machine, [record])
             if number % 3 == 0:
                 machine.save()

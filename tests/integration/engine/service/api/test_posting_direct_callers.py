@@ -92,8 +92,7 @@ class ScriptedReplica:
 
     def __init__(self, config: ClusterConfig) -> None:
         self.identity = SimpleNamespace(config=config, group=0, replica=config.groups[0].replicas[0], security=None)
-        slots = [SimpleNamespace(group=0)]
-        self.machine = SimpleNamespace(ledger_state=SimpleNamespace(settings=SimpleNamespace(slots=slots)))
+        self.machine = SimpleNamespace(ledger_state=SimpleNamespace(settings=SimpleNamespace(only_group=0)))
         self.log, self.is_leader, self.capacity_sources = self, True, []
 
     def on_role_change(self, changed: Any) -> None:

@@ -6,7 +6,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from engine.core.cross_group import transition_check
+from engine.core.cross_group import apply_steps
 from engine.core.cross_group.states import State
 from engine.core.kernel import arrays
 from engine.exit_codes import EngineStopped, ExitCode
@@ -69,7 +69,7 @@ def test_checkpoint_that_misses_a_reservation_stops_the_replica(tmp_path: Path) 
 
 @pytest.mark.parametrize("rule", ["state of the protocol's table", "all of its legs or none", "opens one transaction"])
 def test_step_with_an_illegal_effect_stops_the_replica(tmp_path: Path, rule: str) -> None:
-    apply_step_batch = transition_check._apply_step_batch
+    apply_step_batch = apply_steps._apply_step_batch
 
     def apply_wrongly(tables, work, steps):
         stored_count = apply_step_batch(tables, work, steps)
@@ -79,7 +79,7 @@ def test_step_with_an_illegal_effect_stops_the_replica(tmp_path: Path, rule: str
         return stored_count - (stored_count > 0 and rule.startswith("all"))
 
     with (
-        mock.patch.object(transition_check, "_apply_step_batch", apply_wrongly),
+        mock.patch.object(apply_steps, "_apply_step_batch", apply_wrongly),
         pytest.raises(EngineStopped, match=rule),
         world(tmp_path, 3, 10),
     ):

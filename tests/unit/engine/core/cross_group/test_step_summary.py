@@ -4,8 +4,15 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDecodeError, decode_steps, encode_steps
-from engine.core.cross_group.step_summary import decision_times, is_canonical, sides_of_payload
+from engine.core.cross_group.step_record import (
+    PAYLOAD_HEADER,
+    StepRecord,
+    StepsDecodeError,
+    decode_steps,
+    encode_steps,
+    is_canonical,
+)
+from engine.core.cross_group.step_summary import decision_times, sides_of_payload
 from tests.support.core.step_samples import decided_one_after_another, runs_of_batched_steps
 
 RUN_BYTES = 24

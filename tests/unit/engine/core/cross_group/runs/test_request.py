@@ -12,11 +12,10 @@ from engine.core.cross_group.runs.request import (
     decode_runs,
     describe_as_steps,
     encode_requests,
-    is_run_payload,
     require_valid_runs,
 )
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
+from engine.core.cross_group.step_record import StepsDecodeError, decode_steps, is_run_payload
 from engine.core.formats.log_record import RUN_RULES, Caller, decode_log_record
 from engine.core.formats.records import Flag, Kind
 from tests.support.core.protocol_rows import row

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from engine.core.checks.step_routes import mark_opening_rows
 from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_checks import mark_opening_rows
 from engine.core.cross_group.step_record import STEP, step_words
 from engine.core.formats.records import DEBIT
 
