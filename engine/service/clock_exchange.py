@@ -25,7 +25,7 @@ BUSY_INTERVAL_S: Final = 1.0
 IDLE_INTERVAL_S: Final = 10.0
 """The intervals between exchanges while a plan changes, while the group logs records, and otherwise.
 
-The last one also applies to a group that keeps failing, such as a group of an earlier release.
+The last one also applies to a group that keeps failing.
 """
 CALLS_PER_S_MAX: Final = 20
 """Lengthens the intervals of a leader in a cluster with very many groups."""

@@ -574,7 +574,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
 
 def _make_reused_id_detector(replica: Replica, groups: RpcGroupLookup) -> ReusedIdDetector:
     """Build the background task that detects ids under which two groups posted different transfers."""
-    replica.reused_ids.adopt(groups.load())
+    replica.reused_ids.report = groups.load()
     group, findings = replica.identity.group, replica.reused_ids
     return ReusedIdDetector(group, replica.list_searched_groups, groups, findings, is_leader=lambda: replica.is_leader)
 

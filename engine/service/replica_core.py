@@ -115,7 +115,7 @@ class ReplicaCore:
         """A sentence about accounts that did not balance, until an operator deletes its record. Otherwise empty."""
         self.cutover_error = ""
         """On a new group's leader, a sentence about the transit accounts that prevent its cutover. Otherwise empty."""
-        self.fetch_transit_report: Callable[[int, float], Awaitable[TransitReport | None]] | None = None
+        self.fetch_transit_report: Callable[[int, float], Awaitable[TransitReport]] | None = None
         """Reads another group's transit balances with a timeout in seconds. None if no other group can be called."""
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""

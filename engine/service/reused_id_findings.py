@@ -40,19 +40,6 @@ class ReusedIdFindings:
         data folder.
         """
 
-    def adopt(self, report: ReadReusedIdsResponse) -> None:
-        """Replace the findings with a saved report, or with the leader's.
-
-        Release 0.3.0 advanced its cursors past journal ranges that still needed lookups, so the search resumes there.
-        """
-        self.report = report
-        for other, suspected in report.suspected.items():
-            if suspected.start.position < suspected.end.position:
-                start = ComparisonCursor(suspected.start.position, suspected.start.log_index)
-                self.advance(other, min(start, self.get_cursor(other)))
-        report.ClearField("suspected")
-        report.ClearField("announced")
-
     def get_cursor(self, other: int) -> ComparisonCursor:
         """Return how far this group's journal has been searched for ids that the group `other` also used."""
         return next(

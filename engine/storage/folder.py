@@ -25,6 +25,11 @@ IDENTITY_FILE: Final = "identity"
 LOCK_FILE: Final = "lock"
 STORE_FOLDER: Final = "store"
 VIEWS_FOLDER: Final = "views"
+FINDINGS_FILE: Final = "reused-ids"
+"""Name of the file in the data folder that stores the reused ids and the search progress.
+
+If it is removed, the whole journal is searched again.
+"""
 STANDBY_FILE: Final = "standby"
 """Name of the marker file in a standby replica's folder, which has no Raft log."""
 

@@ -2,7 +2,7 @@
 
 `engine.storage.recovery.open_state` runs these steps at every start, and after every snapshot from a leader:
 
-1. Files that no release uses any more are deleted.
+1. The hashes of ids that 0.3.0 kept are deleted, and its search for reused ids is set back to its pending lookups.
 2. An id index without ranges is deleted. Recovery then rebuilds it from the journal.
 3. Views without booking times or without the current search index are deleted. Their indexer then rebuilds them.
 4. Each view run without an array of account updates gets that array from the journal.
@@ -20,13 +20,17 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
+from google.protobuf.message import DecodeError
 
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from engine.peer.v1.peer_service_pb2 import ReadReusedIdsResponse
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import DATA_FILE, translate_storage_errors
+from engine.storage.files import write_durably
+from engine.storage.folder import FINDINGS_FILE
 from engine.storage.store import Store
 from engine.storage.views.index.account_updates import NO_UPDATES, are_updates_of, collect_updates, pack_updates
 from engine.storage.views.index.run_list import SEARCH_INDEX_VERSION, RunList, ViewRunInfo, ViewsManifest
@@ -42,9 +46,27 @@ def migrate_store(store: Store) -> None:
     """Do steps 1 and 2, before the store is recovered. Raises `EngineStopped`."""
     for name in OBSOLETE_FILES:
         store.folder.with_name(name).unlink(missing_ok=True)
+    _rewind_reused_id_search(store.folder.with_name(FINDINGS_FILE))
     if store.runs.has_former_format():
         LOG.warning("the id index in %s has an earlier format, and is rebuilt from the whole journal", store.folder)
         store.runs.delete_all()
+
+
+def _rewind_reused_id_search(path: Path) -> None:
+    """Move each cursor back to the journal range that release 0.3.0 had passed but not yet looked up."""
+    try:
+        report = ReadReusedIdsResponse.FromString(path.read_bytes())
+    except (FileNotFoundError, DecodeError):
+        return
+    if not (report.suspected or report.announced):
+        return
+    for cursor in report.compared:
+        start, end = report.suspected[cursor.group].start, report.suspected[cursor.group].end
+        if start.position < end.position and (start.position, start.log_index) < (cursor.position, cursor.log_index):
+            cursor.position, cursor.log_index = start.position, start.log_index
+    report.ClearField("suspected")
+    report.ClearField("announced")
+    write_durably(path, report.SerializeToString())
 
 
 def migrate_views(folder: Path, store: Store, ledger_state: LedgerState) -> None:

@@ -10,9 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Annotated, Final, Literal, NamedTuple, TypeVar
-
-import msgspec
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from engine.access.owner_directory import OwnerDirectory
 from engine.config import LimitsConfig
@@ -83,7 +81,6 @@ Q = TypeVar(
     "Q", finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest, posting_service_pb2.GetAccountsRequest
 )
 
-_RemainingGroups = Annotated[list[list[tuple[TokenGroup, str]]], msgspec.Meta(max_length=1)]
 """The part of a ListAccounts page token that lists the remaining groups, each with its own page token."""
 
 FRESH_READ_WAIT_S: Final = 1.2
@@ -460,7 +457,7 @@ class SearchHandlers:
                     response, list_page, call_group, caller.deadline_s
                 )
             except CallFailed as error:
-                if error.fault.reason != Reason.BUCKETS_CONTENDED:  # Older groups cannot read snapshots.
+                if error.fault.reason != Reason.BUCKETS_CONTENDED:  # Without a snapshot, the first page is used.
                     raise
         if has_split:
             await self._combine_split_accounts(response.accounts, query, caller)
@@ -494,13 +491,10 @@ class SearchHandlers:
         groups = self._directory.groups
         if not token:
             return dict.fromkeys(groups, "")
-        state = read_token(token, arguments)
-        (first_group, page), later_groups = convert_token_state(
-            (state[:2], state[2:]), tuple[tuple[TokenGroup, str], _RemainingGroups]
+        first_group, page, later_groups = convert_token_state(
+            read_token(token, arguments), tuple[TokenGroup, str, list[tuple[TokenGroup, str]]]
         )
-        if not later_groups:  # The token comes from an older router.
-            later_groups = [[(group, "") for group in groups if group > first_group]]
-        token_by_group = {first_group: page, **dict(later_groups[0])}
+        token_by_group = {first_group: page, **dict(later_groups)}
         for group in groups:
             if (
                 group > first_group
@@ -803,7 +797,7 @@ def _remove_transfer_ids(request: finding_pb2.ListTransfersRequest) -> str:
 def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
     """Flatten each group's cursor into the values of a page token.
 
-    The shorter format of older routers is used if no cursor has a restart time or a last transfer id.
+    A shorter format is used if no cursor has a restart time or a last transfer id.
     """
     width = 5 if any(group_cursor.from_ns or group_cursor.last_id for group_cursor in cursors.values()) else 4
     return tuple(value for group, cursor in sorted(cursors.items()) for value in (group, *cursor)[:width])

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from engine.reading.page_tokens import make_token, read_token, token_arguments
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (
@@ -93,18 +92,6 @@ def test_a_search_by_name_omits_an_account_that_no_longer_matches() -> None:
         _, token = await clerk.search(pages=1)
         await clerk.rename("h", "supplier h")
         assert await clerk.search(token) == (["stays", "b"], "")
-
-    run_with_customers(scenario)
-
-
-def test_account_name_search_accepts_a_page_token_from_an_earlier_release() -> None:
-    async def scenario(clerk: Clerk) -> None:
-        arguments = token_arguments(ListAccountsRequest(name="customer *"))
-        _, token = await clerk.search(pages=1)
-        group, _, later_groups = read_token(token, arguments)
-        old_node_token = make_token(arguments, (b"ncustomer a\0" + id_of("a"),))
-        old_token = make_token(arguments, (group, old_node_token, later_groups))
-        assert await clerk.search(old_token) == (["h", "stays", "b"], "")
 
     run_with_customers(scenario)
 

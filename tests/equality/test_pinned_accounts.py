@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,7 +11,6 @@ import pytest
 from engine.core.settings import Settings, list_slot_owners
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
-from engine.service.resharding import cutover_driver, peer_clients
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
 from tests.checker.pins.schedules import name_with_high_slot
 from tests.equality.acts import read_lines
@@ -77,32 +75,6 @@ def test_split_account_keeps_its_home_and_its_outcomes_while_its_slot_moves_twic
     run(test)
 
 
-def deny_pin_support(monkeypatch: pytest.MonkeyPatch, outdated_group: int | None) -> None:
-    """Make a group report what a leader of 0.3.0 reports while it does not know the release of a replica."""
-    query = peer_clients._query_pin_support
-
-    async def query_unless_outdated(replica: Any, clients: Any, group: int) -> bool:
-        return group != outdated_group and await query(replica, clients, group)
-
-    monkeypatch.setattr(peer_clients, "_query_pin_support", query_unless_outdated)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("outdated_group", [0, 1])
-def test_new_group_takes_its_share_from_the_free_slots_if_any_group_cannot_log_pins(
-    outdated_group: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    deny_pin_support(monkeypatch, outdated_group)
-
-    async def test(one: Cluster) -> None:
-        await one.grow()
-        assert not get_settings(one).cuts[0].pinned_accounts
-        assert list_slot_owners(get_settings(one)).count(2) == 2045
-        assert list_homes(one, SHOP) == [0]
-
-    run(test)
-
-
 @pytest.mark.long
 def test_account_that_is_split_after_the_plan_is_pinned_by_the_next_attempt() -> None:
     async def test(one: Cluster) -> None:
@@ -145,20 +117,13 @@ def test_router_that_ignores_pins_never_gets_an_epoch_that_groups_accept() -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("may_pin", [True, False])
-def test_shortfall_is_logged_only_if_the_free_slots_must_make_up_the_share(
-    may_pin: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_new_group_gets_its_whole_share_although_most_slots_hold_split_accounts() -> None:
     """Group 1 has ten slots, and six of them hold split accounts."""
-    monkeypatch.setattr(cutover_driver, "LOG", log := Mock())
-    deny_pin_support(monkeypatch, None if may_pin else 0)
     names = ["shop", "fees", "tax", "bank", "pool", "float"]
     layout = Layout(2, tuple((name, 1) for name in names), grows=(1,))
     with cluster(1, layout) as one:
         script = "".join(f"account {name}\nsplit {name}\n" for name in names)
         one.loop.run_until_complete(Player(one).play(read_lines(script)))
         one.loop.run_until_complete(one.grow())
-        assert list_slot_owners(get_settings(one)).count(2) == (5 if may_pin else 4)
+        assert list_slot_owners(get_settings(one)).count(2) == 5
         assert [list_homes(one, name) for name in names] == [[1]] * len(names)
-    warnings = {call.args for call in log.warning.call_args_list}
-    assert warnings == (set() if may_pin else {(cutover_driver.SHORTFALL_MESSAGE, 2, 1)})

@@ -65,7 +65,6 @@ class ReadSender:
     """Makes the first attempt of each read in a shared frame. Use it only on the event loop.
 
     A read that gets no response from that attempt continues as a separate call, with the usual search for a leader.
-    Replicas of earlier releases accept no frames, so they get only separate calls.
     """
 
     def __init__(self, carrier: ReadCarrier) -> None:

@@ -18,7 +18,6 @@ from engine.rpc import sockets
 from engine.rpc.faults import Fault, fault_from_status
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
-    BASE_METHOD_COUNT,
     CANCEL,
     METHODS,
     READ_FRAME,
@@ -159,7 +158,7 @@ class ReplicaConnectionPool:
         if connection is None:
             self._dial_soon(ConnectionKey(address, method in _READS))
             return None
-        return connection if _METHOD_NUMBERS[method] < connection.method_count and not connection.paused else None
+        return None if connection.paused else connection
 
     def set_transport_address(self, address: str, link: str) -> None:
         """Set the binary transport address of the replica at gRPC `address`. An empty string removes the entry."""
@@ -237,11 +236,6 @@ class _ReplicaConnection(FrameProtocol):
     def __init__(self, links: ReplicaConnectionPool, key: ConnectionKey, greets_with: bytes) -> None:
         super().__init__(greets_with)
         self._pool, self._key = links, key
-        self.method_count = BASE_METHOD_COUNT
-        """How many of the binary transport's RPC methods (`METHODS`) the replica supports.
-
-        The replica announces this number after its greeting.
-        """
         self._pending_calls: dict[int, asyncio.Future[bytes] | StartedCall] = {}
         self._part_receivers: dict[int, Callable[[bytes], None]] = {}
         self._last_call = 0
@@ -297,13 +291,8 @@ class _ReplicaConnection(FrameProtocol):
         self._finish_greeting()
 
     def on_frame(self, frame: memoryview) -> None:
-        """Complete the call that a response frame answers, or record how many RPC methods the replica says it
-        supports.
-        """
+        """Complete the call that a response frame belongs to. The replica's announcement belongs to no call."""
         response = decode_response(frame)
-        if response.call == ANNOUNCEMENT_CALL:
-            self.method_count = response.data[0] if response.data else BASE_METHOD_COUNT
-            return
         if response.kind is _PART:
             if (on_part := self._part_receivers.get(response.call)) is not None:
                 on_part(response.data)

@@ -10,7 +10,7 @@ peer's greeting differs. Little-endian frames follow:
 - In a response: kind (u8, `ResponseKind`), then the response message or a serialized `google.rpc.Status`.
 
 After its greeting, a replica sends an unsolicited response to call 0. Its single byte is the number of `METHODS` that
-the replica supports. Until that response arrives, a caller uses only the first `BASE_METHOD_COUNT` methods.
+the replica supports. Callers of 0.4.0 wait for it. This release ignores it, because 0.4.0 supports all methods.
 
 The messages are byte for byte those of gRPC, which serves the same methods to all other callers. A gRPC stream is not
 used instead because it would still cost half as much as a gRPC call.
@@ -44,7 +44,6 @@ RETIRED_METHOD: Final = "Retired"
 """Keeps the number of a method that no supported release calls."""
 METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, RETIRED_METHOD, RETIRED_METHOD, READ_FRAME)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
-BASE_METHOD_COUNT: Final = 2
 ANNOUNCEMENT_CALL: Final = 0
 """The call number reserved for the replica's announcement of how many methods it supports."""
 CANCEL: Final = 255

@@ -104,7 +104,7 @@ class _NameCursor(NamedTuple):
     log_index: int | None = None
     """The log index at which the search began, so that every page sorts accounts by the names that they had then.
 
-    None on the first page and in an earlier release's page token.
+    None on the first page.
     """
 
 
@@ -371,8 +371,6 @@ def _name_cursor(state: list[object]) -> _NameCursor:
     match state:
         case []:
             return _NameCursor()
-        case [bytes(key)] if len(key) <= INDEX_KEY_BYTES_MAX:
-            return _NameCursor(key)
         case [bytes(key), int(log_index)] if len(key) <= INDEX_KEY_BYTES_MAX:
             return _NameCursor(key, log_index)
     raise invalid_token_error()

@@ -10,7 +10,6 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
 from typing import Final
 
 from engine.config import group_config, parse_share
@@ -57,12 +56,6 @@ SendChange = Callable[[int, SettingsChange, float], Awaitable[Fault | None]]
 """Sends a settings change to a group's leader with a timeout in seconds. Returns the fault, or None on success."""
 FetchSourceIndex = Callable[[], Awaitable[int]]
 """Fetches the latest log index from the source group's leader. Raises `CallFailed`."""
-QueryPinSupport = Callable[[int], Awaitable[bool]]
-"""Returns whether a group may log a cutover that pins split accounts. Raises `CallFailed`."""
-SHORTFALL_MESSAGE: Final = (
-    "group %d misses %d of the slots of its share, because slots with split accounts can move only after every "
-    "replica and backup runs this release and `posting-engine upgrade --finalize` has ended any reversible upgrade"
-)
 
 
 class CutoverDriver:
@@ -78,18 +71,15 @@ class CutoverDriver:
         copier: JournalCopier | None,
         send_change: SendChange,
         fetch_source_index: FetchSourceIndex | None = None,
-        query_pin_support: QueryPinSupport | None = None,
     ) -> None:
         """Prepare to take accounts from the group `source`.
 
         If `copier` is None, the cutover has already happened and only the other groups remain to be notified. If
-        `fetch_source_index` is None, the driver trusts the copier's own estimate of its lag. Without
-        `query_pin_support`, no slot with a split account moves.
+        `fetch_source_index` is None, the driver trusts the copier's own estimate of its lag.
         """
         self._replica, self._source, self._copier, self._send_change = replica, source, copier, send_change
         self._fetch_source_index = fetch_source_index
         self._timeout_floor = Backoff(BASE_CUTOVER_TIMEOUT_S, TIMEOUT_FLOOR_S_MAX)
-        self._query_pin_support = query_pin_support
         self._transit_problem = ""
         """The difference between transit accounts that an attempt has found last."""
         self._task: asyncio.Task[None] | None = None
@@ -144,7 +134,7 @@ class CutoverDriver:
         if not await self._wait_for_catch_up(timeout_s / 4):
             return False
         # Plan as late as possible, because the source group rejects the plan if an account of its slots is split first.
-        if (cutover := await self._plan_cutover((self._source, *other_groups))) is None:
+        if (cutover := await self._replica.applier.run(self._plan_cutover)) is None or not cutover.slots:
             return False
         fault = (
             # The source group goes first, or it could report to the others that no attempt is in progress.
@@ -189,38 +179,11 @@ class CutoverDriver:
             return False
         return True
 
-    async def _plan_cutover(self, groups: Iterable[int]) -> SlotCutover | None:
-        """Choose the slots to move to the new group, or return None if none can move now.
-
-        The cutover pins split accounts only if this group and all of `groups` can log that.
-        """
-        replica, group = self._replica, self._replica.identity.group
-        share = parse_share(group_config(replica.identity.config, group).share)
-
-        def plan(may_pin: bool) -> tuple[SlotCutover | None, int]:
-            ledger_state = replica.machine.ledger_state
-            return (
-                plan_cutover(ledger_state, group, share, may_pin=may_pin)
-                if ledger_state.group == self._source
-                else (None, 0)
-            )
-
-        cutover, missing_count = await replica.applier.run(partial(plan, True))
-        if cutover is not None and cutover.pinned_accounts:
-            try:
-                may_pin = await self._can_pin(groups)
-            except CallFailed as error:
-                LOG.warning("group %d cannot take over its accounts yet: %s", group, error)
-                return None
-            cutover, missing_count = await replica.applier.run(partial(plan, may_pin))
-        if missing_count:
-            LOG.warning(SHORTFALL_MESSAGE, group, missing_count)
-        return cutover if cutover is not None and cutover.slots else None
-
-    async def _can_pin(self, groups: Iterable[int]) -> bool:
-        if self._query_pin_support is None:
-            return False
-        return all(await asyncio.gather(*map(self._query_pin_support, groups)))
+    def _plan_cutover(self) -> SlotCutover | None:
+        """On the apply thread, choose the slots to move. Return None if the copy is not at the source group's state."""
+        identity, ledger_state = self._replica.identity, self._replica.machine.ledger_state
+        share = parse_share(group_config(identity.config, identity.group).share)
+        return plan_cutover(ledger_state, identity.group, share) if ledger_state.group == self._source else None
 
     async def _notify_if_leader(self) -> bool:
         """Notify the other groups of this group's cutover, if this replica is the leader.

@@ -76,14 +76,7 @@ def build_resharding_tasks(
     return (
         monitor,
         copier,
-        CutoverDriver(
-            replica,
-            source,
-            copier,
-            _build_change_sender(replica, group_clients),
-            fetch_source_index,
-            partial(_query_pin_support, replica, group_clients),
-        ),
+        CutoverDriver(replica, source, copier, _build_change_sender(replica, group_clients), fetch_source_index),
     )
 
 
@@ -135,23 +128,15 @@ def _build_index_fetcher(replica: Replica, group_clients: PeerGroupClients, sour
     return newest
 
 
-async def _query_pin_support(replica: Replica, group_clients: PeerGroupClients, group: int) -> bool:
-    """Return whether a group may log a cutover that pins split accounts. Raises `CallFailed`."""
-    request = ChangeLedgersRequest(cluster_id=replica.identity.config.cluster_id, group=group).SerializeToString()
-    response = await group_clients.client(group).call(CHANGE_LEDGERS, request, time.monotonic() + BACKGROUND_TIMEOUT_S)
-    return ChangeLedgersResponse.FromString(response).supports_pinned_accounts
-
-
 async def _fetch_transit_report(
     replica: Replica, group_clients: PeerGroupClients, group: int, timeout_s: float
-) -> TransitReport | None:
-    """Return a group's transit balances, or None if its leader runs an earlier release. Raises `CallFailed`."""
+) -> TransitReport:
+    """Return a group's transit balances. Raises `CallFailed`."""
     request = ChangeLedgersRequest(cluster_id=replica.identity.config.cluster_id, group=group, reads_transits=True)
     data = await group_clients.client(group).call(
         CHANGE_LEDGERS, request.SerializeToString(), time.monotonic() + timeout_s
     )
-    response = ChangeLedgersResponse.FromString(data)
-    return response.transits if response.HasField("transits") else None
+    return ChangeLedgersResponse.FromString(data).transits
 
 
 def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> SendChange:

@@ -42,14 +42,14 @@ def build_transit_report(ledger_state: LedgerState) -> TransitReport:
 async def require_matching_transits(replica: Replica, timeout_s: float) -> None:
     """On the source group's leader, raise `CallFailed` unless the transit accounts of all groups cancel out.
 
-    All groups must have drained. The pairs with a group that runs an earlier release are not compared.
+    All groups must have drained.
     """
     own_group, fetch = replica.identity.group, replica.fetch_transit_report
     other_groups = [group for group in _list_groups(replica.machine.ledger_state) if group != own_group]
     if fetch is None or not other_groups:
         return
     responses = await asyncio.gather(*(fetch(group, timeout_s) for group in other_groups))
-    reports = {group: report for group, report in zip(other_groups, responses, strict=True) if report is not None}
+    reports = dict(zip(other_groups, responses, strict=True))
     reports[own_group] = await replica.applier.run(lambda: build_transit_report(replica.machine.ledger_state))
     problems = find_balance_problems(
         GroupTotals(

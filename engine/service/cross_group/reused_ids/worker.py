@@ -42,6 +42,7 @@ from engine.service.reading.transfers import get_transfers
 from engine.service.replica import Replica
 from engine.service.reused_id_findings import ComparisonCursor, ReusedIdFindings, is_in_effect
 from engine.storage.files import write_durably
+from engine.storage.folder import FINDINGS_FILE
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -158,11 +159,11 @@ class ReusedIdDetector:
         """Replace this follower's list of reused ids and its search progress with the leader's."""
         try:
             report = await self._groups.fetch_leader_findings()
-        except CallFailed as error:  # there is no leader, or it runs an earlier release
+        except CallFailed as error:  # there is no leader
             LOG.debug("could not fetch reused ids from the leader: %s", error)
             return
         if not self._is_leader():  # This replica may have been elected during the call.
-            self._findings.adopt(report)
+            self._findings.report = report
 
     async def _run(self) -> None:
         while True:
@@ -206,7 +207,7 @@ class ReusedIdDetector:
             if other in self._groups_to_recheck:
                 await self._recheck_pairs(other)
             return await self._compare_new_rows(other)
-        except CallFailed as error:  # the group is unavailable or runs an earlier release; retry later
+        except CallFailed as error:  # the group is unavailable; retry later
             LOG.debug("could not look up ids in group %d: %s", other, error)
             self._retry_at_s[other] = asyncio.get_running_loop().time() + REFRESH_INTERVAL_S
             return False
@@ -279,11 +280,6 @@ def format_reused_id_warning(pair: ReusedId) -> str:
 
 # The production implementation of `GroupLookup`: the local journal and data folder, and RPC to other groups' leaders.
 
-FINDINGS_FILE: Final = "reused-ids"
-"""Name of the file in the data folder that stores the reused ids and the search progress.
-
-If it is removed, the whole journal is searched again.
-"""
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 

@@ -8,8 +8,9 @@ import pytest
 
 import tests.release
 from engine.config import load_config
+from engine.peer.v1.peer_service_pb2 import BlockBoundary, ComparedIds, ReadReusedIdsResponse, SuspectedIds
 from engine.storage.cold.cold_storage import open_cold_storage
-from engine.storage.folder import open_existing
+from engine.storage.folder import FINDINGS_FILE, open_existing
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.views.index.run_store import ViewStore
 from tests.support.storage.tampering import database
@@ -85,3 +86,14 @@ def test_fingerprints_of_an_earlier_release_are_deleted(tmp_path: Path) -> None:
     assert any(replica.glob("id-fingerprints*"))
     open_and_close(replica)
     assert not any(replica.glob("id-fingerprints*"))
+
+
+def test_search_for_reused_ids_resumes_at_a_range_that_an_earlier_release_had_not_looked_up(tmp_path: Path) -> None:
+    start, end = BlockBoundary(position=10, log_index=4), BlockBoundary(position=20, log_index=8)
+    suspected = {0: SuspectedIds(start=start, end=end), 2: SuspectedIds(start=end, end=end)}
+    compared = [ComparedIds(group=group, position=30, log_index=9) for group in (0, 2, 3)]
+    path = unpack_replica("seventh", tmp_path) / FINDINGS_FILE
+    path.write_bytes(ReadReusedIdsResponse(compared=compared, suspected=suspected, found=7).SerializeToString())
+    open_and_close(path.parent)
+    compared[0] = ComparedIds(group=0, position=10, log_index=4)
+    assert ReadReusedIdsResponse.FromString(path.read_bytes()) == ReadReusedIdsResponse(compared=compared, found=7)

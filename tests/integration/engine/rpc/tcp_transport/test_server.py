@@ -340,19 +340,6 @@ async def test_reads_use_a_separate_connection_from_writes() -> None:
         assert (await client.request(READ_METHODS[0], b"x", soon())).data == b"x"
 
 
-async def test_reads_do_not_use_binary_transport_to_an_older_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_server._PeerConnection, "on_greeting", lambda link: link._greeting_timer.cancel())
-    async with serving() as address, linked(address) as client:
-        links = client._links
-        assert links is not None
-        async with asyncio.timeout(30):
-            while len(links._links) < 2:
-                assert links.get_ready_connection(API, READ_METHODS[0]) is None
-                await asyncio.sleep(0.005)
-        assert await client.call(POST_TRANSFERS, b"x", soon()) == b"x"
-        assert links.get_ready_connection(API, READ_METHODS[0]) is None
-
-
 async def test_oversized_response_fails_only_its_own_call() -> None:
     async def answer(data: bytes, _: Any) -> bytes:
         return bytes(int(bytes(data)))

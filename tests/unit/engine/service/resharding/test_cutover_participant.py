@@ -111,8 +111,8 @@ async def test_cutover_with_an_unknown_outcome_is_not_announced_as_cancelled(is_
             return None if is_sure or group else overloaded("accounts are just moving")
         return None
 
-    async def run(_: object) -> tuple[SlotCutover, int]:
-        return CUT, 0
+    async def run(_: object) -> SlotCutover:
+        return CUT
 
     machine = SimpleNamespace(ledger_state=SimpleNamespace(settings=settings), applied_index=0)
     identity = SimpleNamespace(group=1, config=SimpleNamespace(groups=[SimpleNamespace(group=1, share=None)]))

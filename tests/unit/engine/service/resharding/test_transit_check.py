@@ -14,14 +14,12 @@ from postingengine.amounts import int128
 
 
 async def compare(balances: dict[int, int]) -> None:
-    """Compare the balances that groups 1 and 2 have with each other. A missing group runs an earlier release."""
+    """Compare the balances that groups 1 and 2 have with each other."""
     ledger_state = LedgerState(0)
     slots = SlotRange(0, 0, 9), SlotRange(1, 10, 19), SlotRange(2, 20, 4095)
     ledger_state.adopt_settings(Settings(cluster_id="", hash_seed=0, ledgers=(), slots=slots))
 
-    async def fetch(group: int, _: float) -> TransitReport | None:
-        if group not in balances:
-            return None
+    async def fetch(group: int, _: float) -> TransitReport:
         report = TransitReport()
         report.balances.add(peer_group=3 - group, ledger=1, balance=int128(balances[group]))
         return report
@@ -38,8 +36,7 @@ async def compare(balances: dict[int, int]) -> None:
     await require_matching_transits(replica, 1)
 
 
-async def test_two_other_groups_are_compared_unless_one_runs_an_earlier_release() -> None:
+async def test_two_other_groups_are_compared() -> None:
     await compare({1: 300, 2: -300})
-    await compare({1: 300})
     with pytest.raises(CallFailed, match="groups 1 and 2 differ by 100 minor units"):
         await compare({1: 300, 2: -200})

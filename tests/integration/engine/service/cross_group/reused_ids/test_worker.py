@@ -27,8 +27,9 @@ from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.cross_group.reused_ids import posted_ids, worker
 from engine.service.cross_group.reused_ids.posted_ids import PostedIdBatch, read_batch
-from engine.service.cross_group.reused_ids.worker import FINDINGS_FILE, ReusedIdDetector
+from engine.service.cross_group.reused_ids.worker import ReusedIdDetector
 from engine.service.reused_id_findings import LISTED_PAIRS_MAX, ComparisonCursor, ReusedIdFindings
+from engine.storage.folder import FINDINGS_FILE
 from engine.storage.store import Store
 from postingengine import AsyncClient, Client
 from postingengine.v1.admin_service_pb2 import AuditRequest
