@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, MagicMock
 import grpc
 import pytest
 
+from engine.pacing.deadlines import time_to_answer_s
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
 from postingengine import (
@@ -278,7 +279,7 @@ async def test_read_is_retried_with_a_longer_timeout_after_a_per_item_timeout(mo
 
     async def read(_path, _request, timeout_s):
         timeouts_s.append(timeout_s)
-        let_pass(spent_s := min(needed_s, faults.time_to_answer_s(timeout_s)))
+        let_pass(spent_s := min(needed_s, time_to_answer_s(timeout_s)))
         account = timed_out if spent_s < needed_s else AccountAnswer(state={"version": 1})
         return GetAccountsResponse(accounts=[account]).SerializeToString()
 
