@@ -20,8 +20,8 @@ PRODUCT: Final = (
 )
 WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire.py")
 GATE: Final = "engine/upgrade_gate/"
-OTHER_VARINTS: Final = ("bench/harness/histograms.py", "client/postingengine/sending/http2.py")
-"""HdrHistogram and HPACK have varints too."""
+OTHER_VARINTS: Final = ("bench/harness/histograms.py",)
+"""HdrHistogram has varints too."""
 LEVEL: Final = r"(LEVEL_\d+|(FORMAT|CLOCKS|VOTERS|ADDRESSES)_LEVEL|format_level)\b"
 
 

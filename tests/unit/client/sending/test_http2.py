@@ -17,6 +17,7 @@ END_STREAM, ACK, END_HEADERS, PADDED = 1, 1, 4, 8
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES = 65_535
 WAIT_S_MAX = 30.0
+RESPONSE_HEADERS = (HEADERS, END_HEADERS, 1, hpack.Encoder().encode({":status": "200"}))
 
 
 def number(value: int) -> bytes:
@@ -74,30 +75,28 @@ def at_once() -> float:
     return time.monotonic() + 0.02
 
 
-def test_http2_client_opens_with_a_settings_frame_and_uncompressed_headers(ends: tuple[StreamCall, Server]) -> None:
+def test_call_opens_with_the_headers_of_grpc(ends: tuple[StreamCall, Server]) -> None:
     settings, headers = ends[1].begin()
-    assert settings == (SETTINGS, 0, 0, struct.pack(">HIHI", 1, 0, 2, 0))
-    assert headers[:3] == (HEADERS, END_HEADERS, 1)
-    assert headers[3].startswith(b"\x83\x86\x00\x05:path\x11/a.Service/Method\x00\x0a:authority\x0abooks:7000")
-
-
-def test_long_header_value_uses_a_multi_byte_length() -> None:
-    here, there = socket.socketpair()
-    call, server = StreamCall(here, "h" * 300, "/"), Server(there)
-    assert b":authority\x7f\xad\x01" + b"h" * 300 + b"\x00" in server.begin()[1][3]
-    call.close()
-    server.close()
+    assert (settings[:3], headers[:3]) == ((SETTINGS, 0, 0), (HEADERS, END_HEADERS, 1))
+    assert dict(hpack.Decoder().decode(headers[3])) == {
+        ":method": "POST",
+        ":scheme": "http",
+        ":path": "/a.Service/Method",
+        ":authority": "books:7000",
+        "te": "trailers",
+        "content-type": "application/grpc",
+    }
 
 
 def test_messages_are_reassembled_across_frame_boundaries(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     sent = message(b"first") + message(b"") + message(b"third")
-    block, priority = hpack.Encoder().encode({"name": "value"}, huffman=True), 0x20
+    block, priority = hpack.Encoder().encode({":status": "200", "name": "value"}, huffman=True), 0x20
     server.say((HEADERS, PADDED | priority, 1, b"\x01" + bytes(5) + block[:3] + b"\0"))
     server.say((CONTINUATION, END_HEADERS, 1, block[3:]))
     server.say((DATA, 0, 1, sent[:3]), (DATA, PADDED, 1, b"\x02" + sent[3:12] + b"\0\0"), (DATA, 0, 1, sent[12:]))
     call.wait_for_headers(soon())
-    assert call.headers == {"name": "value"}
+    assert call.headers == {":status": "200", "name": "value"}
     assert [call.receive(soon()) for _ in range(3)] == [b"first", b"", b"third"]
     with pytest.raises(TimeoutError):
         call.receive(at_once())
@@ -111,7 +110,7 @@ def test_settings_and_pings_are_acknowledged_during_receive_and_poll(ends: tuple
     server.say((SETTINGS, 0, 0, b""), (PING, 0, 0, b"12345678"), (PING, ACK, 0, b"notasked"))
     call.look()
     assert [server.frame(), server.frame()] == [(SETTINGS, ACK, 0, b""), (PING, ACK, 0, b"12345678")]
-    server.say((PING, 0, 0, b"87654321"), (DATA, 0, 1, message(b"answer")))
+    server.say(RESPONSE_HEADERS, (PING, 0, 0, b"87654321"), (DATA, 0, 1, message(b"answer")))
     assert call.receive(soon()) == b"answer"
     assert server.frame() == (PING, ACK, 0, b"87654321")
 
@@ -134,11 +133,19 @@ def test_send_respects_the_server_flow_control_window(ends: tuple[StreamCall, Se
     assert server.frame() == (DATA, 0, 1, message(b"y" * 10))
 
 
+def test_a_message_larger_than_a_frame_is_sent_in_parts(ends: tuple[StreamCall, Server]) -> None:
+    call, server = ends
+    server.begin()
+    call.send(b"x" * 20_000, soon())
+    first, second = server.frame()[3], server.frame()[3]
+    assert (len(first), first + second) == (1 << 14, message(b"x" * 20_000))
+
+
 def test_reserved_bits_are_ignored(ends: tuple[StreamCall, Server]) -> None:
     (call, server), reserved = ends, 1 << 31
     server.say((WINDOW_UPDATE, 0, reserved, number(reserved | 5)), (WINDOW_UPDATE, 0, reserved | 1, number(7)))
     call.look()
-    assert (call._connection_window, call._call_window) == (65_540, 65_542)
+    assert call._http2.local_flow_control_window(1) == 65_540
     server.say((GOAWAY, 0, 0, number(reserved) + number(0)))
     with pytest.raises(CallEnded):
         call.look()
@@ -177,6 +184,7 @@ def test_http2_call_ends_if_a_send_times_out_in_the_middle_of_a_message(ends: tu
 def test_window_update_is_sent_before_the_receive_window_is_exhausted(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.begin()
+    server.say(RESPONSE_HEADERS)
     for _ in range(4):
         server.say((DATA, 0, 1, message(b"z" * 10_000)))
         assert len(call.receive(soon())) == 10_000
@@ -194,15 +202,17 @@ def test_message_received_before_the_stream_ends_is_delivered(
     ends: tuple[StreamCall, Server], end: tuple[int, int, int, bytes]
 ) -> None:
     call, server = ends
-    server.say((DATA, 0, 1, message(b"last")), end)
+    server.say(RESPONSE_HEADERS, (DATA, 0, 1, message(b"last")), end)
     assert call.receive(soon()) == b"last"
+    with pytest.raises(CallEnded):
+        call.send(b"next", soon())
     with pytest.raises(CallEnded):
         call.receive(soon())
 
 
 def test_response_is_still_received_after_goaway(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
-    server.say((GOAWAY, 0, 0, number((1 << 31) - 1) + number(0)), (DATA, 0, 1, message(b"answer")))
+    server.say(RESPONSE_HEADERS, (GOAWAY, 0, 0, number((1 << 31) - 1) + number(0)), (DATA, 0, 1, message(b"answer")))
     assert call.receive(soon()) == b"answer"
     assert call.is_leaving
 
@@ -214,6 +224,8 @@ def test_response_is_still_received_after_goaway(ends: tuple[StreamCall, Server]
 )
 def test_malformed_frames_end_the_call(ends: tuple[StreamCall, Server], nonsense: bytes) -> None:
     call, server = ends
+    server.say(RESPONSE_HEADERS)
+    call.wait_for_headers(soon())
     server._socket.sendall(nonsense)
     with pytest.raises(CallEnded):
         call.receive(soon())
