@@ -2,22 +2,19 @@
 
 import logging
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import grpc
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
-from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words
 from engine.messages.batch import read_batch
 from engine.pacing.deadlines import time_to_answer_s
 from engine.process.logs import LogRateLimiter
-from engine.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.faults import (
     ABORTED,
     CALLER_CANCELLED,
@@ -30,7 +27,7 @@ from engine.rpc.faults import (
     parse_request,
 )
 from engine.rpc.groups.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC0414
-from engine.rpc.grpc.server import Context, RequestObserver
+from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.telemetry.tracing import CURRENT_SPAN, TRACEPARENT
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
@@ -51,8 +48,8 @@ def request_deadline_s(context: ServerContext, default_ms: int) -> float:
     return time.monotonic() + (default_ms / 1000 if remaining_s is None else time_to_answer_s(min(remaining_s, 3600.0)))
 
 
-class GatheredCallers(NamedTuple):
-    """Takes the place of a call's context for a batch whose transfers come from several unauthenticated calls."""
+class AnonymousCaller(NamedTuple):
+    """Takes the place of a call's context for unauthenticated batches, which need no roles and have fixed metadata."""
 
     metadata: Metadata
 
@@ -62,7 +59,7 @@ def caller_metadata(context: ServerContext) -> Metadata:
 
     The identity is the one that an upstream router sent, or else the peer's address.
     """
-    if isinstance(context, GatheredCallers):
+    if isinstance(context, AnonymousCaller):
         return context.metadata
     caller: str | bytes = ""
     for key, value in context.invocation_metadata() or ():
@@ -163,46 +160,3 @@ def first_id(method: str, request: bytes) -> bytes:
         if isinstance(value, bytes) and value:
             return value
     return b""
-
-
-# Request metrics by method and outcome. A batch counts as one request, and `router.metrics` counts its transfers.
-
-SUCCESS_LABEL: Final = "answered"
-
-
-class RequestMetrics:
-    """Counts requests by method and outcome since the process started, and records their durations."""
-
-    def __init__(self, failures: FailureLog) -> None:
-        """Start all counters at zero. Failed requests are also passed to `failures`."""
-        self._failures = failures
-        self._durations: dict[str, Histogram] = {}
-        self._outcomes: Counter[tuple[str, str]] = Counter()
-
-    def observer_for(self, method: str) -> RequestObserver:
-        """Return the callback to invoke when a request of `method` ends."""
-        times, success_labels = self._durations.setdefault(method, Histogram()), (method, SUCCESS_LABEL)
-
-        def record(started_s: float, fault: Fault | None, request: bytes, context: Context) -> None:
-            times.observe(time.perf_counter() - started_s)
-            self._outcomes[success_labels if fault is None else (method, fault.reason.lower())] += 1
-            if fault is not None:
-                self._failures.log_request(method, fault, request, context)
-
-        return record
-
-    def note_trace(self, method: str, seconds: float, trace_id: str) -> None:
-        """Attach a trace id to the method's latency histogram as an exemplar."""
-        self._durations.setdefault(method, Histogram()).set_exemplar(seconds, trace_id)
-
-    def metrics(self) -> Iterator[Metric]:
-        """Yield the request counter and the latency histogram, omitting methods that were never called."""
-        request_counter = CounterMetricFamily(
-            PREFIX + "router_requests", "Requests by method and outcome.", labels=("method", "outcome")
-        )
-        for labels, count in self._outcomes.items():
-            request_counter.add_metric(labels, count)
-        yield request_counter
-        called_methods = {method for method, _ in self._outcomes}
-        times = {method: histogram for method, histogram in self._durations.items() if method in called_methods}
-        yield histogram_metric(PREFIX + "router_request_seconds", "Request duration by method.", times, label="method")

@@ -46,13 +46,12 @@ def node(config_path: Path, group: int, replica: str, prepare: bool) -> None:
     with import_without_collections():
         from engine.process.process import run_process
         from engine.service.node import run_node
-        from router.direct_post_metrics import DirectPostMetrics
 
     follow_test_clock(config.cluster_id, config_path.parent)
     set_up_logs({"cluster": config.cluster_id, "group": group, "replica": replica})
     if isinstance(config.security, SecurityConfig):
         start_stderr_filter()
-    run_process(run_node(config, group, replica, DirectPostMetrics(), config_path))
+    run_process(run_node(config, group, replica, config_path))
 
 
 @click.command()

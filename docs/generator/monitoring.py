@@ -14,7 +14,7 @@ from engine.process.metrics import PREFIX
 
 SOURCES: Final = {
     "Replicas": ["engine/service/metrics/exposition.py"],
-    "Routers": ["router/metrics.py", "router/request_context.py", "router/workers/metrics.py"],
+    "Routers": ["router/metrics.py", "engine/telemetry/requests.py", "router/workers/metrics.py"],
     "Replicas and routers": [
         "engine/process/capacities.py",
         "engine/telemetry/metrics_server.py",

@@ -104,7 +104,7 @@ class GroupSender:
     def __init__(self, client: GroupClient, cluster_id: str, failpoints: StepFailpoints, end_items: EndItems) -> None:
         self._client, self._cluster_id, self._failpoints, self._end_items = client, cluster_id, failpoints, end_items
         self._group, self._loop = client.group, asyncio.get_running_loop()
-        self._texts = GroupTexts(cluster_id, lambda _: client)
+        self._texts = GroupTexts(cluster_id, client)
         self._unwatched = DeadlineWatch[_Request](self._loop, self._wait_in_task)
         self._tasks = set[asyncio.Task[None]]()
         self._plain_requests = asyncio.Semaphore(PLAIN_REQUESTS_MAX)
@@ -270,9 +270,9 @@ class GroupSender:
             ended = asyncio.Event()
             request = _Request(part, None, self._encode_plain(part), _choose_deadline_s(part), ended.set)
             try:
-                if texts := self._texts.select_missing(self._group, _join_texts(part)):
+                if texts := self._texts.select_missing(_join_texts(part)):
                     frees = not any(Step.RESERVE in item.step_kinds for item in part)
-                    await self._texts.store(self._group, texts, request.until_s, frees=frees)
+                    await self._texts.store(texts, request.until_s, frees=frees)
             except CallFailed as error:
                 self._reject(part, error.fault, is_combined=False)
             else:

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, entry, helper
-from engine.core.formats.records import CREDIT, DEBIT, Words
+from engine.core.formats.records import Words
 from engine.core.settings import SlotCutover
 
 Groups = npt.NDArray[np.uint16]
@@ -87,13 +87,6 @@ class PinnedAccounts:
             indexes = find_sorted_ids(self.ids, ids)
             np.copyto(homes, self.groups[indexes], where=indexes >= 0)
         return homes
-
-    def correct_sides(self, transfers: Words, sides: Groups) -> Groups:
-        """Apply `correct_homes` to the debit and credit accounts of transfers. `sides` has shape (n, 2)."""
-        if self.homes:
-            for side, word in enumerate((DEBIT, CREDIT)):
-                self.correct_homes(transfers[:, word : word + 2], sides[:, side])
-        return sides
 
 
 NO_PINNED_ACCOUNTS: Final = PinnedAccounts({})

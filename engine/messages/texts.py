@@ -6,7 +6,7 @@ them, so it stores a key that is derived from the texts. Responses expand the ke
 
 import unicodedata
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Final, Literal, Protocol, TypeAlias
 
 import numpy as np
@@ -298,37 +298,29 @@ CACHED_KEYS_MAX: Final = 1 << 16
 
 
 class GroupTexts:
-    """Sends transfer descriptions and text references to groups, and caches which ones each group has stored."""
+    """Sends transfer descriptions and text references to one group, and caches which ones the group has stored."""
 
-    def __init__(self, cluster_id: str, get_client: Callable[[int], GroupClient]) -> None:
-        """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
-        self._cluster_id, self._get_client = cluster_id, get_client
-        self._stored_keys: dict[int, OrderedDict[bytes, None]] = {}
+    def __init__(self, cluster_id: str, client: GroupClient) -> None:
+        self._cluster_id, self._client, self._stored_keys = cluster_id, client, OrderedDict[bytes, None]()
 
-    def select_missing(self, group: int, texts: Texts) -> Texts:
+    def select_missing(self, texts: Texts) -> Texts:
         """Return the descriptions and text references in `texts` that the group may not have stored yet."""
-        stored_keys = self._stored_keys.get(group, ())
-        return {key: value for key, value in texts.items() if key not in stored_keys}
+        return {key: value for key, value in texts.items() if key not in self._stored_keys}
 
-    async def store(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
+    async def store(self, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
         """Store descriptions and text references in a group, retrying until `deadline_s` on the monotonic clock.
 
         Set `frees` if the two-phase commit steps that follow reserve no funds, so that a group with a nearly full disk
         still accepts the texts. Raises `CallFailed`.
         """
-        payload = encode_texts(texts.items())
-        request = KeepTextsRequest(
-            cluster_id=self._cluster_id, group=group, texts=payload, frees=frees
-        ).SerializeToString()
+        client, payload = self._client, encode_texts(texts.items())
+        request = KeepTextsRequest(cluster_id=self._cluster_id, group=client.group, texts=payload, frees=frees)
         try:
-            await self._get_client(group).call(KEEP_TEXTS, request, deadline_s)
+            await client.call(KEEP_TEXTS, request.SerializeToString(), deadline_s)
         except CallFailed as error:  # None of the rows that refer to these texts has been logged yet.
             is_timeout = error.fault.reason == Reason.FATE_UNKNOWN
-            fault = (
-                self._get_client(group).build_timeout_fault() if is_timeout else error.fault._replace(logged=Logged.NO)
-            )
+            fault = client.build_timeout_fault() if is_timeout else error.fault._replace(logged=Logged.NO)
             raise CallFailed(fault) from error
-        stored_keys = self._stored_keys.setdefault(group, OrderedDict())
-        stored_keys.update(dict.fromkeys(texts))
-        while len(stored_keys) > CACHED_KEYS_MAX:
-            stored_keys.popitem(last=False)
+        self._stored_keys.update(dict.fromkeys(texts))
+        while len(self._stored_keys) > CACHED_KEYS_MAX:
+            self._stored_keys.popitem(last=False)

@@ -89,7 +89,7 @@ from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.statements import StatementReader
 from engine.service.recall.peers import Connections
 from engine.service.replica import Replica
-from engine.service.replica_identity import LOG_FOLDER, DirectPostRecorder, GroupAddresses, ReplicaIdentity
+from engine.service.replica_identity import LOG_FOLDER, GroupAddresses, ReplicaIdentity
 from engine.service.resharding.peer_clients import build_resharding_tasks
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.snapshots import StoreSnapshots
@@ -251,9 +251,7 @@ class BackgroundTask(Protocol):
         """Stop the task before the replica stops."""
 
 
-async def run_node(
-    config: ClusterConfig, group: int, replica: str, caller_figures: DirectPostRecorder, file: Path | None = None
-) -> None:
+async def run_node(config: ClusterConfig, group: int, replica: str, file: Path | None = None) -> None:
     """Run one replica until SIGTERM or SIGINT, then drain it. Raises `EngineStopped` if it ends for any other reason.
 
     `file` is the path from which `config` was read.
@@ -261,9 +259,7 @@ async def run_node(
     lifetime = ProcessLifetime()
     lifetime.watch_signals()
     section = replica_config(config, group, replica)
-    await serve_node(
-        ReplicaIdentity(config, group, section, direct_post_metrics=caller_figures, config_path=file), lifetime
-    )
+    await serve_node(ReplicaIdentity(config, group, section, config_path=file), lifetime)
 
 
 async def serve_node(
@@ -400,7 +396,7 @@ async def _serve(
     streams = Streams(
         calls,
         replica_identity.config.limits.stream_batches_in_flight_max,
-        watch=replica_identity.direct_post_metrics.watch,
+        watch=replica_identity.direct_post_metrics.observer_for("StreamTransfers"),
     )
     posting = PostingServicer(replica, statements, streams)
     admin = AdminServicer(replica, statements, worker.blocking_groups, group_clients.client)

@@ -1,12 +1,11 @@
 """Identifies the replica that a process runs, and tracks the addresses of the other replicas in its group."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
-from prometheus_client.metrics_core import Metric
 
 from engine.config import (
     ClusterConfig,
@@ -17,11 +16,9 @@ from engine.config import (
     metrics_address,
     split_address,
 )
-from engine.messages.responses import Results
 from engine.replication.transport.transport import PeerAddress
-from engine.rpc.faults import Fault
-from engine.rpc.grpc.server import Context, RequestObserver
 from engine.rpc.tls.certificates import Security, is_loopback
+from engine.telemetry.requests import RequestMetrics, TransferCounters
 
 # Replica addresses come from cluster.yml until each replica announces its own.
 
@@ -116,43 +113,6 @@ def _are_usable_addresses(known_address: str, addresses: Sequence[str]) -> bool:
     )
 
 
-# Metrics for requests that clients send directly to a replica, where no router counts them.
-
-
-class DirectPostRecorder(Protocol):
-    """Records metrics for batches that clients post directly to this replica."""
-
-    def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Record a finished batch's duration and fault (`engine.rpc.grpc.server.RequestObserver`)."""
-
-    def observer_for(self, method: str) -> RequestObserver:
-        """Return the callback that records a finished read of `method`."""
-
-    def transfers(self, results: Results, faults: list[Fault]) -> None:
-        """Count the outcomes and faults of a batch's transfers."""
-
-    def metrics(self) -> Iterable[Metric]:
-        """Return the collected metrics."""
-
-
-class NullPostRecorder:
-    """A `DirectPostRecorder` that records nothing, for nodes that are not started from the command line."""
-
-    def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Ignore the finished batch."""
-
-    def observer_for(self, method: str) -> RequestObserver:
-        """Return a callback that ignores the finished read."""
-        return self.watch
-
-    def transfers(self, results: Results, faults: list[Fault]) -> None:
-        """Ignore the batch's outcomes."""
-
-    def metrics(self) -> Iterable[Metric]:
-        """Return no metrics."""
-        return ()
-
-
 class ReplicaIdentity(NamedTuple):
     """The replica that this process runs: its cluster configuration, group number and own configuration section."""
 
@@ -161,7 +121,8 @@ class ReplicaIdentity(NamedTuple):
     replica: ReplicaConfig
     security: Security | None = None
     """The TLS credentials, which are loaded at startup. None if security is off."""
-    direct_post_metrics: DirectPostRecorder = NullPostRecorder()
+    direct_post_metrics: RequestMetrics = RequestMetrics(TransferCounters())
+    """The counters of the requests that bypass the routers. By default they are those of the whole process."""
     members: GroupAddresses | None = None
     """The group's current addresses, which the log keeps up to date. If None, those in cluster.yml apply."""
     config_path: Path | None = None

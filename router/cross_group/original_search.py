@@ -36,7 +36,7 @@ from engine.core.formats.records import Words
 from engine.rpc.faults import CallFailed, stale_placement
 from router.cross_group.lookups import start_lookups
 from router.cross_group.planner import TransactionPlanner
-from router.posting.classify import list_accounts
+from router.posting.classify import list_accounts, locate_homes
 from router.posting.network import BatchContext
 
 ROUTE_OUTDATED: Final = stale_placement("an account of this transfer was split; retry with the same ids")
@@ -58,7 +58,7 @@ async def search_originals(context: BatchContext, transfers: Words, planner: Tra
     await _ask_all_groups(context, planner)
     if not all(account in splits.map for account in list_accounts(transfers)):
         return
-    homes = context.network.home_groups(transfers)
+    homes = locate_homes(transfers, context.network.placement)[0]
     anchor_group = splits.map.route_batch(transfers, homes, routes_chains=True).sides.item(0)
     outside_legs = planner.list_originals_outside(anchor_group)
     if (is_found := planner.has_all_originals) and not outside_legs:
@@ -98,7 +98,7 @@ async def _ask_all_groups(context: BatchContext, planner: TransactionPlanner) ->
         return
     lookups = [
         asyncio.create_task(planner.look_up_in_groups(context, [(leg, group) for leg in legs]))
-        for group in context.network.groups
+        for group in context.network.placement.groups
     ]
     failure = None
     try:

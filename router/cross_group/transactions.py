@@ -46,7 +46,7 @@ from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
 from router.cross_group.refusals import refuse_conflicting_chain
 from router.posting.batch_results import BatchResults
-from router.posting.classify import list_accounts
+from router.posting.classify import list_accounts, locate_homes
 from router.posting.network import BatchContext
 from router.posting.round_call import ResumeDriver
 from router.posting.state import PostingState
@@ -196,7 +196,7 @@ class TransactionPoster:
         context, rows = self._context, transaction.rows
         if len(rows) == 1 or context.routed_by_map is None or not context.routed_by_map[rows.start]:
             return TransactionPlanner(transaction.packed, transaction.sides)
-        homes = context.network.home_groups(context.transfers[rows])
+        homes = locate_homes(context.transfers[rows], context.network.placement)[0]
         return TransactionPlanner(transaction.packed, unpack_sides(homes.tobytes()), transaction.sides[0].debit)
 
     async def _check_routes(self) -> None:

@@ -59,6 +59,7 @@ from router.posting.classify import (
     expand_to_chains,
     find_balancing_rows,
     list_accounts,
+    locate_homes,
     split_by_group_pair,
     split_by_key,
 )
@@ -105,8 +106,6 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
     The first attempt of a large batch of plain posts is not analyzed, because being tentative costs it nothing.
     """
     transfers, sides = context.transfers, context.sides
-    if len(transfers) == 1:
-        return None
     if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
         return None  # Each account is used in one group only, and that group keeps the order.
     if _is_small(transfers):
@@ -152,7 +151,7 @@ def _list_ordering_sides(context: BatchContext) -> Sides:
     """
     if context.routed_by_map is None:
         return context.sides
-    has_other_coordinator = context.network.home_groups(context.transfers)[:, 1] != context.sides[:, 1]
+    has_other_coordinator = locate_homes(context.transfers, context.network.placement)[0][:, 1] != context.sides[:, 1]
     is_dependent = extract_kinds(context.transfers[:, LAST_WORD]) > Kind.RESERVE
     may_be_redirected = context.routed_by_map & (has_other_coordinator | is_dependent)
     return np.where(may_be_redirected[:, None], UNORDERED_SIDES, context.sides)

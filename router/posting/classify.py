@@ -1,4 +1,4 @@
-"""Classifies the transfers of a batch by posting path, using pure array functions.
+"""Finds the groups of a batch's transfers and ids, and classifies the transfers by posting path, with pure functions.
 
 A *local* transfer or chain has every side in one group. All others are cross-group transactions.
 """
@@ -10,9 +10,25 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import chain_starts
-from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Words
-from engine.core.routing.batch_routing import find_cross_group_chains, partition_unlinked
+from engine.core.cross_group.rounds.planning import NO_CLAIM
+from engine.core.cross_group.rounds.table import Integers
+from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import CREDIT, DEBIT, ID, LAST_WORD, Flag, Words
+from engine.core.placement import compute_account_slots
+from engine.core.routing.batch_routing import (
+    find_cross_group_chains,
+    locate_transfers,
+    mark_needed_claims,
+    partition_unlinked,
+)
+from router.directory import Placement
 
+CLAIMED_SHARE_MAX: Final = 1 / 3
+"""The largest share of a batch that is claimed without its other transfers.
+
+Transfers with and without claims start in different rounds, as separate parts. With ordinary named ids, half of a batch
+or more needs claims, and claiming the rest too is then cheaper.
+"""
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first 64-bit word of the id of every system-owned account."""
@@ -36,6 +52,31 @@ class ClassifiedBatch(NamedTuple):
     """The batch indexes of the unlinked cross-group transfers."""
     chains: npt.NDArray[np.int64]
     """The start and the end of each of the `m` chains of several legs that span groups, shape (m, 2)."""
+
+
+def locate_homes(transfers: Words, placement: Placement) -> tuple[Sides, int]:
+    """Return the home groups of each transfer's accounts, shape (n, 2), and the batch's traits (`locate_transfers`)."""
+    homes, traits = locate_transfers(transfers, placement.group_of_slot, placement.hash_seed, placement.placement_hash)
+    for side, word in enumerate((DEBIT, CREDIT)) if placement.pinned_accounts.homes else ():
+        placement.pinned_accounts.correct_homes(transfers[:, word : word + 2], homes[:, side])
+    return homes, traits
+
+
+def locate_needed_claims(transfers: Words, sides: Sides, placement: Placement) -> Integers | None:
+    """Return the claim group of each id, or `NO_CLAIM` if that group will probably be the first to store its chain.
+
+    The result is None if no id needs a claim. A wrong guess costs only time, because each group checks this itself
+    (`engine.service.pipeline.own_ids`).
+    """
+    needs_claim = np.empty(len(transfers), np.bool_)
+    seed, version = np.uint64(placement.hash_seed), np.uint64(placement.placement_hash)
+    if not (count := mark_needed_claims(transfers, sides, placement.group_of_slot, seed, version, needs_claim)):
+        return None
+    slots = compute_account_slots(transfers, ID, placement.hash_seed, placement.placement_hash)
+    groups = placement.group_of_slot.take(slots).astype(np.int64)
+    if count <= CLAIMED_SHARE_MAX * len(transfers):
+        groups[~needs_claim] = NO_CLAIM
+    return groups
 
 
 def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:

@@ -50,7 +50,7 @@ from engine.rpc.wire.posts import SINGLE_RESULT_PREFIX, packed_moved_field, seri
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import Uint128
 from router.posting.local_posts import mark_faults_in_doubt, next_attempt
-from router.request_context import CALLER_KEY, GatheredCallers, ServerContext, caller_metadata
+from router.request_context import CALLER_KEY, AnonymousCaller, ServerContext, caller_metadata
 
 SEPARATE_CALLS_MAX: Final = 3
 """A caller's calls are posted separately while it has at most this many in progress."""
@@ -260,9 +260,9 @@ def _batch_context(identity: str | bytes, calls: list[_Call]) -> ServerContext:
         return min(authenticated, key=lambda pair: pair[0].is_member)[1]
     callers = [call.caller for call in calls]
     if len(set(callers)) == 1:
-        return cast(ServerContext, GatheredCallers(((CALLER_KEY, callers[0]),)))
+        return cast(ServerContext, AnonymousCaller(((CALLER_KEY, callers[0]),)))
     row_callers = ROW_CALLERS_KEY, " ".join(map(str, callers))
-    return cast(ServerContext, GatheredCallers(((CALLER_KEY, identity), row_callers)))
+    return cast(ServerContext, AnonymousCaller(((CALLER_KEY, identity), row_callers)))
 
 
 def _build_batch(calls: list[_Call]) -> tuple[list[_Call], Words, bytes]:

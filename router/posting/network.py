@@ -1,7 +1,5 @@
 """The context of one batch: its transfers, their routing, and the means to reach the groups."""
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -10,29 +8,20 @@ import numpy.typing as npt
 
 from engine.commit_driver.items import Origin
 from engine.commit_driver.lanes import Lanes
-from engine.commit_driver.steps import StepRequestOptions
 from engine.config import LimitsConfig
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
 from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.formats.records import Words
-from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts
-from engine.core.routing.batch_routing import locate_transfers
-from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting
+from engine.core.settings import ChainRouting
 from engine.core.split.pools import AccountSide
-from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import Fault
+from router.directory import Placement
 from router.split.split_map import SplitMap
 
 SMALL_CALL_ROWS_MAX: Final = 1000
 """A call with more transfers than this is a bulk call, and shares no requests with small calls.
 
 For a shared batch, the limit applies per group.
-"""
-ABORT_DELAY_S_MIN: Final = 30.0
-"""The minimum time before recovery workers may abort a transaction, even if the request's deadline is shorter.
-
-A patient caller retries with requests of a few seconds each. An earlier abort would refuse a payment that has the
-funds.
 """
 
 ReadRemainingAmounts = Callable[[int, Sequence[bytes], float], Awaitable[Mapping[bytes, int]]]
@@ -45,12 +34,6 @@ ReadHeadroom = Callable[[Sequence[bytes], bytes, float], Awaitable[list[tuple[fl
 
 It takes the accounts, the id of an open transaction not to wait for, and a deadline. It raises `CallFailed`.
 """
-
-
-def build_origin(sent_as: StepRequestOptions, deadline_s: float, texts: Texts = NO_TEXTS) -> Origin:
-    """Return the origin of a call that must end by `deadline_s` on the event loop's clock."""
-    abort_delay_s = max(deadline_s - asyncio.get_running_loop().time(), ABORT_DELAY_S_MIN)
-    return Origin(sent_as, deadline_s, time.time_ns() + int(abort_delay_s * 1e9), texts)
 
 
 class LocalPostResponse(NamedTuple):
@@ -114,31 +97,13 @@ class GroupNetwork(NamedTuple):
 
     lanes: Lanes
     post_local: PostLocal
-    group_of_slot: npt.NDArray[np.uint16]
-    """The group that owns each of the hash slots to which account ids map, shape (4096,)."""
-    hash_seed: int
+    placement: Placement
     splits: SplitAccountServices
-    placement_hash: int = LEGACY_HASH_VERSION
     live_rows_max: int = LimitsConfig().live_batch_transfers_max
     """The most local transfers of one call that a group treats as live traffic."""
     chain_routing: ChainRouting = ChainRouting.OFF
-    pinned_accounts: PinnedAccounts = NO_PINNED_ACCOUNTS
     unqueried_groups_max: int = TRANSACTION_GROUPS_MAX
     """A chain with more groups queries them first, because it may have been withdrawn before a group was added."""
-
-    @property
-    def groups(self) -> list[int]:
-        """The groups that own accounts, in ascending order."""
-        return [int(group) for group in np.flatnonzero(np.bincount(self.group_of_slot))]
-
-    def home_groups(self, transfers: Words) -> npt.NDArray[np.uint16]:
-        """Return the home groups of each transfer's debit account and credit account, shape (n, 2)."""
-        return self.locate(transfers)[0]
-
-    def locate(self, transfers: Words) -> tuple[npt.NDArray[np.uint16], int]:
-        """Return `home_groups`, and the batch's traits (`locate_transfers`)."""
-        slot_owners, traits = locate_transfers(transfers, self.group_of_slot, self.hash_seed, self.placement_hash)
-        return self.pinned_accounts.correct_sides(transfers, slot_owners), traits
 
 
 class BatchContext(NamedTuple):

@@ -48,7 +48,6 @@ def _preload_modules() -> None:
     with import_without_collections():
         import cli.cluster.processes  # noqa: F401
         import engine.service.node  # noqa: F401
-        import router.direct_post_metrics
         import router.workers.supervisor  # noqa: F401
         from operations.local_cluster.kernels import pin_loaded_kernels
 

@@ -244,7 +244,7 @@ class PostingServicer:
         Batches without their own timeout use the bulk queue, so that they stay in order.
         """
 
-        count = self._replica.identity.direct_post_metrics.transfers
+        count = self._replica.identity.direct_post_metrics.transfers.count_results
 
         async def post_one(numbered: NumberedBatch) -> bytes:
             deadline = deadline_s(context, self._post_timeout_s)

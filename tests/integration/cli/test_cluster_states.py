@@ -27,7 +27,7 @@ from engine.service.metrics import exposition
 from engine.service.node import serve_node
 from engine.service.pipeline.submission import RECORD_WAIT_S_MAX
 from engine.service.replica import Replica
-from engine.service.replica_identity import NullPostRecorder, ReplicaIdentity
+from engine.service.replica_identity import ReplicaIdentity
 from operations.common.credentials import load_operator_credentials
 from operations.local_cluster.security import secure_cluster
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
@@ -76,7 +76,7 @@ class Three:
     def start(self, name: str) -> None:
         lifetime, place = (
             ProcessLifetime(),
-            ReplicaIdentity(self.config, 0, self.sections[name], direct_post_metrics=NullPostRecorder()),
+            ReplicaIdentity(self.config, 0, self.sections[name]),
         )
         self._serving[name] = lifetime, asyncio.create_task(serve_node(place, lifetime))
 

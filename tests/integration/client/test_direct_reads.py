@@ -18,11 +18,11 @@ from engine.service.api.direct_reads import DirectReads
 from engine.service.in_doubt import transaction_waiters
 from engine.service.pipeline.batcher import Batcher
 from engine.service.reading import account_batches
+from engine.telemetry.requests import RequestMetrics, TransferCounters
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import AsyncClient, Client, Consistency, Fault, Flag, NotFound, Transfer
 from postingengine.sending import direct, leader_links, stream
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
-from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import CALL_S, GROUPS, routing, two_groups
 from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
@@ -46,7 +46,7 @@ def set_leader_timeout(monkeypatch, timeout_s):
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    folder, metrics = tmp_path_factory.mktemp("cluster"), DirectPostMetrics()
+    folder, metrics = tmp_path_factory.mktemp("cluster"), RequestMetrics(TransferCounters())
     config = two_groups(folder, courier_grace_ms=600_000)
     groups = [replace(group, replicas=(replace(group.replicas[0], callers=free_address()),)) for group in config.groups]
     config = secured(replace(config, groups=tuple(groups)), folder)

@@ -14,9 +14,9 @@ from engine.config import ClusterConfig
 from engine.core.placement import compute_account_slot
 from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION
 from engine.service.api import redirects
+from engine.telemetry.requests import RequestMetrics, TransferCounters
 from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, id_of_name, new_id
 from postingengine.sending import direct, leader_links, routes, stream
-from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import GROUPS, Running, routing, two_groups
 from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
@@ -26,12 +26,12 @@ WAIT_S_MAX = 60.0
 both_clients = pytest.mark.parametrize("client_type", [Client, AsyncClient])
 
 
-class LeaderCounts(DirectPostMetrics):
+class LeaderCounts(TransferCounters):
     """Counts the transfers that reach the leaders without a router."""
 
     count = 0
 
-    def transfers(self, results: Any, faults: Any) -> None:
+    def count_results(self, results: Any, faults: Any) -> None:
         self.count += len(results)
 
 
@@ -93,7 +93,7 @@ async def session(
     async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S_MAX):
         for group in range(GROUPS):
             await stack.enter_async_context(
-                running_node(config, group=group, credentials=credentials, caller_figures=leaders)
+                running_node(config, group=group, credentials=credentials, caller_figures=RequestMetrics(leaders))
             )
         cluster = await stack.enter_async_context(routing(config, credentials))
         current = Session(cluster, client_type(config.routers[0].grpc, timeout_s=WAIT_S_MAX, **options), leaders)

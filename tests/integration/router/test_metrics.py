@@ -13,6 +13,7 @@ from engine.process.logs import LogRateLimiter
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, Reason, invalid, unavailable, with_item_index
 from engine.rpc.groups import group_client as silence
 from engine.rpc.groups.group_client import ResponsivenessTracker
+from engine.telemetry.requests import TransferCounters
 from postingengine import AsyncClient, Transfer
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import (
@@ -21,7 +22,6 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     StreamTransfersRequest,
 )
-from router.metrics import TransferCounters
 from router.request_context import FailureLog, first_id
 from tests.support.clusters.metrics_scrape import Figures, figures
 from tests.support.clusters.running_cluster import routing, running, two_groups

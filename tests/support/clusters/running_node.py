@@ -14,7 +14,8 @@ from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfi
 from engine.core.settings import Ledger
 from engine.process.process import ProcessLifetime
 from engine.service.node import serve_node
-from engine.service.replica_identity import DirectPostRecorder, NullPostRecorder, ReplicaIdentity
+from engine.service.replica_identity import ReplicaIdentity
+from engine.telemetry.requests import RequestMetrics, TransferCounters
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, PostTransfersRequest
@@ -115,12 +116,12 @@ async def running_node(
     *,
     group: int = 0,
     credentials: grpc.ChannelCredentials | None = None,
-    caller_figures: DirectPostRecorder | None = None,
+    caller_figures: RequestMetrics | None = None,
     config_path: Path | None = None,
     **options: Any,
 ) -> AsyncIterator[Node]:
     """Run a group's node until the block exits, then shut it down cleanly."""
-    figures = caller_figures or NullPostRecorder()
+    figures = caller_figures or RequestMetrics(TransferCounters())
     place = ReplicaIdentity(
         config, group, config.groups[group].replicas[0], direct_post_metrics=figures, config_path=config_path
     )

@@ -35,12 +35,14 @@ from engine.core.cross_group.step_responses import (
 from engine.core.formats.records import RECORD_BYTES, Flag, Words, as_words
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slot
+from engine.core.settings import Settings, SlotRange
 from engine.messages.responses import BatchResponse, empty_results, serialize_post_response
 from engine.pacing.waits import create_load_time
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, outcome_unknown, unavailable
 from engine.rpc.groups.group_client import LeaderResponse
 from engine.rpc.tcp_transport.frames import join_parts
+from router.directory import Placement
 from router.post_handlers import FAILPOINTS
 from router.posting.network import GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.split.split_map import SplitEntry, SplitMap
@@ -105,7 +107,9 @@ class FakeNetwork:
     def router(self, split: Sequence[str] = ()) -> GroupNetwork:
         """Return a new router's view of the network, with its own lanes and a map of the given split accounts."""
         lanes, slots = Lanes(self._connect, "", FAILPOINTS), group_of_slot(len(self.groups.groups))
-        return GroupNetwork(lanes, self.post_local, slots, HASH_SEED, self._splits(split))
+        ranges = tuple(SlotRange(group, slot, slot) for slot, group in enumerate(slots.tolist()))
+        placement = Placement(Settings("test", HASH_SEED, ledgers=(), slots=ranges, placement_epoch=1))
+        return GroupNetwork(lanes, self.post_local, placement, self._splits(split))
 
     def _connect(self, group):
         if group in self.unknown:

@@ -95,6 +95,7 @@ class Directory:
         self.chain_routing, self.routing_metadata = ChainRouting.OFF, ()
         self.config, self.replicas = SimpleNamespace(cluster_id="test"), None
         self.clients = [Client(self, group) for group in (0, 1)]
+        self.loaded = SimpleNamespace(is_set=lambda: True)
         self.down: set[int] = set()
         self.moving: set[int] = set()
         """Groups whose accounts are about to move."""
@@ -104,9 +105,6 @@ class Directory:
 
     async def refresh_shared(self) -> None:
         self.placement = self.newest
-
-    async def wait_until_loaded(self, _: float) -> None:
-        """It was told what it knows."""
 
 
 class Context:

@@ -17,10 +17,10 @@ from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from engine.rpc.tcp_transport.frames import encode_greeting
 from engine.service.node import DirectPostListener
 from engine.service.replica import Replica
+from engine.telemetry.requests import RequestMetrics, TransferCounters
 from postingengine import Client
 from postingengine.sending import direct
 from postingengine.wire import leader_greeting_number
-from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import routing, running, two_groups
 from tests.support.clusters.running_node import cluster, identity, running_node
 from tests.support.ports import free_address
@@ -58,7 +58,7 @@ async def test_single_posts_go_directly_to_the_leader_of_a_one_group_cluster(
         config = secured(config, tmp_path)
         known = shop(config)
         shown, credentials = {"ca": known.ca, "cert": known.cert, "key": known.key}, known.credentials
-    figures, posted = DirectPostMetrics(), 0
+    figures, posted = RequestMetrics(TransferCounters()), 0
     client = Client(router.grpc, **shown)  # type: ignore[arg-type]
     monkeypatch.setattr(direct, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)  # a busy machine is no silent leader
     async with running_node(config, credentials=credentials, caller_figures=figures) as node:

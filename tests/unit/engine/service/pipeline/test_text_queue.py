@@ -132,8 +132,8 @@ async def test_descriptions_of_cancelled_posts_do_not_keep_the_write_queue_full(
 
 
 async def test_unknown_outcome_of_storing_descriptions_reports_their_transfers_as_not_applied() -> None:
-    silent = Mock(call=AsyncMock(side_effect=CallFailed(outcome_unknown("no answer"))))
+    silent = Mock(group=1, call=AsyncMock(side_effect=CallFailed(outcome_unknown("no answer"))))
     silent.build_timeout_fault.return_value = unavailable(Reason.GROUP_UNREACHABLE, "no response")
     with pytest.raises(CallFailed) as failed:
-        await GroupTexts("cluster", lambda _: silent).store(1, texts("a"), 0.0)
+        await GroupTexts("cluster", silent).store(texts("a"), 0.0)
     assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)
