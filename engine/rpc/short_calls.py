@@ -65,12 +65,17 @@ class CallContinuation:
 
 
 def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
-    try:
-        return task.result()
-    except CallFailed as error:
-        return error.fault
-    except (asyncio.CancelledError, TimeoutError):
+    if task.cancelled():
         return TIMED_OUT
-    except Exception:
-        LOG.exception("a call failed with an unexpected error: report this as a bug")
-        return INTERNAL_ERROR
+    return task.result() if (error := task.exception()) is None else convert_to_fault(error)
+
+
+def convert_to_fault(error: BaseException) -> Fault:
+    """Return the fault with which to respond to a call that has raised an exception, and log any unexpected one."""
+    if isinstance(error, CallFailed):
+        return error.fault
+    if isinstance(error, TimeoutError):
+        return TIMED_OUT
+    message = "a call failed with an unexpected error, so its caller must retry with the same ids: report this as a bug"
+    LOG.error(message, exc_info=error)
+    return INTERNAL_ERROR

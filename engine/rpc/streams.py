@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from engine.core.formats.records import RECORD_BYTES
 from engine.pacing.deadlines import time_to_answer_s
-from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason, fault_to_status, overloaded, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, overloaded, unavailable
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
-from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
+from engine.rpc.short_calls import TIMEOUT_GRACE_S, ShortCall, ShortHandler, convert_to_fault
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.wire.posts import REST_FOLLOWS, decode_request, encode_number, encode_results, split_short_request
 from postingengine.v1.posting_service_pb2 import StreamTransfersResponse
@@ -149,8 +149,6 @@ class _Stream:
 
         It reads the next batch of transfers while `_is_reading` is true, and then posts that batch and responds.
         """
-        self._timed_out_tasks: set[asyncio.Task[None]] = set()
-        """The tasks that were cancelled because their batch timed out."""
         self._short_calls: dict[ShortCall, None] = {}
         self._in_flight = 0
         self._is_reading = self._is_input_finished = self._is_ending = self._is_finished = self._is_writing = False
@@ -255,7 +253,7 @@ class _Stream:
             self._in_flight += 1
             self._start_next_read()
             started_s = time.perf_counter()
-            response = await self._post_batch(numbered_batch, task)
+            response = await self._post_batch(numbered_batch)
             fault = response if isinstance(response, Fault) else None
             if self._watch is not None:
                 self._watch(started_s, fault, numbered_batch.batch, self._context)
@@ -323,43 +321,19 @@ class _Stream:
             self._failure = error
             return None
 
-    async def _post_batch(self, numbered_batch: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
-        timeout_timer: asyncio.TimerHandle | None = None
-        if numbered_batch.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
-            timeout_timer = self._loop.call_later(
-                numbered_batch.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task
-            )
+    async def _post_batch(self, numbered_batch: NumberedBatch) -> bytes | Fault:
+        timeout_ms = numbered_batch.timeout_ms
         try:
             if self._is_ending:
-                raise CallFailed(_STOPPING)
+                return _STOPPING
             self._calls.enter()
             try:
-                return encode_results(encode_number(numbered_batch.number), await self._post(numbered_batch))
+                async with asyncio.timeout(timeout_ms / 1000 + TIMEOUT_GRACE_S if timeout_ms else None):
+                    return encode_results(encode_number(numbered_batch.number), await self._post(numbered_batch))
             finally:
                 self._calls.leave()
-        except CallFailed as error:
-            return error.fault
-        except asyncio.CancelledError:
-            if task not in self._timed_out_tasks or task.uncancel():
-                raise
-            self._timed_out_tasks.remove(task)
-            return TIMED_OUT
-        except TimeoutError:
-            return TIMED_OUT
-        except Exception:
-            LOG.exception(
-                "a batch on a posting stream failed with an unexpected error, so its caller must retry with the same "
-                "ids: report this as a bug"
-            )
-            return INTERNAL_ERROR
-        finally:
-            if timeout_timer is not None:
-                timeout_timer.cancel()
-
-    def _cancel_timed_out(self, task: "asyncio.Task[None]") -> None:
-        """Cancel the task of a batch that has timed out."""
-        self._timed_out_tasks.add(task)
-        task.cancel()
+        except Exception as error:
+            return convert_to_fault(error)
 
     def _finish_if_done(self) -> None:
         if (self._is_input_finished or self._is_ending) and not self._in_flight and not self._is_finished:

@@ -24,10 +24,10 @@ import grpc
 from engine.config import split_address
 from engine.process import process as open_files
 from engine.process.capacities import Capacity
-from engine.rpc import sockets
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context
-from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
+from engine.rpc.tcp_transport.frames import Metadata, encode_greeting
+from engine.rpc.tcp_transport.listener import AcceptedConnection, FrameListener
 from engine.rpc.tls.certificates import Security
 from postingengine.read_frames import READS_MAGIC
 from postingengine.wire import SHARED_HEAD_BYTES, SHARED_TAG
@@ -51,7 +51,6 @@ CLIENT_CONNECTIONS_MAX: Final = 4096
 """Maximum number of client connections, equal to the limit on streams. `OPEN_FILES_DIVISOR` can lower it."""
 OPEN_FILES_DIVISOR: Final = 8
 """Client connections may use at most the open file limit divided by this number."""
-GREETING_S_MAX: Final = 2.0
 MESSAGE_BYTES_MAX: Final = 129 << 10
 """Maximum frame size on a client connection. Clients send larger batches over gRPC."""
 RECEIVE_BYTES: Final = 16 << 10
@@ -66,8 +65,8 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 _Stream: TypeAlias = Callable[[None, Context], Awaitable[None]]
 
 
-class ClientTransportServer:
-    """Serves a gRPC stream handler over the binary transport. If the address is None, it does not listen."""
+class ClientTransportServer(FrameListener["_ClientConnection"]):
+    """Serves a gRPC stream handler over the binary transport. End its streams before `stop`."""
 
     def __init__(
         self,
@@ -85,22 +84,11 @@ class ClientTransportServer:
         `greeting_number` returns the number that their greeting must have now. `read_handler` is the gRPC handler of
         the stream of reads.
         """
-        self._address, self._security, self.is_open = address, security, is_open
-        self.cluster_id, self.greeting_number = cluster_id, greeting_number
+        links_max = min(CLIENT_CONNECTIONS_MAX, open_files.open_files_limit() // OPEN_FILES_DIVISOR)
+        super().__init__(address, security, lambda: _ClientConnection(self), links_max)
+        self.cluster_id, self.is_open, self.greeting_number = cluster_id, is_open, greeting_number
         self.serve = cast(_Stream, handler.stream_stream)
         self.serve_reads = None if read_handler is None else cast(_Stream, read_handler.stream_stream)
-        self.links: set[_ClientConnection] = set()
-        self.links_max = min(CLIENT_CONNECTIONS_MAX, open_files.open_files_limit() // OPEN_FILES_DIVISOR)
-        self._server: sockets.Listener | None = None
-
-    async def start(self, *, joins: bool = False) -> None:
-        """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE). `joins` shares the port, as in `sockets.listen`."""
-        if self._address is not None:
-            host, port = split_address(self._address)
-            tls, takes_plain = (None, True) if self._security is None else self._security.listener_settings
-            self._server = await sockets.listen(
-                lambda: _ClientConnection(self), host, port, tls, accepts_plain=takes_plain, shares_port=joins
-            )
 
     def measure(self) -> Capacity:
         """Return the number of connections and its limit."""
@@ -111,21 +99,6 @@ class ClientTransportServer:
         for connection in list(self.links):
             connection.drain()
 
-    async def stop(self, grace_s: float) -> None:
-        """Stop listening, wait up to `grace_s` for the streams to finish, and close all connections.
-
-        The streams must already have been told to end.
-        """
-        if self._server is None:
-            return
-        self._server.close()
-        stream_tasks = [task for connection in self.links for task in connection.stream_tasks]
-        if stream_tasks:
-            await asyncio.wait(stream_tasks, timeout=grace_s)
-        for connection in list(self.links):
-            connection.close()
-        await self._server.wait_closed()
-
 
 def build_transport_metadata(address: str | None, cluster_id: str, leaders: Sequence[str] = ()) -> Metadata:
     """Return the initial metadata that advertises the binary transport at `address` and at the `leaders` addresses."""
@@ -135,7 +108,7 @@ def build_transport_metadata(address: str | None, cluster_id: str, leaders: Sequ
     return (port_entry, (LEADERS_KEY, ",".join(leaders))) if leaders else (port_entry,)
 
 
-class _ClientConnection(FrameProtocol):
+class _ClientConnection(AcceptedConnection):
     """The server side of one client's binary transport connection."""
 
     frame_bytes_max = MESSAGE_BYTES_MAX
@@ -144,31 +117,18 @@ class _ClientConnection(FrameProtocol):
 
     def __init__(self, server: ClientTransportServer) -> None:
         self._greeting_number = server.greeting_number()
-        super().__init__(encode_greeting(server.cluster_id, self._greeting_number))
+        super().__init__(server, encode_greeting(server.cluster_id, self._greeting_number))
         self._server, self._handler, self._is_draining = server, server.serve, False
         self._streams: dict[_Stream, _StreamContext] = {}
         """The streams that have started, by their handlers."""
-        self.stream_tasks: set[asyncio.Task[None]] = set()
-        self._greeting_timer: asyncio.TimerHandle | None = None
+        self.tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection, or drop it if there are too many.
-
-        If the server is not accepting connections, the connection is closed without a greeting.
-        """
-        if not self._server.is_open():
+        """Close the connection without a greeting if the server is not accepting connections."""
+        if self._server.is_open():
+            super().connection_made(transport)
+        else:
             transport.close()
-            return
-        super().connection_made(transport)
-        self._greeting_timer = self._loop.call_later(GREETING_S_MAX, self.abort)
-        self._server.links.add(self)
-        if len(self._server.links) > self._server.links_max:
-            LOG.warning(
-                "a caller's binary transport connection was refused because the limit of %s is reached; the caller "
-                "falls back to gRPC",
-                self._server.links_max,
-            )
-            self.abort()
 
     def accept_greeting(self, greeting: bytes) -> bool:
         """Check the client's greeting, which can reserve the connection for reads."""
@@ -179,15 +139,14 @@ class _ClientConnection(FrameProtocol):
 
     def on_greeting(self) -> None:
         """Start the stream's handler, after the client's valid opening message has arrived."""
-        if self._greeting_timer is not None:
-            self._greeting_timer.cancel()
+        super().on_greeting()
         self._start_stream(self._handler)
 
     def drain(self) -> None:
         """Ignore further requests, and close the connection after the pending requests have their responses."""
         if not self._streams:
             self.abort()
-        elif not self.stream_tasks:
+        elif not self.tasks:
             self.close()
         elif not self._is_draining:
             for stream in self._streams.values():
@@ -217,25 +176,10 @@ class _ClientConnection(FrameProtocol):
         for stream in self._streams.values():
             stream.has_room.set()
 
-    def on_protocol_error(self, reason: str) -> None:
-        """Log the protocol violation that closed the connection."""
-        LOG.warning(
-            "a caller's binary transport connection was closed: %s; if this repeats, check that caller's release and "
-            "configuration",
-            reason,
-        )
-
-    def on_disconnect(self) -> None:
-        """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
-        self._server.links.discard(self)
-        for cancellable in (self._greeting_timer, *self.stream_tasks):
-            if cancellable is not None:
-                cancellable.cancel()
-
     def _start_stream(self, handler: _Stream) -> "_StreamContext":
         stream = self._streams[handler] = _StreamContext(self, handler is self._server.serve_reads)
         task = self._loop.create_task(self._serve(handler, stream))
-        self.stream_tasks.add(task)
+        self.tasks.add(task)
         task.add_done_callback(self._end_stream)
         return stream
 
@@ -250,7 +194,7 @@ class _ClientConnection(FrameProtocol):
             )
 
     def _end_stream(self, task: "asyncio.Task[None]") -> None:
-        self.stream_tasks.remove(task)
+        self.tasks.remove(task)
         self.drain()
 
 
@@ -263,11 +207,7 @@ class _StreamContext:
         self._carries_reads = carries_reads
         self.tag = b""
         """The bytes that precede each response."""
-        self._link, self._peer, self._auth_context = (
-            link,
-            sockets.format_peer_address(link.transport),
-            build_auth_context(link.transport),
-        )
+        self._link, self._auth_context = link, build_auth_context(link.transport)
         self._messages: deque[bytes] = deque()
         self._unanswered = 0
         self._receiver: Callable[[bytes], bool] | None = None
@@ -345,7 +285,7 @@ class _StreamContext:
 
     def peer(self) -> str:
         """Return the client's network address."""
-        return self._peer
+        return self._link.peer
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the client's certificate details in the format of gRPC's auth context."""

@@ -6,10 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
-from engine.config import split_address
 from engine.pacing.deadlines import time_to_answer_s
-from engine.rpc import sockets
-from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown
+from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason, fault_to_status, invalid
 from engine.rpc.grpc.server import CallLimiter, UnaryHandler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (
@@ -18,7 +16,6 @@ from engine.rpc.tcp_transport.frames import (
     FRAME_BYTES_MAX,
     METHODS,
     RETIRED_METHOD,
-    FrameProtocol,
     Metadata,
     RequestFrame,
     ResponseKind,
@@ -27,6 +24,7 @@ from engine.rpc.tcp_transport.frames import (
     encode_response,
     request_data_offset,
 )
+from engine.rpc.tcp_transport.listener import AcceptedConnection, FrameListener
 from engine.rpc.tls.certificates import Security, certificate_uris
 
 LOG: Final = logging.getLogger(__name__)
@@ -34,7 +32,6 @@ LOG: Final = logging.getLogger(__name__)
 PEER_CONNECTIONS_MAX: Final = 256
 """Maximum number of connections, above which new ones are closed. Each router and recovery worker opens two."""
 RESPONSE_BYTES_MAX: Final = FRAME_BYTES_MAX - 64
-GREETING_S_MAX: Final = 2.0
 PACKED_FIELD_HEADER_BYTES: Final = 4
 _ANSWER: Final = ResponseKind.ANSWER
 
@@ -42,9 +39,9 @@ _ANSWER: Final = ResponseKind.ANSWER
 class TransportCallContext:
     """Implements the part of gRPC's servicer context that handlers use, for a binary transport call."""
 
-    def __init__(self, request: RequestFrame, loop: asyncio.AbstractEventLoop, peer: str, link: FrameProtocol) -> None:
+    def __init__(self, request: RequestFrame, loop: asyncio.AbstractEventLoop, link: AcceptedConnection) -> None:
         self._call, self._link = request.call, link
-        self._loop, self._metadata, self._peer = loop, request.metadata, peer
+        self._loop, self._metadata = loop, request.metadata
         self._deadline_s = loop.time() + request.left_ms / 1000
 
     def time_remaining(self) -> float:
@@ -58,7 +55,7 @@ class TransportCallContext:
 
     def peer(self) -> str:
         """Return the caller's network address."""
-        return self._peer
+        return self._link.peer
 
     def send_part(self, data: bytes) -> None:
         """Send a part of the response before the call ends."""
@@ -69,8 +66,8 @@ _Method: TypeAlias = Callable[[memoryview, TransportCallContext], Awaitable[byte
 _ShortMethod: TypeAlias = Callable[[memoryview, TransportCallContext], ShortCall | None]
 
 
-class ReplicaTransportServer:
-    """Serves a replica's methods over the binary transport. If the address is None, it does not listen."""
+class ReplicaTransportServer(FrameListener["_PeerConnection"]):
+    """Serves a replica's methods over the binary transport."""
 
     def __init__(
         self,
@@ -86,68 +83,31 @@ class ReplicaTransportServer:
         `methods` must report failures by raising `CallFailed`. A request is first offered to its method's entry in
         `short_handlers`.
         """
-        self._address, self.greets_with, self.calls, self.security = address, greets_with, calls, security
+        super().__init__(address, security, lambda: _PeerConnection(self), PEER_CONNECTIONS_MAX)
+        self.greets_with, self.calls = greets_with, calls
         # The casts are safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
         # provides.
         self.methods = tuple(None if name == RETIRED_METHOD else cast(_Method, methods[name]) for name in METHODS)
         self.short_handlers = tuple(cast(_ShortMethod | None, (short_handlers or {}).get(name)) for name in METHODS)
-        self.links: set[_PeerConnection] = set()
-        self._server: sockets.Listener | None = None
-
-    async def start(self) -> None:
-        """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE)."""
-        if self._address is None:
-            return
-        host, port = split_address(self._address)
-        tls, takes_plain = (None, True) if self.security is None else self.security.listener_settings
-        self._server = await sockets.listen(lambda: _PeerConnection(self), host, port, tls, accepts_plain=takes_plain)
-
-    async def stop(self, grace_s: float) -> None:
-        """Stop listening, wait up to `grace_s` for running calls, and close all connections."""
-        if self._server is None:
-            return
-        self._server.close()
-        running_calls = [task for connection in self.links for task in connection.running]
-        if running_calls:
-            await asyncio.wait(running_calls, timeout=grace_s)
-        for connection in list(self.links):
-            connection.close()
-        await self._server.wait_closed()
 
 
-class _PeerConnection(FrameProtocol):
+class _PeerConnection(AcceptedConnection):
     """The replica's side of one connection from a router or recovery worker."""
 
     def __init__(self, server: ReplicaTransportServer) -> None:
-        super().__init__(server.greets_with)
+        super().__init__(server, server.greets_with)
         self._server = server
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._short_calls: dict[int, ShortCall] = {}
-        self._peer = ""
-        self._greeting_timer: asyncio.TimerHandle | None = None
+        self.tasks = self._calls.values()
         self._unstarted_count = 0
         """The number of tasks that have not run yet. A short call must not overtake their requests."""
         self._is_refused = False
         self._certificate: Mapping[str, Any] = {}
 
-    @property
-    def running(self) -> list["asyncio.Task[None]"]:
-        """The tasks of the calls in progress."""
-        return list(self._calls.values())
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection. Abort it if there are too many or the peer is not a cluster member."""
+        """Abort the connection if the peer is not a cluster member."""
         super().connection_made(transport)
-        self._peer = sockets.format_peer_address(transport)
-        self._greeting_timer = self._loop.call_later(GREETING_S_MAX, self.abort)
-        self._server.links.add(self)
-        if len(self._server.links) > PEER_CONNECTIONS_MAX:
-            LOG.warning(
-                "a binary transport connection was refused because the limit of %s connections is reached: check "
-                "which processes connect to this port",
-                PEER_CONNECTIONS_MAX,
-            )
-            self.abort()
         security = self._server.security
         self._certificate = transport.get_extra_info("peercert") or {}
         peer_uris = certificate_uris(self._certificate)
@@ -159,35 +119,21 @@ class _PeerConnection(FrameProtocol):
         if not is_allowed:
             LOG.warning(
                 "a binary transport connection from %s was refused: %s is not a router or node of this cluster",
-                self._peer,
+                self.peer,
                 peer_uris,
             )
             self._is_refused = True
             self.abort()
 
     def on_greeting(self) -> None:
-        """Cancel the greeting timeout and announce how many methods this replica supports."""
-        if self._greeting_timer is not None:
-            self._greeting_timer.cancel()
+        """Announce how many methods this replica supports."""
+        super().on_greeting()
         methods = bytes([len(self._server.methods)])
         self.write(encode_response(ANNOUNCEMENT_CALL, ResponseKind.ANSWER, methods), methods)
 
-    def on_protocol_error(self, reason: str) -> None:
-        """Log the protocol violation that closed the connection."""
-        LOG.warning(
-            "a binary transport connection from %s was closed: %s; if this repeats, check the peer's release, "
-            "certificate and cluster.yml",
-            self._peer,
-            reason,
-        )
-
     def on_disconnect(self) -> None:
-        """Unregister the connection and cancel its running calls."""
-        if self._greeting_timer is not None:
-            self._greeting_timer.cancel()
-        self._server.links.discard(self)
-        for task in tuple(self.running):
-            task.cancel()
+        """Cancel the running calls."""
+        super().on_disconnect()
         for call in tuple(self._short_calls.values()):
             call.cancel()
 
@@ -233,7 +179,7 @@ class _PeerConnection(FrameProtocol):
             raise TransportProtocolError(
                 f"call {request.call} is a duplicate or its method {request.method} is unknown"
             )
-        context = TransportCallContext(request, self._loop, self._peer, self)
+        context = TransportCallContext(request, self._loop, self)
         if not self._try_short_call(request, context):
             self._unstarted_count += 1
             self._calls[request.call] = self._loop.create_task(self._serve(request, handler, context))
@@ -284,11 +230,7 @@ class _PeerConnection(FrameProtocol):
             data = fault_to_status(error.fault).SerializeToString()
         except Exception:
             LOG.exception("a call over the binary transport failed with an unexpected error: report this as a bug")
-            data = fault_to_status(
-                outcome_unknown(
-                    "the replica has a bug: see its log; a write may have taken effect, so retry with the same ids"
-                )
-            ).SerializeToString()
+            data = fault_to_status(INTERNAL_ERROR).SerializeToString()
         finally:
             self._calls.pop(request.call, None)
         self._respond(request.call, kind, data)

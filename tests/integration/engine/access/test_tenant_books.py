@@ -14,6 +14,7 @@ from engine.access import callers
 from engine.core import settings_change
 from engine.reading import subscriptions
 from engine.rpc.faults import fault_from_rpc_error
+from engine.service.reading import settings as settings_reads
 from engine.service.subscriptions import cursors
 from postingengine import Account, AccountFlag, AsyncClient, EventKind, NotAllowed, Transfer, new_id
 from postingengine.v1 import admin_service_pb2 as admin
@@ -279,7 +280,7 @@ async def test_a_shared_subscription_from_before_the_upgrade_stays_with_the_call
 
 
 async def test_subscriptions_count_per_caller_and_are_listed_beyond_the_shared_limit(cluster, monkeypatch):
-    for module in (cursors, settings_change):
+    for module in (cursors, settings_change, settings_reads):
         monkeypatch.setattr(module, "SUBSCRIPTIONS_MAX", 4)
     for number in range(4):
         await keep(cluster, "south", f"many-{number}")

@@ -13,7 +13,6 @@ import pytest
 from engine.config import PlainTextMode, SecurityConfig, split_address
 from engine.rpc.grpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import NumberedBatch, Streams
-from engine.rpc.tcp_transport import caller_connections as client_links
 from engine.rpc.tcp_transport.caller_connections import (
     CLIENT_GREETING_GROUP,
     MESSAGE_BYTES_MAX,
@@ -155,7 +154,7 @@ async def test_messages_up_to_the_stream_size_limit_are_accepted(served: Served,
 async def test_binary_transport_closes_a_connection_that_sends_no_handshake_before_the_timeout(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_links, "GREETING_S_MAX", 0.05)
+    monkeypatch.setattr("engine.rpc.tcp_transport.listener.GREETING_S_MAX", 0.05)
     async with calling(served, b"") as silent:
         assert await silent.ended()
 

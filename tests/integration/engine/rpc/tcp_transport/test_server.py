@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from engine.config import split_address
 from engine.messages.batch import read_batch
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Logged, Reason
@@ -249,8 +250,8 @@ async def test_call_cancelled_before_it_starts_frees_its_concurrency_slot() -> N
     said = HELLO + asked + encode_request(8, 0, 1000, (), b"y") + b"y"
     link.get_buffer(-1)[: len(said)] = said
     link.buffer_updated(len(said))
-    assert len(link.running) == 1
-    while link.running:
+    assert len(link.tasks) == 1
+    while link.tasks:
         await asyncio.sleep(0)
     assert transport.seen[-1].endswith(b"y") and server.calls.running == 0
     link.connection_lost(None)
@@ -338,6 +339,15 @@ async def test_reads_use_a_separate_connection_from_writes() -> None:
             is not links.get_ready_connection(API, POST_TRANSFERS)
         )
         assert (await client.request(READ_METHODS[0], b"x", soon())).data == b"x"
+
+
+async def test_replica_announces_its_methods_because_the_previous_release_waits_for_that() -> None:
+    async with serving() as address:
+        reader, writer = await asyncio.open_connection(*split_address(address))
+        writer.write(HELLO)
+        expected = HELLO + bytes([6, 0, 0, 0, 0, 0, 0, 0, 0, len(METHODS)])
+        assert await reader.readexactly(len(expected)) == expected
+        writer.close()
 
 
 async def test_oversized_response_fails_only_its_own_call() -> None:

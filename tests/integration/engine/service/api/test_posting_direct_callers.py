@@ -114,7 +114,7 @@ async def test_former_leader_closes_direct_connections_and_refuses_new_ones(tmp_
         reader, writer = await asyncio.open_connection(*address)
         writer.write(greets)
         assert await reader.readexactly(len(greets)) == greets
-        while not any(connection.stream_tasks for connection in callers._connections.links):
+        while not any(connection.tasks for connection in callers._connections.links):
             await asyncio.sleep(0)
         replica.is_leader = False
         replica.changed(Role.FOLLOWER, 2)
