@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeGuard, cast
 from urllib.parse import quote, unquote
 
 import grpc
@@ -27,10 +27,10 @@ from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER
 from engine.rpc.grpc.server import Context, Handlers, Server, deadline_s
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
-from engine.rpc.tls.certificates import Security
+from engine.rpc.tls.certificates import Security, read_certificate_expiry
 from engine.rpc.tls.mixed_tls_port import PEER_ADDRESS_SEPARATOR
+from engine.telemetry.tracing import TRACEPARENT
 from postingengine.read_frames import STREAM_READS
-from postingengine.tracing import TRACEPARENT
 from postingengine.v1.transfer_pb2 import Transfer
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
@@ -111,7 +111,9 @@ class CallerAuthenticator:
             uris = (uri.decode(errors="replace") for uri in auth_context.get("peer_uri", ()))
             is_member = self._security.is_cluster_member(uris)
             identity = CallerIdentity(
-                get_certificate_name(auth_context), is_member, None if is_member else _read_expiry(certificate)
+                get_certificate_name(auth_context),
+                is_member,
+                None if is_member else read_certificate_expiry(certificate),
             )
             self._identity_by_certificate[certificate] = identity
         if identity.has_expired:  # The certificate can expire after the handshake.
@@ -135,12 +137,6 @@ class CallerAuthenticator:
             REFUSED_CONNECTIONS.report("a token is not valid", f"a caller at {context.peer()} ({error.fault.message})")
             raise
         return CallerIdentity(encode_caller_name(claims.name, is_uri="://" in claims.name), False, claims.expires_s)
-
-
-def _read_expiry(certificate: bytes) -> float:
-    from engine.rpc.tls.certificates import read_certificate_expiry  # noqa: PLC0415 - nodes that only routers call need no such library
-
-    return read_certificate_expiry(certificate)
 
 
 def get_certificate_name(auth_context: Mapping[str, Iterable[bytes]]) -> str:
@@ -242,9 +238,14 @@ def get_caller_identity(context: object) -> CallerIdentity | None:
     return context.identity if isinstance(context, _AuthenticatedContext) else None
 
 
+def _is_restricted(context: object) -> "TypeGuard[_AuthenticatedContext]":
+    """Return whether roles and limits apply to a call, because its caller is authenticated and is not a server."""
+    return isinstance(context, _AuthenticatedContext) and not context.identity.is_member
+
+
 def may_post_anything(context: object) -> bool:
     """Return whether the caller may post any transfer."""
-    return not isinstance(context, _AuthenticatedContext) or context.may_post_anything()
+    return not _is_restricted(context) or context.access.may_post_anything(context.identity.name)
 
 
 def denied_transfers(context: object, transfers: Words) -> list[Fault]:
@@ -252,7 +253,7 @@ def denied_transfers(context: object, transfers: Words) -> list[Fault]:
 
     `transfers` has shape (n, 16). Raises `CallFailed` if every transfer is denied.
     """
-    return context.denied_transfers(transfers) if isinstance(context, _AuthenticatedContext) else []
+    return context.access.denied_transfers(context.identity.name, transfers) if _is_restricted(context) else []
 
 
 def get_owner_scope(context: object, role: Role, until_s: float) -> OwnerScope | None:
@@ -260,23 +261,30 @@ def get_owner_scope(context: object, role: Role, until_s: float) -> OwnerScope |
 
     Only a router has such scopes. Their lookups end at `until_s`, in event loop time.
     """
-    return context.get_owner_scope(role, until_s) if isinstance(context, _AuthenticatedContext) else None
+    if not _is_restricted(context) or context.owners is None:
+        return None
+    name, access = context.identity.name, context.access
+    roles = (role, Role.FORCE) if role is Role.POST else (role,)
+    is_limited = any(access.find_owner_role(name, (wanted,)) for wanted in roles)
+    return OwnerScope(access, context.owners, name, role, until_s) if is_limited else None
 
 
 def denied_read(context: object, ledger: int) -> Fault | None:
     """Return the fault for a caller who may not read the ledger, or None if the caller may."""
-    return context.denied_read(ledger) if isinstance(context, _AuthenticatedContext) else None
+    if _is_restricted(context) and not context.is_read_checked:
+        return context.access.denied_read(context.identity.name, ledger)
+    return None
 
 
 def require_annotatable(context: object, transfers: Iterable[Transfer]) -> None:
     """Raise `CallFailed` unless the caller may annotate and redact all of these stored transfers."""
-    if isinstance(context, _AuthenticatedContext):
-        context.require_annotatable(transfers)
+    if _is_restricted(context) and not context.is_read_checked:
+        context.access.require_annotatable(context.identity.name, transfers)
 
 
 def may_read_all_ledgers(context: object) -> bool:
     """Return whether `denied_read` would allow every ledger."""
-    return not isinstance(context, _AuthenticatedContext) or context.may_read_all_ledgers()
+    return not _is_restricted(context) or context.access.is_unrestricted(context.identity.name, (Role.READ,))
 
 
 def find_limited_caller(context: object) -> str | None:
@@ -284,14 +292,16 @@ def find_limited_caller(context: object) -> str | None:
     if not isinstance(context, _AuthenticatedContext):
         return None
     metadata = context.invocation_metadata()
-    if context.may_read_all_ledgers() and LIMITED_CALLER not in metadata:
+    if may_read_all_ledgers(context) and LIMITED_CALLER not in metadata:
         return None
     return next(str(value) for key, value in metadata if key == CALLER_KEY)
 
 
 def check_reader(context: object) -> bool:
     """Check a stream's credentials again, and return whether its caller may read every ledger. Raises `CallFailed`."""
-    return not isinstance(context, _AuthenticatedContext) or context.check_reader()
+    if isinstance(context, _AuthenticatedContext):
+        context.authenticate()
+    return may_read_all_ledgers(context)
 
 
 def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
@@ -299,7 +309,7 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
 
     Each batch counts as one call.
     """
-    if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
+    if not _is_restricted(context):
         return post
     name, limits = context.identity.name, context.limits
 
@@ -316,7 +326,7 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
 
 def limit_short_calls(context: object, handler: ShortHandler) -> ShortHandler:
     """Wrap a stream's short handler, so that each of its calls counts against the caller's limits."""
-    if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
+    if not _is_restricted(context):
         return handler
     name, limits = context.identity.name, context.limits
 
@@ -379,8 +389,9 @@ class _AuthenticatedContext:
     """The request as an `OwnerCheck` has narrowed it. A stream must end if the caller may no longer send that."""
 
     def __init__(self, context: Context, authenticator: CallerAuthenticator, rules: CallerRules) -> None:
-        self._authenticator, identity = authenticator, authenticator.authenticate(context)
-        self._context, self.identity, (self._access, self.limits, self._owners) = context, identity, rules
+        self.authenticate = partial(authenticator.authenticate, context)
+        self._context, self.identity = context, (identity := self.authenticate())
+        self.access, self.limits, self.owners = rules
         trusted_metadata = tuple(context.invocation_metadata() or ())
         if not identity.is_member:
             trusted_metadata = tuple(pair for pair in trusted_metadata if pair[0] in CALLER_METADATA_KEYS)
@@ -390,36 +401,6 @@ class _AuthenticatedContext:
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the trusted metadata of the call, followed by the authenticated caller's name."""
         return self._metadata
-
-    def check_reader(self) -> bool:
-        self._authenticator.authenticate(self._context)
-        return self.may_read_all_ledgers()
-
-    def may_read_all_ledgers(self) -> bool:
-        return self.identity.is_member or self._access.is_unrestricted(self.identity.name, (Role.READ,))
-
-    def may_post_anything(self) -> bool:
-        return self.identity.is_member or self._access.may_post_anything(self.identity.name)
-
-    def denied_transfers(self, transfers: Words) -> list[Fault]:
-        return [] if self.identity.is_member else self._access.denied_transfers(self.identity.name, transfers)
-
-    def denied_read(self, ledger: int) -> Fault | None:
-        is_allowed = self.identity.is_member or self.is_read_checked
-        return None if is_allowed else self._access.denied_read(self.identity.name, ledger)
-
-    def get_owner_scope(self, role: Role, until_s: float) -> OwnerScope | None:
-        name, access = self.identity.name, self._access
-        if self._owners is None or self.identity.is_member or not access.has_owner_grants(name):
-            return None
-        is_limited = access.find_owner_role(name, (role,)) or (
-            role is Role.POST and access.find_owner_role(name, (Role.FORCE,))
-        )
-        return OwnerScope(access, self._owners, name, role, until_s) if is_limited else None
-
-    def require_annotatable(self, transfers: Iterable[Transfer]) -> None:
-        if not (self.identity.is_member or self.is_read_checked):
-            self._access.require_annotatable(self.identity.name, transfers)
 
     if not TYPE_CHECKING:
 
@@ -492,7 +473,7 @@ class _SecuredMethod:
                     "x509_pem_cert"
                 ):
                     raise CallFailed(_TOKEN_EXPIRED)
-                name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
+                name, access = trusted_context.authenticate().name, self._rules.access
                 self._require_router(trusted_context)
                 if access.policy is Policy.ENFORCED and (scope := access.get_scope(name, requirement)) is not None:
                     served = trusted_context.checked_request or request

@@ -254,20 +254,29 @@ class RunsItem(AwaitedItem[RunResults]):
         return list(split_results(decode_results(answers, sum(counts)), counts))
 
 
-class ClaimsItem(AwaitedItem[peer.ClaimIdsResponse | None]):
-    """Claims of ids that hash to the group's slots."""
+class _EntriesItem(AwaitedItem[Response | None]):
+    """An item whose request is a list of fixed-size entries, and has no rows."""
 
-    part_kind, has_own_request = peer.PART_KIND_CLAIMS, False
+    has_own_request = False
 
-    def __init__(self, origin: Origin, claims: bytes) -> None:
-        count = len(claims) // CLAIM_BYTES
-        super().__init__(origin, 0, STEP_LOAD + count // 2)
-        self._claims, self.size = claims, count
+    def __init__(self, origin: Origin, entries: bytes, count: int, load: int) -> None:
+        super().__init__(origin, 0, STEP_LOAD + load)
+        self._entries, self.size = entries, count
 
     @classmethod
     def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
-        """List the claims of one call after another."""
-        return [], {"payload": b"".join([item._claims for item in items])}
+        """List the entries of one call after another."""
+        return [], {"payload": b"".join([item._entries for item in items])}
+
+
+class ClaimsItem(_EntriesItem[peer.ClaimIdsResponse]):
+    """Claims of ids that hash to the group's slots."""
+
+    part_kind = peer.PART_KIND_CLAIMS
+
+    def __init__(self, origin: Origin, claims: bytes) -> None:
+        count = len(claims) // CLAIM_BYTES
+        super().__init__(origin, claims, count, count // 2)
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[peer.ClaimIdsResponse]:
@@ -341,20 +350,14 @@ class TransfersItem(AwaitedItem[TransfersReply | None]):
         ]
 
 
-class LookupItem(AwaitedItem[list[tuple[Any, ...]] | None]):
+class LookupItem(_EntriesItem[list[tuple[Any, ...]]]):
     """A linearizable read of one fixed-size entry per id."""
 
-    has_own_request = False
     entry: ClassVar[struct.Struct]
 
     def __init__(self, origin: Origin, ids: Sequence[bytes]) -> None:
-        super().__init__(origin, 0, STEP_LOAD + len(ids))
-        self.ids, self.size = ids, len(ids)
-
-    @classmethod
-    def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
-        """Join the ids."""
-        return [], {"payload": b"".join([looked_up_id for item in items for looked_up_id in item.ids])}
+        super().__init__(origin, b"".join(ids), len(ids), len(ids))
+        self.ids = ids
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[list[tuple[Any, ...]]]:
@@ -371,19 +374,13 @@ class OriginalsItem(LookupItem):
     """With any other status, only a probe can find the transfer."""
 
 
-class OriginalArrayItem(AwaitedItem[Words | None]):
+class OriginalArrayItem(_EntriesItem[Words]):
     """Does the work of `OriginalsItem` for an array of ids, shape (n, 2). The response has a row of words per id."""
 
-    part_kind, has_own_request = peer.PART_KIND_ORIGINALS, False
+    part_kind = peer.PART_KIND_ORIGINALS
 
     def __init__(self, origin: Origin, ids: Words) -> None:
-        super().__init__(origin, 0, STEP_LOAD + len(ids))
-        self._ids, self.size = ids, len(ids)
-
-    @classmethod
-    def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
-        """Join the ids."""
-        return [], {"payload": b"".join([item._ids.tobytes() for item in items])}
+        super().__init__(origin, ids.tobytes(), len(ids), len(ids))
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[Words]:

@@ -47,8 +47,6 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import Outcome
-from engine.core.placement import compute_account_slots
-from engine.core.settings import LEGACY_HASH_VERSION
 
 PLAN_VERSION: Final = 1
 RESOLVED_PLAN_VERSION: Final = 2
@@ -219,10 +217,10 @@ def plan_transaction(
 ) -> PlannedTransaction | PlanFault:
     """Choose the groups and the coordinator of a transfer or chain, or return the reason why that is impossible.
 
-    `rows` holds 128 bytes per leg, as the caller sent them. `sides` holds each leg's groups under the current placement
-    (see `locate_accounts`). `originals` maps the index of each commit, release or reversal to its original transfer's
-    placement, if that is known. An unknown original is assumed to be an unlinked transfer; if it does not exist, the
-    coordinator refuses the dependent leg.
+    `rows` holds 128 bytes per leg, as the caller sent them. `sides` holds each leg's present groups.
+    `originals` maps the index of each commit, release or reversal to its original transfer's placement, if that is
+    known. An unknown original is assumed to be an unlinked transfer; if it does not exist, the coordinator refuses the
+    dependent leg.
     """
     coordinator = _choose_coordinator(sides, originals)
     if isinstance(coordinator, PlanFault):
@@ -385,18 +383,6 @@ def unpack_sides(packed: bytes) -> tuple[LegGroups, ...]:
 
 
 _intern_side: Final = lru_cache(1 << 12)(LegGroups._make)
-
-
-def locate_accounts(
-    rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int = LEGACY_HASH_VERSION
-) -> npt.NDArray[np.uint16]:
-    """Return the debit group and credit group of each transfer under the current placement, shape (n, 2).
-
-    `rows` has shape (n, 16) and `group_of_slot` has shape (4096,). `seed` and `placement_hash` come from the cluster's
-    settings.
-    """
-    debit, credit = (compute_account_slots(rows, word, seed, placement_hash) for word in (2, 4))
-    return np.stack((group_of_slot[debit], group_of_slot[credit]), axis=1)
 
 
 def conflict_outcomes(own: PlannedTransaction, other: PlannedTransaction) -> tuple[Outcome, ...]:

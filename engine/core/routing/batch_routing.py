@@ -67,7 +67,7 @@ def has_account_commands(rows: Words) -> bool:
 def mark_open_amounts(
     rows: Words, is_open_kind: npt.NDArray[np.bool_], open_flags: int, is_open: npt.NDArray[np.bool_]
 ) -> bool:
-    """Write `engine.rpc.messages.moved_amounts.has_open_amount` of each row to `is_open`, and return whether any is
+    """Write `engine.messages.moved_amounts.has_open_amount` of each row to `is_open`, and return whether any is
     true.
     """
     has_open = False

@@ -74,7 +74,7 @@ class Caller:
     """A client of either type, which notes the methods that leaders served directly during its last call."""
 
     def __init__(self, cluster, client):
-        self.client, self._counts, self.direct = client, cluster.metrics._requests._outcomes, set()
+        self.client, self._counts, self.direct = client, cluster.metrics._outcomes, set()
 
     async def __call__(self, method, *arguments, **options):
         """Return the result of a method, or its first page."""

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.bounds import SLOTS
-from engine.core.cross_group.plan import locate_accounts
 from engine.core.ledger_state import LedgerState
 from engine.core.model.rules import LedgerRules
 from engine.core.placement import compute_account_slot, compute_account_slots, hash_id, legacy_hash
@@ -28,6 +27,7 @@ from engine.core.settings import (
 from engine.storage.ids.entries import fingerprint_ids
 from postingengine import id_of_name
 from router.directory import Placement
+from tests.support.core.homes import locate_accounts
 
 U64 = st.integers(0, (1 << 64) - 1)
 MASK = (1 << 64) - 1

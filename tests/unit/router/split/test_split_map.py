@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import as_words
 from engine.core.split.buckets import BUCKET_STATE, AccountPresence, route_transfer
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from router.posting.classify import confine_internal_accounts
 from router.split.buckets import BucketManager
 from router.split.split_map import SplitEntry, SplitMap
+from tests.support.core.homes import locate_accounts
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_groups import id_of
 from tests.support.router.fake_network import HASH_SEED, group_of_slot, names_in

@@ -19,7 +19,6 @@ from engine.core.cross_group.plan import (
     contains_original,
     decode_transaction,
     encode_transaction,
-    locate_accounts,
     original_ids,
     plan_in_one_group,
     plan_transaction,
@@ -28,6 +27,7 @@ from engine.core.cross_group.plan import (
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slot
+from tests.support.core.homes import locate_accounts
 from tests.support.core.protocol_rows import laid_out, linked, row
 from tests.support.paths import TESTS
 

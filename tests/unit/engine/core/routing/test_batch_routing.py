@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from engine.core.bounds import GROUPS_MAX, SLOTS
-from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
 from engine.core.routing.batch_routing import (
     are_unflagged_posts,
@@ -12,6 +11,7 @@ from engine.core.routing.batch_routing import (
     partition_unlinked,
 )
 from engine.core.settings import LEGACY_HASH_VERSION
+from tests.support.core.homes import locate_accounts
 
 GROUP_OF_SLOT = (np.arange(SLOTS) % 5).astype(np.uint16)
 SEED = (1 << 64) - 3
