@@ -266,6 +266,12 @@ def unavailable(reason: Reason, message: str, *, logged: Logged = Logged.NO, lea
     return Fault(UNAVAILABLE, reason, message, logged, retry_after_ms=PUSHBACK_NO_LEADER_MS, leader=leader)
 
 
+def unreachable_fault(group: int, message: str = "") -> Fault:
+    """Return the retryable fault for a group that did not respond."""
+    message = message or f"group {group} does not answer; retry when it is back"
+    return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
+
+
 def cold_history_unavailable(message: str) -> Fault:
     """Return the fault for a request that needs cold storage. Its outcome is unknown, because its id may be cold."""
     reason = Reason.COLD_HISTORY_UNAVAILABLE

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from engine.pacing.waits import STALL_ROUNDS, unresponsive_wait_s
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Fault, Reason
+from engine.rpc.faults import CallFailed, Fault, Reason, unreachable_fault
 from engine.rpc.groups.group_client import ATTEMPT_S_MIN, SNAPSHOT_TIME_KEY, GroupClient, epoch_metadata, is_read_only
 from engine.rpc.tcp_transport.frames import Metadata
 from router.admin.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, diagnose_no_leader, includes_leader, now_s
@@ -373,12 +373,6 @@ def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[in
     Re-raises the exception of a failed task.
     """
     return {group: task.result() if task.done() else unreachable_fault(group) for group, task in tasks.items()}
-
-
-def unreachable_fault(group: int, message: str = "") -> Fault:
-    """Return the retryable fault for a group that did not respond."""
-    message = message or f"group {group} does not answer; retry when it is back"
-    return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
 @contextmanager

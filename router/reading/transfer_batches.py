@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Final, TypeAlias
 
-from engine.rpc.faults import Fault, fault_to_status, with_item_index
+from engine.rpc.faults import Fault, fault_to_status, unreachable_fault, with_item_index
 from engine.rpc.groups.outages import is_outage
 from engine.rpc.read_batches.queue import Read, ReadResult
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
@@ -21,7 +21,7 @@ from router.admin.merge_responses import (
     to_group_record,
 )
 from router.directory import Placement
-from router.reading.fan_out import MOVED_REASONS, SLOW_GROUP_WAIT_S, CallerContext, separate_faults, unreachable_fault
+from router.reading.fan_out import MOVED_REASONS, SLOW_GROUP_WAIT_S, CallerContext, separate_faults
 from router.reading.read_batches import BatchRouter
 
 BATCHED_IDS_MAX: Final = 64

@@ -29,7 +29,7 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsRequest,
     ReadBucketsResponse,
 )
-from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable, unreachable_fault
 from engine.rpc.groups.group_client import ROUTER_CALLER, epoch_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
@@ -153,9 +153,7 @@ class BucketManager:
             if any(account not in self.map for account in unfinished_splits):
                 await self.refresh(deadline_s)
             if any(account not in self.map for account in unfinished_splits):
-                raise CallFailed(
-                    unavailable(Reason.GROUP_UNREACHABLE, _DIRECTORY_TIMEOUT_MESSAGE)._replace(group=DIRECTORY_GROUP)
-                )
+                raise CallFailed(unreachable_fault(DIRECTORY_GROUP, _DIRECTORY_TIMEOUT_MESSAGE))
         return self.map
 
     async def _refresh(self) -> None:

@@ -444,7 +444,7 @@ class GroupClient:
         """
         if self.outage.is_suspected or self.is_unresponsive or self.responsiveness.silence_s >= REPLICA_UNRESPONSIVE_S:
             message = f"group {self.group} did not answer within the deadline; retry when it is back"
-            return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
+            return faults.unreachable_fault(self.group, message)
         message = f"the deadline passed, but group {self.group} is not known to be down; retry with a longer deadline"
         return faults.unavailable(Reason.DEADLINE_PASSED, message)
 
@@ -931,7 +931,7 @@ class GroupClient:
             )
             return faults.outcome_unknown(message)._replace(group=self.group)
         message = f"group {self.group} has no leader that can be reached; try again shortly"
-        return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
+        return faults.unreachable_fault(self.group, message)
 
 
 def create_group_client(

@@ -16,7 +16,15 @@ from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting, Settings, SlotRange
 from engine.pacing.waits import RoundTime
 from engine.peer.v1.peer_service_pb2 import StepResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, fault_from_status, stale_placement, unavailable
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Reason,
+    fault_from_status,
+    stale_placement,
+    unavailable,
+    unreachable_fault,
+)
 from engine.rpc.groups.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tcp_transport.frames import STEP, join_parts
@@ -25,7 +33,6 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 from router.directory import Placement
 from router.post_handlers import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX, PostHandlers
 from router.posting.network import SMALL_CALL_ROWS_MAX
-from router.reading.fan_out import unreachable_fault
 from router.split.buckets import BucketManager
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import HASH_SEED, names_in

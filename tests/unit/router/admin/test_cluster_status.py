@@ -11,7 +11,7 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.faults import CallFailed, Reason, unreachable_fault
 from operations.common.direct_nodes import DirectNodeClient
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import DayLine, GroupDay, ReportDayRequest, ReportDayResponse
@@ -22,7 +22,7 @@ from postingengine.v1.types_pb2 import Uint128
 from router.admin.cluster_status import ClusterStatusReader
 from router.admin.replicas import PlacementSummary, ReplicaStatusCache, now_s
 from router.admin.settings import ClusterSettingsHandlers
-from router.reading.fan_out import CallerContext, unreachable_fault
+from router.reading.fan_out import CallerContext
 from tests.equality.cluster import Layout, config_of
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually
