@@ -23,6 +23,6 @@ Example: account A has 100 and cannot be overdrawn. A batch holds t1 (A pays 70 
 of t1. The results are POSTED, INSUFFICIENT_FUNDS, and POSTED with the REPLAYED flag. The journal gains two rows, for t1
 and t2, and A has 30 left.
 
-`apply_steps` applies the steps of cross-group transactions (`cross_group`) in the same way. `model` states all rules
-again in plain Python, and tests require the kernel and the model to agree. Read the model first.
+`cross_group.apply_steps` applies the steps of cross-group transactions in the same way. `model` states all rules again
+in plain Python, and tests require the kernel and the model to agree. Read the model first.
 """

@@ -46,7 +46,7 @@ amounts (`engine.core.cross_group.kernel.in_doubt`) from these.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple, TypeVar
 
@@ -560,17 +560,12 @@ class LedgerState:
         return self.account_rows()[chunk * CHUNK_ROWS : (chunk + 1) * CHUNK_ROWS]
 
     def dirty_account_chunks(self) -> list[int]:
-        """Return the numbers of the account chunks that changed since `clear_dirty`, in ascending order.
+        """Return the numbers of the account chunks that changed since a checkpoint copied them, in ascending order.
 
         Chunks without accounts are omitted, although a rolled-back account or a cutover may have marked them.
         """
         chunks = -(-self.account_count // CHUNK_ROWS)
         return [int(chunk) for chunk in np.flatnonzero(self.tables.dirty_accounts[:chunks])]
-
-    def clear_dirty(self) -> None:
-        """Mark all chunks of the account and reservation tables as saved to a checkpoint."""
-        self.tables.dirty_accounts[:] = 0
-        self.tables.dirty_reservations[:] = 0
 
     def find_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the account table index of each account id, or -1 if it has none.
@@ -887,9 +882,3 @@ def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:
     flag_words = accounts[:, FLAGS_WORD]
     pairs = (flag_words[flag_words & np.uint64(sum(VELOCITY_FLAGS) << 16) != 0] >> np.uint64(32)).astype(np.int64)
     return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)
-
-
-def iterate_accounts(ledger_state: LedgerState) -> Iterator[npt.NDArray[np.void]]:
-    """Yield the accounts in chunks, as `ACCOUNT_DTYPE` views that are valid until the next record is applied."""
-    for first_row in range(0, ledger_state.account_count, CHUNK_ROWS):
-        yield ledger_state.account_rows()[first_row : first_row + CHUNK_ROWS].reshape(-1).view(ACCOUNT_DTYPE)

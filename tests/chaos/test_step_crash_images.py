@@ -16,6 +16,7 @@ from engine.core.business_days import DAY_NS
 from engine.storage.verify.verify import verify
 from tests.support.processes.recorded_writes import Recording, build_recorder
 from tests.support.storage.histories import TINY
+from tests.support.storage.journal_scans import read_blocks_from
 from tests.support.storage.step_histories import Logged, opened_group, world
 
 GROUP = 0
@@ -33,7 +34,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> list[Logged]:
             lived.run(RECORDS // DAYS)
             lived.time_ns += DAY_NS
         lived.machines[GROUP].save()
-        assert any(len(block.origins) for block in lived.machines[GROUP].store.journal.blocks_from(0))
+        assert any(len(block.origins) for block in read_blocks_from(lived.machines[GROUP].store.journal, 0))
         return lived.logs[GROUP]
 
 

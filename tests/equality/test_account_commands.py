@@ -28,6 +28,7 @@ from postingengine.v1.transfer_pb2 import Transfer
 from tests.equality.cluster import Layout
 from tests.equality.play import Player, id_of, number
 from tests.equality.reports import call, iterate_pages, play, run
+from tests.support.storage.journal_scans import read_blocks_from
 
 LONG = 1_234_567_890_123_456_789_012_345
 
@@ -64,7 +65,7 @@ async def read_history(player: Player, account: str = "w") -> list[AccountChange
 def list_blocks(player: Player) -> list[Block]:
     machine = player.cluster.nodes[0].replica.machine
     machine.save()
-    return list(machine.store.journal.blocks_from(0))
+    return list(read_blocks_from(machine.store.journal, 0))
 
 
 @pytest.mark.long

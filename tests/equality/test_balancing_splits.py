@@ -10,6 +10,7 @@ from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, SILENT, Player
+from tests.support.storage.journal_scans import read_blocks_from
 
 HISTORY = """
 account a
@@ -111,7 +112,7 @@ def after_overdraft(story: Callable[[Cluster, Player], Awaitable[list[str]]], se
 def versions(one: Cluster, group: int) -> set[int]:
     machine = one.nodes[group].replica.machine
     machine.save()
-    return {read_format_version(block.preamble) for block in machine.store.journal.blocks_from(0)}
+    return {read_format_version(block.preamble) for block in read_blocks_from(machine.store.journal, 0)}
 
 
 @pytest.mark.quick_cases(1)

@@ -22,6 +22,7 @@ from tests.equality.cluster import OTHER_ROUTER, Layout, cluster
 from tests.equality.play import DATE, id_of
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster
 from tests.support.storage.archives import back_up
+from tests.support.storage.journal_scans import read_blocks_from
 from tests.support.storage.recoveries import select_ends
 
 YEAR_S = 365 * 86_400
@@ -138,7 +139,7 @@ def test_restore_keeps_a_decision_whose_prepare_passed_a_fence_from_ahead(tmp_pa
         machines = {node.group: node.replica.machine for node in running.simulated.nodes}
         ends = select_ends(tmp_path, back_up(tmp_path, machines), {})
         for group, machine in machines.items():
-            assert ends[group] >= max(block.header.log_index for block in machine.store.journal.blocks_from(0))
+            assert ends[group] >= max(block.header.log_index for block in read_blocks_from(machine.store.journal, 0))
 
     play((YEAR_S, -YEAR_S, 0), story)
 

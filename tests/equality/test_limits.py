@@ -22,6 +22,7 @@ from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import CALL_S, Player, id_of
+from tests.support.storage.journal_scans import read_blocks_from
 
 TOGETHER = Layout(1, (("card", 0), ("shop", 0), ("inn", 0), ("shut", 0)))
 APART = Layout(3, (("card", 0), ("shop", 1), ("inn", 2), ("shut", 2)))
@@ -193,7 +194,7 @@ async def post_fee(running: Cluster) -> TransferResult:
 def logged_versions(running: Cluster, group: int) -> set[int]:
     machine = running.nodes[group].replica.machine
     machine.save()
-    blocks = [block for block in machine.store.journal.blocks_from(1) if len(block.rows)]
+    blocks = [block for block in read_blocks_from(machine.store.journal, 1) if len(block.rows)]
     return {version for block in blocks for version in read_parts(block.preamble)[:2]} - {0, RUN_RULES}
 
 

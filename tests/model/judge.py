@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import (
-    ENDED_RESERVATION_OUTCOMES,
     REFUSED_STATES,
     LegValidation,
     ReservationState,
@@ -29,6 +28,13 @@ LOCKED = -2
 """Marks a leg whose original is locked. It is not logged either, because the lock ends with its transaction."""
 STEPS = {Kind.COMMIT: Step.COMMIT, Kind.RELEASE: Step.RELEASE}
 NO_HOLD = ReservationState(State.NONE, 0)
+
+ENDED_RESERVATION_OUTCOMES = {
+    State.COMMITTED: Outcome.RESERVATION_ALREADY_COMMITTED,
+    State.RELEASED: Outcome.RESERVATION_ALREADY_RELEASED,
+    State.EXPIRED: Outcome.RESERVATION_EXPIRED,
+}
+"""The outcome that refuses a commit or release of a reservation that has already ended, by the reservation's state."""
 
 
 @dataclass

@@ -28,6 +28,7 @@ from tests.support.core.step_histories import OURS, run_step_history
 from tests.support.core.withdrawal_histories import WithdrawalHistory
 from tests.support.storage.cold_history import MemoryObjects, drop_released, write_object
 from tests.support.storage.histories import ROOMY, TINY, make_records, scratch_folder
+from tests.support.storage.journal_scans import read_blocks_from
 from tests.support.storage.resharding_histories import NEW, SOURCE, SplitWorld
 from tests.support.storage.step_histories import GROUPS, opened_group, plain_answer
 from tests.support.storage.stored_twins import StoredTwins
@@ -155,7 +156,7 @@ def read_in_every_way(machine: StateMachine) -> list[Any]:
         journal.rows_with_booking_times(positions[::-3]).tolist(),
         journal.versions_at(positions).tolist(),
         [block and (block.header, block.preamble) for block in blocks],
-        [next(journal.blocks_from(position)).header for position in sample],
+        [next(read_blocks_from(journal, position)).header for position in sample],
         [next(journal.spans_from(position, position + 1)).first_position for position in sample],
         [journal.position_after_time(int(stored.rows[index, 13]) - shift) for index in sample for shift in (0, 1)],
     ]

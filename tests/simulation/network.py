@@ -6,9 +6,10 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
-from engine.replication.transport.frames import Buffer, FrameRefused, decode_frame, encode_frame
+from engine.replication.transport.frames import Buffer, FrameRefused, encode_frame
 from engine.replication.transport.messages import Ack, AnyMessage, Vote
 from engine.replication.transport.transport import Handshake, Receiver
+from tests.support.replication.frames import decode_frame
 
 CONNECT_EVERY_S = 0.05
 SILENCE_S_MAX = 1.0

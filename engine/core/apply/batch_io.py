@@ -15,7 +15,6 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.cross_group.step_responses import StepResponses
 from engine.core.formats.records import Words
 
-I64: Final = np.int64
 CrossGroupFields: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]
 """The five cross-group fields of `PreloadedRows`, from `transaction_state` to `expected_return`."""
 NO_ORIGINS: Final[Words] = np.empty((0, 2), np.uint64)

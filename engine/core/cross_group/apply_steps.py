@@ -97,7 +97,8 @@ class StagedSteps(NamedTuple):
 def stage_steps(steps: StepRecord, preloaded_rows: PreloadedRows, payload: bytes = b"") -> StagedSteps:
     """Allocate the work arrays that `apply_staged_steps` needs to apply a log record of two-phase commit steps.
 
-    `preloaded_rows` must still be current when the steps are applied.
+    `steps.rows` has shape (n, 16), and must be C-contiguous and writable. `preloaded_rows` holds the stored rows of all
+    n ids and of their original transfers, and must still be current when the steps are applied.
     """
     legs_max = int(steps.steps["rows"].max(initial=0))
     work = allocate_work_arrays(steps.rows, preloaded_rows, legs_max, sides=steps.sides)
@@ -105,32 +106,16 @@ def stage_steps(steps: StepRecord, preloaded_rows: PreloadedRows, payload: bytes
     return StagedSteps(steps, work, stage_amounts(steps, work, arrays), payload)
 
 
-def apply_steps(
-    ledger_state: LedgerState,
-    steps: StepRecord,
-    preloaded_rows: PreloadedRows,
-    timestamp_ns: int,
-    payload: bytes = b"",
-    rules: int = FORMAT_VERSION,
-) -> StepBatchResult:
-    """Apply one STEPS record: expire the reservations that are due, then apply its steps in order.
-
-    `steps.rows` has shape (n, 16), must be C-contiguous and writable, and is overwritten with the journal rows. The
-    leader has already validated the steps. `preloaded_rows` holds the stored rows of all n ids and of their original
-    transfers; its `ended`, `reversed` and `transaction_state` arrays are modified. `payload` is
-    `StagedSteps.payload`, and `rules` is the record's format version.
-
-    Raises `EngineStopped(APPLY_FAILED)` if `preloaded_rows` is missing a row that the ledger state refers to.
-    """
-    return apply_staged_steps(ledger_state, stage_steps(steps, preloaded_rows, payload), timestamp_ns, rules)
-
-
 def apply_staged_steps(
     ledger_state: LedgerState, staged_steps: StagedSteps, timestamp_ns: int, rules: int = FORMAT_VERSION
 ) -> StepBatchResult:
-    """Apply a log record of two-phase commit steps that `stage_steps` has staged.
+    """Apply one staged STEPS record: expire the reservations that are due, then apply its steps in order.
 
-    `apply_steps` describes the behavior.
+    The leader has already validated the steps. Their rows are overwritten with the journal rows, and the arrays
+    `ended`, `reversed` and `transaction_state` of the preloaded rows are modified. `rules` is the record's format
+    version.
+
+    Raises `EngineStopped(APPLY_FAILED)` if the preloaded rows are missing a row that the ledger state refers to.
     """
     steps, work, arrays, payload = staged_steps
     time_ns = clamp_record_time(ledger_state, timestamp_ns)

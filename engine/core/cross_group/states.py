@@ -49,8 +49,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.outcomes import Outcome
-
 if TYPE_CHECKING:  # Importing the states must not load compiled code.
     from engine.core.cross_group.plan import PlannedTransaction
 
@@ -137,14 +135,6 @@ NEXT_RESERVATION_STATE: Final[Mapping[tuple[State, Step], State]] = MappingProxy
 COMMIT and RELEASE here stand for the dependent transfer that commits or releases the reservation.
 """
 
-ENDED_RESERVATION_OUTCOMES: Final[Mapping[State, Outcome]] = MappingProxyType(
-    {
-        State.COMMITTED: Outcome.RESERVATION_ALREADY_COMMITTED,
-        State.RELEASED: Outcome.RESERVATION_ALREADY_RELEASED,
-        State.EXPIRED: Outcome.RESERVATION_EXPIRED,
-    }
-)
-"""The outcome that refuses a commit or release of a reservation that has already ended, by the reservation's state."""
 
 REFUSED_STATES: Final = frozenset({State.REFUSED, State.TOMBSTONE})
 VALIDATED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE})

@@ -19,7 +19,7 @@ The caller table is the only source for these parts of a transfer's history: the
 first saw the request, and the attempt number. The checksum covers all bytes after it.
 
 The last 16 bytes of the header count the retries that the leader answered with a stored outcome since the previous
-record (`DuplicateCount`), because retries write no rows. No rule reads them, and older engines leave them zero.
+record, because retries write no rows. No rule reads them, and older engines leave them zero.
 
 The format version also selects the rules, so that a record has the same outcomes on every later engine. Leaders now
 write version 21 or 22 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
@@ -105,7 +105,6 @@ import xxhash
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
 
 FORMAT_VERSION: Final = 3
-VELOCITY_LIMITS_VERSION: Final = 4
 IN_DOUBT_RULES: Final = 2
 PEAK_NEED_RULES: Final = 3
 MEASURED_STEP_RULES: Final = 5
@@ -233,14 +232,6 @@ class Caller(NamedTuple):
     """Whether the transfers after a redirected transfer are left without outcomes too. It requires `is_in_order`."""
     has_unclaimed_ids: bool = False
     """Whether a transfer is left without an outcome if its id has a claim (`engine.core.cross_group.id_claims`)."""
-
-
-class DuplicateCount(NamedTuple):
-    """The number of retried transfers that the leader answered with their stored outcome, without moving money."""
-
-    since_ns: int
-    """The time at which the leader answered the first of the counted retries."""
-    transfers: int
 
 
 class LogRecord(NamedTuple):

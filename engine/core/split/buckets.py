@@ -153,14 +153,6 @@ def is_share_id(account_id: bytes) -> bool:
     return is_internal_id(account_id) and int.from_bytes(account_id[8:10], "little") == SHARE_KIND
 
 
-def group_of_share(account_id: bytes) -> int:
-    """Return the group of a share account, the system-owned account that books a bucket's moves to other buckets.
-
-    The group is encoded in the id instead of being derived from a hash.
-    """
-    return int.from_bytes(account_id[10:12], "little")
-
-
 def bucket_request_id(account: bytes, version: int) -> bytes:
     """Return the id of the BUCKET record that updates a bucket to the given version of the account.
 

@@ -345,11 +345,6 @@ class SnapshotReceiver:
         self._no_space_reason = ""
         self._install_task: asyncio.Task[None] | None = None
 
-    @property
-    def busy(self) -> bool:
-        """Whether a snapshot is being verified or installed."""
-        return self._install_task is not None
-
     def handle_piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
         """Store one piece of a snapshot file and return the acknowledgement. Raises `FrameRefused` if it is corrupt."""
         if crc32c(payload) != piece.checksum or piece.offset + len(payload) > piece.size:

@@ -87,20 +87,6 @@ def decode_body(frame: memoryview, prefix: FramePrefix) -> tuple[AnyMessage, mem
         raise FrameRefused(f"a peer sent a frame whose header is not a message of this protocol: {error}") from error
 
 
-def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyMessage, memoryview]:
-    """Decode a complete frame into its message and a view of its payload."""
-    view = memoryview(frame)
-    if len(view) < PREFIX_BYTES:
-        raise FrameRefused(f"a peer's frame is truncated: its {len(view)} bytes are shorter than its prefix")
-    prefix = parse_prefix(view, 0, length_max)
-    if PREFIX_BYTES + prefix[0] != len(view):
-        raise FrameRefused(
-            f"a peer's frame has {len(view)} bytes, but should have {PREFIX_BYTES + prefix[0]} according to its "
-            "length prefix"
-        )
-    return decode_body(view, prefix)
-
-
 def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
     """Split the payload of an `Append` message into log records.
 

@@ -7,7 +7,7 @@ batch of retries, still has a unique key. A pack of small blocks has the key of 
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import TIMESTAMP, Words
-from engine.storage.cold.catalog import LOG_INDEX_MAX, ColdCatalog
+from engine.storage.cold.catalog import ColdCatalog
 from engine.storage.cold.cold_blocks import ColdBlocks
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.cold.records import Boundary
@@ -193,14 +193,6 @@ class Journal:
         except BlockDamaged as error:
             raise self._saved.build_damaged_block_error(key, error) from error
 
-    def blocks_from(self, position: int) -> Generator[Block, None, None]:
-        """Yield the saved block that holds `position` and all later saved blocks, from a single read transaction.
-
-        A block's arrays are valid only until the next block is requested. Close the generator if you stop early.
-        """
-        for _, data in self._scan((position, LOG_INDEX_MAX), includes_holder=True):
-            yield self._saved.decode(data)
-
     def blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
         """Yield the saved blocks after `log_index`. `position` is the end of the journal as of that log index."""
         recent_blocks = self.recent.saved_blocks_after(log_index)
@@ -225,42 +217,20 @@ class Journal:
 
         `position` is the end of the journal as of that log index.
         """
-        return self._scan((position, log_index + 1), includes_holder=False)
+        return _split_values(self.raw_values_after(position, log_index))
 
     def raw_values_after(self, position: int, log_index: int) -> RawValues:
         """Yield the blocks of `raw_blocks_after`, but those of a pack or of a cold chunk as one span."""
-        return self._scan_values((position, log_index + 1), includes_holder=False)
-
-    def _scan(self, key: tuple[int, int], *, includes_holder: bool) -> RawBlocks:
-        return _split_values(self._scan_values(key, includes_holder=includes_holder))
-
-    def _scan_values(self, key: tuple[int, int], *, includes_holder: bool) -> RawValues:
-        """Yield the cold and hot blocks from `key` on, and optionally the block that holds the key's position."""
+        key = position, log_index + 1
         while True:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
                 if key > self.hot_start:
-                    cursor = transaction.cursor()
-                    if includes_holder:
-                        key = min(key, self._saved.find_block_key(cursor, key[0]) or key)
-                    if self._saved.seek_block(cursor, key):
+                    if self._saved.seek_block(cursor := transaction.cursor(), key):
                         yield from self._read_values(transaction, cursor, key)
                     return
             chunk = self.cold_catalog.find_chunk(*key)
-            span = self._cold.unpack(chunk).span
-            if includes_holder and (holder := span.header(span.index_at(key[0]))).end_position > key[0]:
-                key = min(key, (holder.first_position, holder.log_index))
-            yield key, span.from_key(key)
-            key, includes_holder = (chunk.end.position, chunk.end.log_index + 1), False
-
-    def raw_blocks(self, seek: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
-        """Yield ((first position, log index), bytes) for each journal block in LMDB, without verifying it.
-
-        The function `seek` moves the LMDB cursor to the value to start from. A compact block or a pack is expanded,
-        which raises `JournalDamaged` if damage makes that impossible.
-        """
-        with self._environment.begin(db=self._database, buffers=True) as transaction:
-            if seek(cursor := transaction.cursor()):
-                yield from _split_values(self._read_values(transaction, cursor, (0, 0)))
+            yield key, self._cold.unpack(chunk).span.from_key(key)
+            key = chunk.end.position, chunk.end.log_index + 1
 
     def _read_values(self, transaction: lmdb.Transaction, cursor: lmdb.Cursor, start: tuple[int, int]) -> RawValues:
         """Yield the expanded values from the cursor on, without a pack's blocks before the key `start`."""

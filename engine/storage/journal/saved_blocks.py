@@ -227,14 +227,6 @@ class SavedBlocks:
         with self._locate_damage(value_key):  # A pack with a damaged magic must not be skipped as a single block.
             return (bytes(value[: len(MAGIC)]) != MAGIC and check_pack(value).last_key >= key) or bool(cursor.next())
 
-    def find_block_key(self, cursor: lmdb.Cursor, position: int) -> tuple[int, int] | None:
-        """Return the key of the last block that starts at or before `position`, or None if there is none."""
-        if not seek_position(cursor, position):
-            return None
-        if (span := self.expand_if_pack(cursor)) is None:
-            return KEY.unpack(cursor.key())
-        return span.first_positions.item(index := span.index_at(position)), span.log_indexes.item(index)
-
     def expand_if_pack(self, cursor: lmdb.Cursor) -> BlockSpan | None:
         """Return the verified blocks of the pack under the cursor, or None if the value is not a pack."""
         key, value = self._map_value(cursor)

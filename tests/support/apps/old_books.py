@@ -21,6 +21,7 @@ from operations.history_import.mapping import FileKind, read_layouts
 from operations.history_import.problems import BadRows
 from operations.history_import.reading import ImportFiles
 from operations.history_import.tables import FileFormats
+from tests.support.storage.journal_scans import read_blocks_from
 
 START: Final = datetime(1994, 1, 1, tzinfo=UTC)
 DATE_ONLY: Final = timedelta(microseconds=1)
@@ -110,7 +111,7 @@ def list_problems(folder: Path, *arguments: Any, **options: Any) -> str:
 def read_rows(folder: Path, kind: Kind = Kind.POST) -> list[Event]:
     """Return the journal rows of one kind in the first group."""
     with Store(folder / "group-0/a/store", readonly=True) as store:
-        rows = b"".join(block.rows.tobytes() for block in store.journal.blocks_from(0))
+        rows = b"".join(block.rows.tobytes() for block in read_blocks_from(store.journal, 0))
     return [row for row in unpack(rows) if row.kind == kind]
 
 

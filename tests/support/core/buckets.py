@@ -58,3 +58,11 @@ class Buckets(FarStory):
         """Fund the account's bucket from another group's share account."""
         chain = self.move(amount, to=account)
         assert self.states(StepCommand(Step.DECIDE, OURS, chain, (amount,))) == [State.POSTED]
+
+
+def group_of_share(account_id: bytes) -> int:
+    """Return the group of a share account, the system-owned account that books a bucket's moves to other buckets.
+
+    The group is encoded in the id instead of being derived from a hash.
+    """
+    return int.from_bytes(account_id[10:12], "little")

@@ -10,9 +10,12 @@ import numpy as np
 
 from engine.core.apply.batch import (
     advance_position,
+    allocate_work_arrays,
     apply_change,
     apply_settings,
     apply_staged_batch,
+    clamp_record_time,
+    expire_reservations,
     stage_batch,
 )
 from engine.core.apply.batch_io import BatchResult, ReservationEnd, StepBatchResult
@@ -23,7 +26,7 @@ from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.cross_group.model.runs import ModelRunResult, RunModel
 from engine.core.cross_group.model.steps import TRACKED_RESERVATIONS_MAX, ModelStepResult, StepModel
 from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.cross_group.runs.apply import apply_run_record
+from engine.core.cross_group.runs.apply import StagedRuns, allocate_run_arrays, apply_staged_runs
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
@@ -179,7 +182,12 @@ class Twins:
             for position in list_positions(request)
         ]
         batch = np.vstack([request.rows, *named_rows])
-        applied = apply_run_record(self.ledger_state, request, batch, self.known.known(batch), timestamp_ns)
+        work, state = allocate_work_arrays(batch, self.known.known(batch), 0), self.ledger_state
+        staged, time_ns = (
+            StagedRuns(request, work, allocate_run_arrays(len(batch))),
+            clamp_record_time(state, timestamp_ns),
+        )
+        applied = apply_staged_runs(state, staged, time_ns, expire_reservations(state, time_ns))
         self._replay(applied.batch, applied.extra, RUN_RULES)
         self.known.add(applied.batch, applied.extra)
         is_skipped = [reason is not None for reason in expected.skip_reasons]

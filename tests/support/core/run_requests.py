@@ -6,10 +6,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.cross_group.runs.request import RunRequest, encode_runs
+from engine.core.cross_group.runs.request import SETTLEMENT_COUNT, SETTLEMENT_DECIDED_NS, RunRequest, encode_runs
 from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepRecord, decode_steps
 from engine.core.formats.log_record import RUN_RULES, Caller, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 
 _RUN: Final = struct.Struct("<IBxHHHxxxxQ")
 _SETTLEMENT: Final = struct.Struct("<QQQII")
@@ -87,3 +89,23 @@ def encode_run_record(request: RunRequest, timestamp_ns: int, callers: Sequence[
         extra=encode_payload(request),
         version=RUN_RULES,
     )
+
+
+def describe_as_steps(request: RunRequest) -> StepRecord:
+    """Return the ordinary steps that a logged request stands for, for readers that need only their groups and times.
+
+    Each settled transfer has a row of zeros and the coordinator on both sides, because its row is in the journal.
+    """
+    counts, coordinators = (
+        request.settlements[:, SETTLEMENT_COUNT] & LOW_32_MASK,
+        request.settlements[:, SETTLEMENT_COUNT] >> SHIFT_32,
+    )
+    commit_runs = np.column_stack(
+        (
+            counts | np.uint64(Step.COMMIT << 32) | coordinators << SHIFT_48,
+            coordinators | coordinators << SHIFT_16 | np.uint64(1 << 48),
+            request.settlements[:, SETTLEMENT_DECIDED_NS],
+        )
+    )
+    rows = np.concatenate((request.rows, np.zeros((request.settled_count, RECORD_WORDS), np.uint64)))
+    return decode_steps(rows, encode_runs(np.concatenate((request.runs, commit_runs)), len(rows)))

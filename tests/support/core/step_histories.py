@@ -29,7 +29,8 @@ from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, as_words
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.split.buckets import group_of_share, share_id
+from engine.core.split.buckets import share_id
+from tests.support.core.buckets import group_of_share
 from tests.support.core.histories import BALANCING, HERE, SECOND, History, name, settings
 from tests.support.core.model_and_kernel import Given, Twins, check_books
 

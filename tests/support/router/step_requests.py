@@ -2,10 +2,11 @@
 
 from typing import NamedTuple
 
-from engine.core.cross_group.runs.request import decode_runs, describe_as_steps
+from engine.core.cross_group.runs.request import decode_runs
 from engine.core.cross_group.step_record import StepRecord, decode_steps, is_run_payload
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.peer.v1 import peer_service_pb2 as peer
+from tests.support.core.run_requests import describe_as_steps
 
 
 class SentPart(NamedTuple):

@@ -12,6 +12,7 @@ from engine.storage.journal.compact_block import is_compact
 from engine.storage.journal.journal import DATABASE, Journal
 from engine.storage.journal.packs import is_pack
 from engine.storage.journal.saved_blocks import KEY
+from tests.support.storage.journal_scans import read_stored_blocks
 
 
 @contextmanager
@@ -29,7 +30,7 @@ def _expand_compact_blocks(environment: lmdb.Environment, folder: Path) -> None:
     with environment.begin(db=journal_database) as transaction:
         if not any(is_compact(value) or is_pack(value) for _, value in transaction.cursor()):
             return
-    raw_blocks = Journal(environment, folder).raw_blocks(lambda cursor: bool(cursor.first()))
+    raw_blocks = read_stored_blocks(Journal(environment, folder))
     blocks = [(KEY.pack(*key), bytes(data)) for key, data in raw_blocks]
     with environment.begin(db=journal_database, write=True) as transaction:
         transaction.cursor().putmulti(blocks)

@@ -12,13 +12,10 @@ from engine.core.apply.batch import (
     NO_REQUESTED_AMOUNTS,
     NO_RESULTS,
     advance_position,
-    allocate_work_arrays,
-    clamp_record_time,
-    expire_reservations,
     join_rows,
     start_batch,
 )
-from engine.core.apply.batch_io import BatchResult, PreloadedRows
+from engine.core.apply.batch_io import BatchResult
 from engine.core.checks.invariants import require_invariant
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
@@ -65,7 +62,11 @@ class RunArrays(NamedTuple):
 
 
 class StagedRuns(NamedTuple):
-    """Runs and settlements with the kernel's arrays. `work.batch` is the `batch` of `apply_run_record`."""
+    """Runs and settlements with the kernel's arrays.
+
+    `work.batch` holds a copy of the request's rows, followed by the journal row at each position that the settlements
+    name, or zeros for a position past the end of the journal. It is overwritten with the new journal rows.
+    """
 
     request: RunRequest
     work: WorkArrays
@@ -94,24 +95,11 @@ def expand_ranges(ranges: Words) -> npt.NDArray[np.uint64]:
     return positions
 
 
-def apply_run_record(
-    ledger_state: LedgerState, request: RunRequest, batch: Words, preloaded_rows: PreloadedRows, timestamp_ns: int
-) -> AppliedRuns:
-    """Expire the reservations that are due, then apply the runs and settlements of a valid request.
-
-    `batch` holds a copy of the request's rows, followed by the journal row at each position that the settlements name,
-    or zeros for a position past the end of the journal. It is overwritten with the new journal rows. `preloaded_rows`
-    holds the stored rows of the runs' ids. Raises `EngineStopped(APPLY_FAILED)` if a journal row contradicts its open
-    transaction.
-    """
-    time_ns = clamp_record_time(ledger_state, timestamp_ns)
-    expiry_rows = expire_reservations(ledger_state, time_ns)
-    staged = StagedRuns(request, allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch)))
-    return apply_staged_runs(ledger_state, staged, time_ns, expiry_rows)
-
-
 def apply_staged_runs(ledger_state: LedgerState, staged: StagedRuns, time_ns: int, earlier_rows: Words) -> AppliedRuns:
-    """Do the rest of `apply_run_record` after a record's `earlier_rows`, which the journal position has not passed."""
+    """Apply a valid request after a record's `earlier_rows`, which the journal position has not passed.
+
+    Raises `EngineStopped(APPLY_FAILED)` if a journal row contradicts its open transaction.
+    """
     request, work, (step_entry, is_skipped, stored_runs) = staged
     counts = start_batch(ledger_state, work, time_ns, len(earlier_rows), RUN_RULES)
     batch, row_count, accepted_count, run_count = work.batch, len(request.rows), 0, 0

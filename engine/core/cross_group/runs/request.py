@@ -25,16 +25,14 @@ from engine.core.cross_group.step_record import (
     PAYLOAD_HEADER,
     RUNS_VERSION,
     Sides,
-    StepRecord,
     StepsDecodeError,
-    decode_steps,
     read_words,
 )
 from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
 from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 from engine.core.kernel.arrays import U64_NUMBER
 from engine.core.kernel.constants import STEP_DECIDE, STEP_RESERVE
-from engine.core.kernel.u128 import I64, ONE, U64, ZERO
+from engine.core.kernel.u128 import I64, U64, ZERO
 
 SETTLEMENT_WORDS: Final = 4
 SETTLED_ROWS_MAX: Final = 1 << 14
@@ -62,7 +60,6 @@ _KIND_AND_SPECIAL_FLAGS: Final = np.uint64(
     0xFF << 16 | (Flag.LINKED | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 )
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)
-_ONE_NS_INCREMENT: Final = ONE << SHIFT_48
 
 
 class RunRequest(NamedTuple):
@@ -159,26 +156,6 @@ def decode_runs(rows: Words, payload: bytes | memoryview) -> RunRequest:
         if settlement_count
         else NO_SETTLEMENTS,
     )
-
-
-def describe_as_steps(request: RunRequest) -> StepRecord:
-    """Return the ordinary steps that a logged request stands for, for readers that need only their groups and times.
-
-    Each settled transfer has a row of zeros and the coordinator on both sides, because its row is in the journal.
-    """
-    counts, coordinators = (
-        request.settlements[:, SETTLEMENT_COUNT] & LOW_32_MASK,
-        request.settlements[:, SETTLEMENT_COUNT] >> SHIFT_32,
-    )
-    commit_runs = np.column_stack(
-        (
-            counts | np.uint64(Step.COMMIT << 32) | coordinators << SHIFT_48,
-            coordinators | coordinators << SHIFT_16 | _ONE_NS_INCREMENT,
-            request.settlements[:, SETTLEMENT_DECIDED_NS],
-        )
-    )
-    rows = np.concatenate((request.rows, np.zeros((request.settled_count, RECORD_WORDS), np.uint64)))
-    return decode_steps(rows, encode_runs(np.concatenate((request.runs, commit_runs)), len(rows)))
 
 
 # ---- Validation ----

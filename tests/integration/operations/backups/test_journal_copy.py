@@ -45,6 +45,7 @@ from tests.support.clusters.running_cluster import two_groups
 from tests.support.clusters.running_node import write_cluster
 from tests.support.storage.archives import CLUSTER, PAGE_BYTES, page_of
 from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.storage.journal_scans import read_stored_blocks
 
 RECORDS = make_records(8, 40)
 
@@ -242,7 +243,7 @@ async def test_backup_builds_a_new_groups_archive_from_the_source_group_if_the_n
             verify(path / f"group-{group}" / "a")
         with opened(tmp_path / "added", ROOMY) as later:  # its replicas have copied all, and go on
             later.set_origin((0, 1))
-            for block in islice(machine.store.journal.raw_blocks(lambda cursor: bool(cursor.first())), 31):
+            for block in islice(read_stored_blocks(machine.store.journal), 31):
                 later.replay_blocks([bytes(block[1])])
             later.apply((1 << LOG_INDEX_SHIFT) + 1, 1, RECORDS[31])
             later.save()

@@ -12,7 +12,7 @@ from engine.core.apply.batch_io import BatchResult, build_empty_preload
 from engine.core.apply.replay import replay_rows
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import DEPENDENT_KINDS, Kind, Words, as_words
-from engine.core.ledger_state import CHUNK_ROWS, LedgerState, iterate_accounts
+from engine.core.ledger_state import CHUNK_ROWS, LedgerState
 from engine.core.outcomes import Outcome
 from engine.core.settings import Ledger, check_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -86,7 +86,7 @@ def test_ledger_state_finds_every_account_after_its_tables_grow() -> None:
     assert len(names) > 19_000
     rows = group.ledger_state.find_accounts(ids_of(names))
     assert sorted(rows.tolist()) == list(range(len(names)))
-    assert sum(len(part) for part in iterate_accounts(group.ledger_state)) == len(names)
+    assert len(group.ledger_state.account_rows()) == len(names)
     assert group.ledger_state.account(names[-1]) is not None
     assert group.ledger_state.account(name(10**6)) is None
     assert set(group.ledger_state.locate_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {
@@ -177,7 +177,7 @@ def test_transfer_marks_only_the_table_chunks_of_its_accounts_dirty_for_the_chec
     group = Group()
     names = group.accounts(10_000)
     assert group.ledger_state.dirty_account_chunks() == [0, 1, 2]
-    group.ledger_state.clear_dirty()
+    group.ledger_state.tables.dirty_accounts[:] = 0
     event = Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)
     group.apply([event])
     assert group.ledger_state.dirty_account_chunks() == [0]

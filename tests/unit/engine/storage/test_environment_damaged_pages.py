@@ -11,6 +11,7 @@ from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.environment import check_pages
 from engine.storage.folder import FATAL_ERROR_FILE, open_existing, record_fatal_errors
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.journal_scans import read_blocks_from
 
 PAGE_BYTES = 4096
 FLAGS_AT, BRANCH_OR_LEAF = 10, 3
@@ -42,7 +43,7 @@ def test_every_read_path_rejects_a_corrupt_journal_block(tmp_path: Path, rows_ma
     path = tmp_path / "store" / "data.mdb"
     with opened(tmp_path, ROOMY) as machine:  # from now on rows are read from the store
         journal = machine.store.journal
-        headers = [block.header for block in journal.blocks_from(0)]
+        headers = [block.header for block in read_blocks_from(journal, 0)]
         largest = max(headers, key=lambda one: one.row_count)
         assert (largest.row_count > 1000) == (rows_max > 1000)
         last = largest.end_position - 1
@@ -57,7 +58,7 @@ def test_every_read_path_rejects_a_corrupt_journal_block(tmp_path: Path, rows_ma
         with path.open("r+b") as file:
             file.write(data)
         journal.reset_verified_pages()
-        for read in (journal.rows_at, journal.rows_with_booking_times, lambda _: next(journal.blocks_from(last))):
+        for read in (journal.rows_at, journal.rows_with_booking_times, lambda _: next(read_blocks_from(journal, last))):
             with pytest.raises(JournalDamaged, match="hash does not match"):
                 read(asked)
         machine.abandon()

@@ -6,7 +6,7 @@ import pytest
 from engine.core.apply.batch import apply_settings
 from engine.core.apply.batch_io import NO_POSITION, StepBatchResult, build_empty_preload
 from engine.core.apply.replay import replay_rows, replay_steps
-from engine.core.cross_group.apply_steps import apply_steps
+from engine.core.cross_group.apply_steps import apply_staged_steps, stage_steps
 from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.cross_group.model.legs import build_transit_id
 from engine.core.cross_group.plan import TransactionPlan, build_transaction
@@ -202,7 +202,9 @@ def applied_alone() -> tuple[LedgerState, StepBatchResult]:
     apply_settings(ledger_state, settings(), SECOND)
     story = FarStory()
     steps = build_steps([StepCommand(Step.RESERVE, OURS, story.out(7))])
-    applied = apply_steps(ledger_state, steps._replace(rows=steps.rows.copy()), build_empty_preload(1), BEGIN)
+    applied = apply_staged_steps(
+        ledger_state, stage_steps(steps._replace(rows=steps.rows.copy()), build_empty_preload(1)), BEGIN
+    )
     return ledger_state, applied
 
 

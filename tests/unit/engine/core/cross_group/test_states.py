@@ -7,7 +7,6 @@ import pytest
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import (
-    ENDED_RESERVATION_OUTCOMES,
     NEXT_RESERVATION_STATE,
     NEXT_STATE,
     LegValidation,
@@ -26,6 +25,7 @@ from engine.core.cross_group.states import (
 )
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
+from tests.model.judge import ENDED_RESERVATION_OUTCOMES
 from tests.support.core.protocol_rows import laid_out, row
 
 A, B = 0, 1

@@ -8,14 +8,7 @@ import pytest
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.transport.frames import (
-    FRAME_BYTES_MAX,
-    PREFIX,
-    FrameRefused,
-    decode_frame,
-    encode_frame,
-    split_records,
-)
+from engine.replication.transport.frames import FRAME_BYTES_MAX, PREFIX, FrameRefused, encode_frame, split_records
 from engine.replication.transport.messages import (
     HELLO_TEXT_MAX,
     Ack,
@@ -27,6 +20,7 @@ from engine.replication.transport.messages import (
 )
 from engine.replication.transport.transport import AsyncioTransport, PeerAddress, PeerSecurity
 from engine.upgrade_gate.levels import PREVIOUS_LEVEL, describe_too_old
+from tests.support.replication.frames import decode_frame
 from tests.support.replication.peer_connections import Pair, Side, free_peer, until
 from tests.support.security.certificates import certificate
 

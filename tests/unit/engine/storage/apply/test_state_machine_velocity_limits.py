@@ -47,6 +47,7 @@ from tests.support.storage.histories import (
     record_of,
     settings_record,
 )
+from tests.support.storage.journal_scans import read_blocks_from
 from tests.support.storage.step_histories import GROUPS, World, limiting, opened_group
 
 
@@ -121,7 +122,7 @@ def test_velocity_usage_survives_crashes_snapshots_and_restores(tmp_path: Path, 
         apply_all(machine, records)
         machine.save()
         right = counted(machine)
-        assert any(len(block.origins) for block in machine.store.journal.blocks_from(0))
+        assert any(len(block.origins) for block in read_blocks_from(machine.store.journal, 0))
         back_up(tmp_path / "archive", {0: machine})
         write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
     for end in range(9, len(records) + 9, 9):

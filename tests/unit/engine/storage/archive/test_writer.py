@@ -45,6 +45,7 @@ from tests.support.storage.histories import (
     make_records,
     opened,
 )
+from tests.support.storage.journal_scans import read_stored_blocks
 
 RECORDS = 60
 MICROSECOND_NS = 1000
@@ -87,7 +88,7 @@ def test_incremental_backup_appends_new_blocks_and_matches_the_journal(tmp_path:
         apply_all(machine, records[20:])
         after = back_up(folder, {0: machine}).groups[0]
         files = b"".join((folder / "group-0" / part.name).read_bytes() for part in after.parts)
-        assert files == b"".join(bytes(data) for _, data in machine.store.journal.raw_blocks(lambda one: one.first()))
+        assert files == b"".join(bytes(data) for _, data in read_stored_blocks(machine.store.journal))
         assert (after.log_index, after.position, bytes.fromhex(after.hash)) == (
             machine.head.log_index,
             machine.head.next_position,

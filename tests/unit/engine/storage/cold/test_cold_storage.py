@@ -27,6 +27,7 @@ from tests.support.storage.cold_history import (
     write_object,
 )
 from tests.support.storage.histories import ROOMY, TINY, apply_all, make_records, opened
+from tests.support.storage.journal_scans import read_stored_blocks
 
 PROBLEMS = {"fails": "503 Slow Down", "lies": "is damaged in the", "forgets": "is missing"}
 
@@ -63,10 +64,10 @@ def test_local_journal_blocks_are_kept_until_leader_and_replica_verify_the_cold_
         objects.behavior = behavior
         with pytest.raises(ColdStorageFailed, match=PROBLEMS[behavior]):
             drop_released(machine)
-        assert next(journal.raw_blocks(lambda cursor: cursor.first()))[0] == (0, 1)
+        assert next(read_stored_blocks(journal))[0] == (0, 1)
         objects.repair()
         drop_released(machine)
-        assert next(journal.raw_blocks(lambda cursor: cursor.first()))[0] > state.end
+        assert next(read_stored_blocks(journal))[0] > state.end
 
 
 @pytest.mark.quick_cases(1)

@@ -23,6 +23,7 @@ from engine.storage.journal.block import (
 )
 from tests.support.paths import TESTS
 from tests.support.storage.histories import opened
+from tests.support.storage.journal_scans import read_stored_blocks
 
 PREAMBLE = bytes(range(64)) + b"someone!"
 
@@ -189,7 +190,7 @@ def test_written_journal_blocks_match_the_golden_bytes(tmp_path: Path) -> None:
         for log_index, record in enumerate(golden_records(), start=3):
             machine.apply(log_index, 2, record)
         machine.save()
-        written = [bytes(data) for _, data in machine.store.journal.raw_blocks(lambda cursor: bool(cursor.first()))]
+        written = [bytes(data) for _, data in read_stored_blocks(machine.store.journal)]
     assert [data.hex() for data in written] == [data.hex() for data in golden_blocks()]
 
 

@@ -30,6 +30,7 @@ from engine.storage.journal.pages import JournalCopyCursor, ScrubCursor, open_pa
 from engine.storage.journal.rows import PackedBlock, RecentBlocks
 from engine.storage.journal.saved_blocks import KEY
 from engine.storage.journal.step_rows import read_row_steps
+from tests.support.storage.journal_scans import read_blocks_from, read_stored_blocks
 from tests.support.storage.tampering import database as tamper_with
 
 Ranges: TypeAlias = Sequence[tuple[int, int]]
@@ -255,7 +256,7 @@ def test_deduplicated_journal_blocks_read_back_identical_to_the_appended_blocks(
         with open_page(journal, JournalCopyCursor(log_index - 1, position, 7), 100_000) as page:
             page_contents = [bytes(piece) for piece in page.blocks], page[1:]
         return [
-            freeze_blocks(journal.blocks_from(position)),
+            freeze_blocks(read_blocks_from(journal, position)),
             join_spans(journal.spans_from(position, applied=True)),
             join_spans(journal.spans_from(position, (position + end) // 2)),
             freeze_blocks(journal.blocks_after(position, log_index - 1)),
@@ -264,7 +265,7 @@ def test_deduplicated_journal_blocks_read_back_identical_to_the_appended_blocks(
             page_contents,
         ]
 
-    stored = [bytes(data) for _, data in compact.journal.raw_blocks(lambda cursor: bool(cursor.first()))]
+    stored = [bytes(data) for _, data in read_stored_blocks(compact.journal)]
     assert stored == [block.data for block in history.blocks]
     for block in history.blocks[::4]:
         key = block.first_position, block.log_index
@@ -458,7 +459,7 @@ def list_reads(saved: SavedJournal, history: History, position: int) -> list[Cal
         lambda: read_step_details(saved.journal, positions),
         lambda: freeze(saved.journal.block_at(position)),
         lambda: freeze(saved.journal.block_for_log_index(block.log_index)),
-        lambda: freeze_blocks(saved.journal.blocks_from(position)),
+        lambda: freeze_blocks(read_blocks_from(saved.journal, position)),
         lambda: join_spans(saved.journal.spans_from(position)),
         lambda: saved.journal.verify_blocks_at(positions),
         lambda: scrub_journal(saved.journal, saved.folder, start, 1 << 30),

@@ -14,6 +14,7 @@ from engine.storage.environment import open_environment, write_transaction
 from engine.storage.journal.block import GENESIS_HASH, encode_block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import BLOCK_OVERHEAD_ROWS, PackedBlock, RecentBlocks, StoredRows
+from tests.support.storage.journal_scans import read_blocks_from
 
 BLOCK_ROWS = (3, 0, 0, 5, 1, 0, 40, 2, 0, 0)
 """Rows of each block; those without are ticks, or batches of which every id was known."""
@@ -181,7 +182,7 @@ def test_journal_scan_returns_all_later_blocks_including_empty_ones(sample: Samp
 
 def test_journal_scan_from_a_position_starts_with_the_block_that_contains_it(sample: Sample) -> None:
     for position in range(len(sample.expected)):
-        headers = [block.header for block in sample.journal.blocks_from(position)]
+        headers = [block.header for block in read_blocks_from(sample.journal, position)]
         assert headers[0].first_position <= position < headers[0].end_position
         assert headers[-1].log_index == LOG_INDICES[-1]
 
@@ -192,4 +193,4 @@ def test_lookups_in_an_empty_journal_return_nothing(tmp_path: Path) -> None:
         assert journal.last_header() is None
         assert journal.block_for_log_index(1) is None
         assert journal.block_at(0) is None
-        assert list(journal.blocks_from(0)) == []
+        assert list(read_blocks_from(journal, 0)) == []

@@ -94,10 +94,9 @@ def describe_reads(journal: Journal, block: PackedBlock) -> list[Any]:
     for skip_bytes, bytes_max in ((0, 1500), (700, 100), (7, 30_000)):
         with open_page(journal, JournalCopyCursor(log_index - 1, position, skip_bytes), bytes_max) as page:
             pages.append((b"".join(page.blocks), *page[1:]))
-    scans = journal.blocks_from(position), journal.blocks_after(position, log_index - 1)
     return [
         pages,
-        [describe(next(scan)) for scan in scans],
+        describe(next(journal.blocks_after(position, log_index - 1))),
         [describe(journal.block_at(position + 1)), describe(journal.block_for_log_index(log_index + 1))],
         [journal.position_after_time(time_ns + offset_ns) for offset_ns in (-1, 0)],
         b"".join([bytes(span.data) for span in journal.spans_from(position, position + 70, bytes_max=30_000)]),

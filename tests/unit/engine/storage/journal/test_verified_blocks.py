@@ -16,6 +16,7 @@ from engine.storage.journal.verified_blocks import VerifiedBlocks
 from engine.storage.read_ahead import find_buffer_address
 from tests.support.storage.cold_history import MemoryObjects, move_history
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.journal_scans import read_blocks_from
 
 BUFFERS = {first: memoryview(bytes(first)) for first in (10, 20, 40)}
 
@@ -60,7 +61,7 @@ def machine(tmp_path: Path) -> Iterator[StateMachine]:
 
 
 def read_all_rows(machine: StateMachine) -> np.ndarray:
-    return np.concatenate([block.rows for block in machine.store.journal.blocks_from(0)])
+    return np.concatenate([block.rows for block in read_blocks_from(machine.store.journal, 0)])
 
 
 def test_third_read_has_the_same_rows_and_locates_only_small_and_large_blocks(machine: StateMachine) -> None:
@@ -78,7 +79,7 @@ def test_third_read_has_the_same_rows_and_locates_only_small_and_large_blocks(ma
 
 def test_damage_is_found_after_the_verified_pages_are_reset(machine: StateMachine, tmp_path: Path) -> None:
     journal = machine.store.journal
-    header = next(block.header for block in journal.blocks_from(0) if 150 < block.header.row_count < 400)
+    header = next(block.header for block in read_blocks_from(journal, 0) if 150 < block.header.row_count < 400)
     positions = np.array([header.end_position - 1])
     (row,) = {journal.rows_at(positions).tobytes() for _ in range(3)}
     path = tmp_path / "store" / "data.mdb"

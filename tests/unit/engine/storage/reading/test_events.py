@@ -15,6 +15,7 @@ from engine.storage.reading.events import EventReader, JournalEventCursor, Journ
 from engine.storage.reading.row_callers import read_row_callers
 from engine.storage.recovery import open_state_machine
 from tests.support.storage.histories import IDENTITY, ROOMY, TINY, History, apply_all, kill, make_records, opened
+from tests.support.storage.journal_scans import read_blocks_from
 from tests.support.storage.step_histories import world
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
@@ -49,7 +50,7 @@ def test_event_reports_its_caller_only_if_the_journal_identifies_the_caller_unam
     machine: StateMachine,
 ) -> None:
     asked, known, unknown = lived(machine), 0, 0
-    for block in machine.store.journal.blocks_from(0):
+    for block in read_blocks_from(machine.store.journal, 0):
         names, by = read_row_callers(block)
         whole = len(asked[block.header.log_index])
         for row, number in zip(block.rows, by.tolist(), strict=True):

@@ -10,7 +10,6 @@ from engine.core.cross_group.runs.request import (
     SETTLED_ROWS_MAX,
     are_reserve_runs,
     decode_runs,
-    describe_as_steps,
     encode_requests,
     require_valid_runs,
 )
@@ -23,6 +22,7 @@ from tests.support.core.run_requests import (
     Run,
     Settlement,
     build_request,
+    describe_as_steps,
     encode_payload,
     encode_run_record,
     list_runs,

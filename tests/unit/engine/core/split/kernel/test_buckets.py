@@ -24,12 +24,11 @@ from engine.core.split.buckets import (
     AccountPresence,
     bucket_request_id,
     build_bucket_row,
-    group_of_share,
     is_internal_id,
     is_share_id,
     share_id,
 )
-from tests.support.core.buckets import LIMITED, SHOP, Buckets
+from tests.support.core.buckets import LIMITED, SHOP, Buckets, group_of_share
 from tests.support.core.histories import ELSEWHERE, RESERVED_ACCOUNT
 from tests.support.core.model_and_kernel import Given, Twins, run_history
 from tests.support.core.scenario import ALICE, BOB, CAROL
