@@ -8,7 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from engine.rpc.faults import Reason
-from engine.service.reading import account_counter, account_sums
+from engine.service.pipeline import account_counter
+from engine.service.reading import account_sums
 from engine.storage.accounts import account_metadata
 from engine.storage.journal import range_reader
 from engine.storage.sums import account_copy, account_selection, account_totals

@@ -23,11 +23,19 @@ from engine.core.cross_group.plan import (
     originals_within_chain,
 )
 from engine.core.cross_group.resolved_plan import plan_resolved
-from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
+from engine.core.cross_group.states import (
+    STEPS_WITH_ALL_LEGS,
+    ReservationState,
+    State,
+    Step,
+    StepCommand,
+    TransactionState,
+)
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
 from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, as_words
+from engine.core.model.state import StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.split.buckets import share_id
 from tests.support.core.buckets import group_of_share
@@ -187,7 +195,11 @@ class StepHistory(History):
         return self.random.choice(found) if found else self.chain()
 
     def order(self, chain: PlannedTransaction) -> StepCommand:
-        logged = self.steps_model.find_transaction_state(chain.transaction_id)
+        model, logged = self.steps_model, self.steps_model.states.get(chain.transaction_id)
+        if logged is not None and logged.state is State.HELD:
+            ids = [logged.transaction.rows[leg * 128 : leg * 128 + 16] for leg in logged.transaction.reservation_legs]
+            states = tuple(build_reservation_state(model.history[leg_id]) for leg_id in ids)
+            logged = logged._replace(reservations=states)
         step = self.fitting_step(chain, logged)
         if self.chance(10):
             step = self.random.choice(tuple(Step)[1:])
@@ -378,3 +390,19 @@ def moved_and_posted(model: StepModel) -> set[bytes]:
             booked.setdefault(old.placement.transaction_id, set()).update(old.accounts or ())
     made = model.accounts.keys()
     return {name for names in booked.values() for name in names & made if model.accounts[name].partner in names}
+
+
+_STATE_BY_END_OUTCOME = {
+    None: State.HELD,
+    Outcome.RESERVATION_ALREADY_COMMITTED: State.COMMITTED,
+    Outcome.RESERVATION_ALREADY_RELEASED: State.RELEASED,
+    Outcome.RESERVATION_EXPIRED: State.EXPIRED,
+}
+
+
+def build_reservation_state(stored: StoredRecord) -> ReservationState:
+    return (
+        ReservationState(State.NONE, 0)
+        if stored.reservation_start is None
+        else ReservationState(_STATE_BY_END_OUTCOME[stored.ended], stored.remaining)
+    )

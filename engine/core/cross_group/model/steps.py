@@ -27,7 +27,6 @@ from engine.core.cross_group.states import (
     STEPS_WITH_ALL_LEGS,
     VALIDATED_STEPS,
     LegValidation,
-    ReservationState,
     State,
     Step,
     StepCommand,
@@ -142,12 +141,6 @@ def _words_to_int(words: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> int:
 _STEP_SHIFT: Final = 13
 _ENDING_KINDS: Final = (Kind.COMMIT, Kind.RELEASE)
 TRACKED_RESERVATIONS_MAX: Final = 3
-_STATE_BY_END_OUTCOME: Final = {
-    None: State.HELD,
-    Outcome.RESERVATION_ALREADY_COMMITTED: State.COMMITTED,
-    Outcome.RESERVATION_ALREADY_RELEASED: State.RELEASED,
-    Outcome.RESERVATION_EXPIRED: State.EXPIRED,
-}
 
 
 class ModelStepResult(NamedTuple):
@@ -321,26 +314,6 @@ class StepModel(VariableLegRules, Model):
         """Return the journal position of the record that holds the id of a step's first row, or `NO_POSITION`."""
         holder = self._find_id_holder(decoded_step, decoded_step.legs[0].event.id)
         return NO_POSITION if holder is None else holder.position
-
-    def find_transaction_state(self, transaction_id: bytes) -> TransactionState | None:
-        """Return a transaction's state, with the current state of its reservations, or None if the id is unknown."""
-        transaction_state = self.states.get(transaction_id)
-        if transaction_state is None or transaction_state.state is not State.HELD:
-            return transaction_state
-        ids = [
-            transaction_state.transaction.rows[leg * 128 : leg * 128 + 16]
-            for leg in transaction_state.transaction.reservation_legs
-        ]
-        return transaction_state._replace(
-            reservations=tuple(self._build_reservation_state(self.history[record_id]) for record_id in ids)
-        )
-
-    def _build_reservation_state(self, stored: StoredRecord) -> ReservationState:
-        return (
-            ReservationState(State.NONE, 0)
-            if stored.reservation_start is None
-            else ReservationState(_STATE_BY_END_OUTCOME[stored.ended], stored.remaining)
-        )
 
     def _write_row(self, step: Step, leg: StepLeg, outcome: int, amount: int, returned: int = 0) -> None:
         """Append a journal row for a cross-group transfer, tagged with the type of two-phase commit step that stored

@@ -160,21 +160,16 @@ class ViewStore:
         `pause` is called between transactions. Arrays from an interrupted write are ignored and later overwritten.
         Raises `EngineStopped`.
         """
-        with self._record_damage():
-            return self._write_run(manifest, sections, manifest.runs[-1].first_position, pause)
-
-    def _write_run(
-        self, manifest: ViewsManifest, sections: RunSections, first_position: int, pause: Callable[[], None]
-    ) -> ViewsManifest:
+        first_position = manifest.runs[-1].first_position
         manifest, new_pages = page_out(manifest)
         large_sections = {
             section: words for section, words in sections.items() if words.nbytes > OWN_TRANSACTION_BYTES_MIN
         }
         for section, words in large_sections.items():
-            with write_transaction(self._environment, self._folder) as transaction:
+            with self._record_damage(), write_transaction(self._environment, self._folder) as transaction:
                 self._put(transaction, first_position, section, words)
             pause()
-        with write_transaction(self._environment, self._folder) as transaction:
+        with self._record_damage(), write_transaction(self._environment, self._folder) as transaction:
             for section in sections.keys() - large_sections.keys():
                 self._put(transaction, first_position, section, sections[section])
             for info, page in new_pages.items():
