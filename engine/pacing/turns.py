@@ -5,12 +5,12 @@ one for each arrival divides its senders into small sets, and spends its time on
 
 **The steps.**
 
-1. The read queues and the batcher do not start work themselves. They request a turn.
+1. The read queues and the write pipeline do not start work themselves. They request a turn.
 2. After the leader has responded to the posts of several senders, it *awaits* those senders that usually return
    promptly.
 3. The next turn starts after nearly all awaited senders have sent again. It starts without them after half a turn's
    usual duration, or a whole one if the senders post batches, and after `WAIT_S_MAX` at the latest.
-4. The turn starts the waiting reads, and then logs the waiting posts (`Turns._take_turn`).
+4. The turn starts the waiting reads, and then logs the waiting posts (`Pipeline._take_turn`).
 
 **The invariant.** A turn changes only when a request starts, so every request keeps its own checks and its deadline. A
 single sender is never awaited. Neither is a sender that only reads, because reads must not delay payments.
@@ -32,9 +32,10 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from engine import short_path
+from engine.core.formats.records import RECORD_BYTES
 from engine.pacing.waits import LOAD_LIFETIME_S, SAMPLE_WEIGHT, RoundTime, create_load_time
 
 WAIT_FRACTION: Final = 0.5
@@ -74,7 +75,7 @@ class Turns:
     """Starts the reads and writes of one server. A sender is any name of a connection. Use it on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, are_commits_slow: Callable[[], bool] = lambda: False) -> None:
-        self._loop, self._are_commits_slow = loop, are_commits_slow
+        self._loop, self.are_commits_slow = loop, are_commits_slow
         self._variables = contextvars.copy_context()  # A turn must not inherit the trace of one of its callers.
         self._read_steps: dict[Step, None] = {}
         self._write_steps: dict[Step, None] = {}
@@ -253,7 +254,7 @@ class Turns:
             is_shared
             and is_large(self._row_count)
             and self._row_count <= LOADED_ROWS_MAX
-            and not self._are_commits_slow()
+            and not self.are_commits_slow()
         ):
             self._loaded_until_s = self._started_s + ACTIVE_S
         if self._started_s < self._loaded_until_s and self._row_count <= LOADED_ROWS_MAX:
@@ -305,3 +306,180 @@ class Turns:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+WAIT_TURNS: Final = 2
+ROUND_WAIT_S_MAX: Final = 0.04
+ACTIVE_TURNS: Final = 8
+DURATION_S_MAX: Final = 0.05
+FULL_BYTES: Final = 8192 * RECORD_BYTES
+"""The size of the waiting requests from which they fill a record, so that a longer wait would save none."""
+
+
+class WaitingRequest(Protocol):
+    """A request that has not been parsed yet."""
+
+    def submit(self) -> bool:
+        """Queue the request's work without waking the pipeline, and return whether all of it is queued."""
+
+
+class RoundTurns:
+    """Lets a leader log the `Step` requests of all routers together. Use it only on the event loop.
+
+    Routers return later than clients, so their requests have turns of their own. A loaded leader takes both kinds of
+    turns one after the other.
+
+    **The problem.** Each router sends each group one request per round. A leader that logged every request on arrival
+    would pay for a log record per router and round, so every added router would make the records smaller.
+
+    **The steps.**
+
+    1. A request waits while an *active* router has no request in the next turn. A router is active if it has sent a
+       request within `ACTIVE_TURNS` usual durations of a turn.
+    2. The turn starts after the last active router has sent, or after enough rows have arrived to be worth a record. It
+       starts without the missing routers after `WAIT_TURNS` usual durations, and after `ROUND_WAIT_S_MAX` at the
+       latest.
+    3. The turn starts all requests in their order of arrival, and only then lets the pipeline build records.
+
+    The routers get their responses together, so their next rounds start together too. They stay in step without a
+    clock.
+
+    **The invariant.** A turn changes only when a request starts. A single router never waits, and a router that has
+    missed a turn is not awaited again until it sends, so a stalled router or group delays the others once. Nothing
+    waits while commits are slow, because records then overlap anyway.
+
+    **Example.** Routers A and B each have 60 payments for this group. A's request arrives 2 ms before B's and waits.
+    One record reserves all 120 payments, and both routers send their decisions in the same round.
+    """
+
+    def __init__(self, turns: Turns, loop: asyncio.AbstractEventLoop, wake: Callable[..., None]) -> None:
+        """`wake` is `Pipeline.wake`."""
+        self._turns, self._loop, self._wake = turns, loop, wake
+        self._variables = contextvars.copy_context()  # A turn must not inherit the trace of one of its callers.
+        self._requests, self._waiting_bytes = list[WaitingRequest](), 0
+        self._awaited: dict[str, float] = {}
+        """The time of the latest request of each sender that has no request in the next turn."""
+        self._arrived: dict[str, float] = {}
+        self._handle: asyncio.Handle | None = None
+        self._is_due = False
+        self._started_s = self._responded_s = 0.0
+        self._turn_time = RoundTime(DURATION_S_MAX)
+
+    def add(self, sender: str, request: WaitingRequest, size_bytes: int) -> None:
+        """Start a request in the next turn. The turn is taken before this returns if no other sender is active."""
+        now_s, awaited = self._loop.time(), self._awaited
+        self._requests.append(request)
+        self._waiting_bytes += size_bytes
+        self._arrived[sender] = now_s
+        awaited.pop(sender, None)
+        if self._is_due:
+            return
+        is_alone = not awaited and self._handle is None
+        active_from_s = now_s - ACTIVE_TURNS * max(turn_s := self._turn_time.usual_s, WAIT_S_MIN)
+        for name in [name for name, sent_s in awaited.items() if sent_s < active_from_s]:
+            del awaited[name]
+        wait_s = min(WAIT_TURNS * turn_s, ROUND_WAIT_S_MAX)
+        is_full = self._waiting_bytes >= FULL_BYTES
+        if is_alone:
+            self._start_turn()
+        elif not awaited or is_full or wait_s < WAIT_S_MIN or self._turns.are_commits_slow():
+            if self._handle is not None:
+                self._handle.cancel()
+            # The requests that have already reached their sockets join before the next iteration.
+            self._is_due, self._handle = True, self._loop.call_soon(self._start_turn, context=self._variables)
+        elif self._handle is None:
+            self._handle = self._loop.call_later(wait_s, self._time_out, context=self._variables)
+
+    def record_response(self, request: WaitingRequest) -> None:
+        """Record that a request has ended. A turn lasts until the last response before the next turn."""
+        self._responded_s = self._loop.time()
+        self._turns.close_batch(request)
+
+    def _start_turn(self) -> None:
+        """Take the turn at once if it is small, and otherwise between two turns of the clients."""
+        turns = self._turns
+        turns.record_round()
+        if turns.is_loaded or is_large(self._waiting_bytes // RECORD_BYTES):
+            self._is_due = True
+            turns.request_round(self._take_turn)
+        else:
+            self._take_turn()
+
+    def _take_turn(self) -> None:
+        """Queue the work of all waiting requests, and then propose its records."""
+        requests, row_count = self._requests, self._waiting_bytes // RECORD_BYTES
+        self._requests, self._waiting_bytes = [], 0
+        for request in requests:
+            self._turns.open_batch(request, row_count // len(requests))
+        self._awaited.update(self._arrived)
+        self._arrived.clear()
+        self._is_due, self._handle = False, None
+        if self._responded_s > self._started_s > 0:
+            self._turn_time.record(self._responded_s - self._started_s)
+        self._started_s = self._loop.time()
+        are_queued = [request.submit() for request in requests]
+        # Work that needs a task first runs in the next iteration, and should still share the records.
+        self._wake(at_once=all(are_queued))
+
+    def _time_out(self) -> None:
+        self._awaited.clear()
+        self._start_turn()
+
+
+INTERVAL_S_MIN: Final = 0.005
+"""The shortest interval between pipelined records, which bounds their CPU cost."""
+SLOW_COMMIT_S: Final = 2 * INTERVAL_S_MIN
+SLOW_COMMITS_MIN: Final = 8
+"""Pipelining starts after this many consecutive small records each took `SLOW_COMMIT_S` to commit."""
+
+
+class RecordPacer:
+    """Decides whether a leader proposes small records while earlier ones are still in flight.
+
+    A record has a fixed cost on every replica. If records wait mostly for the CPU, writes should therefore gather
+    behind the record in flight. If records wait for a distant replica or a slow disk, gathering would make each caller
+    wait for another caller's round trip. The two cases differ in their fastest commits: a busy CPU delays some records,
+    but distance delays all of them. Use it only on the event loop.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, wake: Callable[[], None], *, small_bytes_max: int, in_flight_max: int
+    ) -> None:
+        """`wake` starts a pass. At most `in_flight_max` records can be in flight."""
+        self._loop, self._wake, self._small_bytes_max, self._in_flight_max = loop, wake, small_bytes_max, in_flight_max
+        self._slow_count, self._commit_s, self._next_pass_s = 0, 0.0, 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self.is_pipelining = False
+        """Whether the current pass may propose all queued requests, however few they are."""
+
+    @property
+    def are_commits_slow(self) -> bool:
+        """Whether records wait for a distant replica or a slow disk."""
+        return self._slow_count >= SLOW_COMMITS_MIN
+
+    def record_commit(self, record_bytes: int, duration_s: float) -> None:
+        """Record how long a record took from its proposal to its commit.
+
+        A large record ends pipelining, because large records overlap anyway and carry small requests along.
+        """
+        is_slow = duration_s >= SLOW_COMMIT_S and record_bytes <= self._small_bytes_max
+        self._slow_count, self._commit_s = self._slow_count + 1 if is_slow else 0, duration_s
+
+    def begin_pass(self) -> None:
+        """Set `is_pipelining` before the leader builds records."""
+        self.is_pipelining = self.are_commits_slow and self._loop.time() >= self._next_pass_s
+
+    def end_pass(self, record_count: int, *, has_queued_work: bool) -> None:
+        """Schedule the next pass after the leader has proposed `record_count` records."""
+        if self.is_pipelining:
+            if record_count:  # Spread the records over a round trip, or the last callers would find no room in flight.
+                interval_s = max(INTERVAL_S_MIN, self._commit_s * record_count / self._in_flight_max)
+                self._next_pass_s = self._loop.time() + interval_s
+        elif has_queued_work and self.are_commits_slow and self._timer is None:
+            self._timer = self._loop.call_at(self._next_pass_s, self._start_pass, self._next_pass_s)
+
+    def _start_pass(self, due_s: float) -> None:
+        self._timer = None
+        if due_s == self._next_pass_s:
+            self._next_pass_s = 0.0  # A timer may fire slightly early.
+        self._wake()

@@ -32,7 +32,7 @@ from engine.rpc.groups.group_client import (
 from engine.rpc.grpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
-from engine.service.pipeline.submission import Caller, RouteCheck
+from engine.service.pipeline.write import Caller, RouteCheck
 from engine.service.replica import Replica
 from postingengine.read_frames import READ_PATHS
 

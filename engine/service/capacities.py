@@ -8,13 +8,13 @@ from engine.core.business_days import HOLIDAYS_MAX
 from engine.core.roles import GRANTS_MAX
 from engine.core.settings_change import PRIVATE_SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_MAX, list_shared_cursors
 from engine.process.capacities import Capacity
-from engine.service.pipeline.table_limits import TableRows
+from engine.service.pipeline.capacity import TableRows
 from engine.service.replica_core import ReplicaCore
 
 
 def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:
     """Yield each resource of a replica. Call this on the event loop, after updating the budget's account counter."""
-    state, budget = replica.machine.ledger_state, replica.batcher.table_budget
+    state, budget = replica.machine.ledger_state, replica.pipeline.table_budget
     if not state.is_source_copy:  # A new group's tables still describe its source group.
         yield from map(Capacity, TableRows._fields, budget.used, budget.limits)
     yield Capacity("time_zones", len(state.zones), ZONES_MAX)

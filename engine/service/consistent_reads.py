@@ -13,7 +13,7 @@ from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
 from engine.service.applying.applier import Applier
 from engine.service.clocks.clock import GroupClock
-from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.leader import Pipeline
 from engine.service.replica_identity import GroupAddresses
 from engine.storage.apply.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
@@ -31,12 +31,12 @@ class ConsistentReader:
         members: GroupAddresses,
         machine: StateMachine,
         log: ReplicatedLog,
-        batcher: Batcher,
+        pipeline: Pipeline,
         applier: Applier,
         clock: GroupClock,
     ) -> None:
         self._group, self._members, self._machine, self._log = group, members, machine, log
-        self._batcher, self._applier, self._clock = batcher, applier, clock
+        self._pipeline, self._applier, self._clock = pipeline, applier, clock
         self._advance_task: asyncio.Task[None] | None = None
         self._read_since_s: float | None = None
 
@@ -75,7 +75,7 @@ class ConsistentReader:
         Returns whether this call logged the record. Raises `CallFailed`.
         """
         if is_own := self._advance_task is None or self._advance_task.done():
-            self._advance_task = start_shared_task(self._batcher.advance_time(to_ns))
+            self._advance_task = start_shared_task(self._pipeline.advance_time(to_ns))
         await join_shared_task(self._advance_task)
         return is_own
 
@@ -106,8 +106,8 @@ class ConsistentReader:
         Raises `CallFailed`.
         """
         confirmation: Wakeup[int | None] = Wakeup()
-        if self._batcher.refusal is not None and self._batcher.refusal.reason == Reason.STANDBY:
-            raise CallFailed(self._batcher.refusal)
+        if self._pipeline.refusal is not None and self._pipeline.refusal.reason == Reason.STANDBY:
+            raise CallFailed(self._pipeline.refusal)
         try:
             self._log.barrier(confirmation.set)
         except NotProposed as error:

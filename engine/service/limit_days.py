@@ -92,7 +92,7 @@ def _compute_day_ends(replica: Replica, calendar: Calendar) -> DayEnds:
 async def _log_change(replica: Replica, change: DayEnds | LimitZone, identity: str, deadline_s: float) -> None:
     try:
         async with asyncio.timeout_at(deadline_s):
-            await replica.batcher.log_change(encode_change(change), identity)
+            await replica.pipeline.log_change(encode_change(change), identity)
     except TimeoutError:
         raise CallFailed(
             outcome_unknown("the day boundaries that velocity limits need were not logged before the deadline; retry")

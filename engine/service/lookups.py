@@ -14,7 +14,7 @@ from engine.messages.batch import require_count
 from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.callers import require_epoch
-from engine.service.pipeline.submission import Caller, MustWait
+from engine.service.pipeline.write import Caller, MustWait
 from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cross_group.original_lookup import NEEDS_PROBE, ORIGINAL, look_up_originals

@@ -20,7 +20,7 @@ from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.rpc.faults import CallFailed
 from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compute_aligned_delay_s
 from engine.service.health_monitors import QuorumMonitor
-from engine.service.pipeline.submission import RECORD_WAIT_S_MAX
+from engine.service.pipeline.leader import RECORD_WAIT_S_MAX
 from engine.service.replica_core import ReplicaCore
 from engine.storage.store import StoreSpace
 from engine.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
@@ -92,7 +92,7 @@ class Maintenance:
             except EngineStopped as error:
                 replica.fail(error)
                 return
-            replica.batcher.propose_without_rows(
+            replica.pipeline.propose_without_rows(
                 RecordKind.SETTINGS, encode_settings(initial_settings(replica.identity.config))
             )
 
@@ -110,7 +110,7 @@ class Maintenance:
         replica, settings = self._replica, self._replica.machine.ledger_state.settings
         if not isinstance(replica.identity.config.security, SecurityConfig):
             self._stop_if_roles_are_bypassed()  # A snapshot brings roles without applying a record.
-        if settings is None or not replica.is_leader or replica.batcher.refusal is not None:
+        if settings is None or not replica.is_leader or replica.pipeline.refusal is not None:
             return
         roles = get_effective_roles(replica.identity.config, settings)
         if roles is not settings.roles and (self._roles_task is None or self._roles_task.done()):
@@ -118,7 +118,7 @@ class Maintenance:
 
     async def _log_roles(self, change: SetRoles) -> None:
         with contextlib.suppress(CallFailed):  # The next tick retries.
-            await self._replica.batcher.log_change(encode_change(change), "")
+            await self._replica.pipeline.log_change(encode_change(change), "")
 
     def _check_pins(self) -> None:
         """Start deleting the format pins that this release cannot keep, which remain after a full stop.
@@ -126,7 +126,7 @@ class Maintenance:
         An earlier release would otherwise take such a pin as proof that a rollback is safe.
         """
         replica = self._replica
-        is_due = replica.is_leader and replica.batcher.refusal is None and replica.gate.is_pinned_below(PREVIOUS_LEVEL)
+        is_due = replica.is_leader and replica.pipeline.refusal is None and replica.gate.is_pinned_below(PREVIOUS_LEVEL)
         if is_due and (self._pin_task is None or self._pin_task.done()):
             self._pin_task = asyncio.create_task(self._delete_outdated_pins())
 
@@ -134,7 +134,7 @@ class Maintenance:
         for cursor in self._replica.machine.ledger_state.cursors:
             if (level := find_pinned_level([cursor])) is not None and is_too_old(level):
                 try:
-                    await self._replica.batcher.log_change(encode_change(DeleteCursor(cursor.subscription)), "upgrade")
+                    await self._replica.pipeline.log_change(encode_change(DeleteCursor(cursor.subscription)), "upgrade")
                 except CallFailed:  # The next tick retries.
                     return
                 LOG.warning("the reversible upgrade from format level %d has ended, and cannot be rolled back", level)
@@ -154,11 +154,11 @@ class Maintenance:
             self._check_pins()
             self._expire_due()
             self._on_tick()
-            replica.batcher.fail_overdue(
+            replica.pipeline.fail_overdue(
                 RECORD_WAIT_S_MAX if replica.leads_log or replica.is_stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
             )
             replica.log.truncate_below(replica.machine.synced_log_index)
-            if self._loop.time() >= space_s or replica.batcher.map_budget.needs_measurement:
+            if self._loop.time() >= space_s or replica.pipeline.map_budget.needs_measurement:
                 # The margin lets an idle tick measure even if its timer fires slightly early.
                 space_s = self._loop.time() + compute_aligned_delay_s(SPACE_CHECK_INTERVAL_S) - TIMER_RESOLUTION_S
                 await self._measure_space()
@@ -167,7 +167,7 @@ class Maintenance:
     def _is_idle(self) -> bool:
         """Return whether the next ticks would have no work unless a record arrives."""
         replica, machine = self._replica, self._replica.machine
-        if replica.batcher.in_flight or machine.synced_log_index < machine.applied_index or replica.clock.is_skewed:
+        if replica.pipeline.in_flight or machine.synced_log_index < machine.applied_index or replica.clock.is_skewed:
             return False
         if replica.is_leader and replica.clock.is_joining:
             return False
@@ -197,11 +197,11 @@ class Maintenance:
     def _expire_due(self) -> None:
         """Log an empty record if a reservation is due and the leader is idle, so that it expires without traffic."""
         replica = self._replica
-        if not replica.is_leader or replica.batcher.in_flight or replica.is_stopping or replica.clock.is_joining:
+        if not replica.is_leader or replica.pipeline.in_flight or replica.is_stopping or replica.clock.is_joining:
             return
         due_ns = replica.machine.ledger_state.next_deadline_ns()
         if due_ns is not None and due_ns <= replica.clock.stamp_ns():
-            replica.batcher.propose_without_rows(RecordKind.EVENTS)
+            replica.pipeline.propose_without_rows(RecordKind.EVENTS)
 
     def _read_space(self, spare_bytes: int) -> tuple[StoreSpace, int]:
         """Return the store's space and the size of its disk. This runs on another thread."""
@@ -214,7 +214,7 @@ class Maintenance:
         Reads continue.
         """
         replica = self._replica
-        budget, saved_index = replica.batcher.map_budget, replica.machine.synced_log_index
+        budget, saved_index = replica.pipeline.map_budget, replica.machine.synced_log_index
         try:
             spare_bytes = replica.identity.config.limits.disk_free_bytes_min
             space, replica.disk_bytes = await self._loop.run_in_executor(None, self._read_space, spare_bytes)

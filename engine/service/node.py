@@ -63,9 +63,9 @@ from engine.service.api.admin import AdminServicer
 from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
+from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.read_frames import ReadFrameHandler
-from engine.service.api.single_posts import SinglePostHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.backups.standby import ArchiveFollower, ArchiveLog
 from engine.service.callers import build_owner_fault, with_placement_check

@@ -3,56 +3,41 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from msgspec.structs import replace
-
-from engine.core.cross_group.step_record import StepRecord
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.host.memory import find_memory_bytes_max
 from engine.messages.texts import Texts
-from engine.pacing.deadlines import DeadlineWatch
 from engine.peer.v1.peer_service_pb2 import TransitReport
 from engine.process.capacities import Capacity
 from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.faults import (
-    MONEY_MAY_HAVE_MOVED,
     CallFailed,
     Fault,
     Reason,
-    deadline_passed,
-    outcome_unknown,
     overloaded,
     unavailable,
 )
 from engine.service.applying.applier import Applier
 from engine.service.applying.fetching import FetchingApplier
+from engine.service.bucket_scanner import BucketScanner
 from engine.service.clocks.clock import GroupClock
 from engine.service.consistent_reads import ConsistentReader
 from engine.service.health_monitors import ClockMonitor
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.cross_group_pause import CrossGroupPause
-from engine.service.pipeline.own_ids import require_own_ids
-from engine.service.pipeline.run_queue import RunSubmission
-from engine.service.pipeline.step_queue import StepSubmission
-from engine.service.pipeline.submission import Caller, QueuedRequest
-from engine.service.pipeline.table_budget import TableBudget, mask_known_ids
-from engine.service.pipeline.table_limits import choose_table_limits
-from engine.service.pipeline.thawing import INLINE_ROWS_MAX, ThawingBatcher
+from engine.service.pipeline.capacity import choose_table_limits
+from engine.service.pipeline.leader import Pipeline
+from engine.service.pipeline.write import Write
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.map_size import MAPS_PER_REPLICA
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
-Steps = TypeVar("Steps", StepSubmission, RunSubmission)
+W = TypeVar("W", bound=Write[Any, Any])
 
-_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the request finished; retry with a longer deadline"
-_STEPS_EXPIRED: Final = outcome_unknown(
-    f"the group did not finish its part of a cross-group transaction before the deadline; {MONEY_MAY_HAVE_MOVED}"
-)
 _NO_SETTINGS_MESSAGE: Final = "this group is starting for the first time, and has no settings yet; retry shortly"
 _COPYING_MESSAGE: Final = (
     "this new group is still copying its accounts; send the request to a router, which knows the group that still "
@@ -62,7 +47,7 @@ _CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catchi
 
 
 class ReplicaCore:
-    """Connects a replica's log, batcher, apply thread and state machine. Use it only on the event loop.
+    """Connects a replica's log, pipeline, apply thread and state machine. Use it only on the event loop.
 
     Recalls and maintenance depend only on this class. `engine.service.replica.Replica` adds and runs them.
     """
@@ -98,11 +83,21 @@ class ReplicaCore:
         self.memory_bytes_max = find_memory_bytes_max(
             MAPS_PER_REPLICA * machine.store.map_bytes_max, place.local_replica_count
         )
-        self.batcher, self.applier = self._build_write_path(failed)
-        self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, clock)
-        self.batcher.placement_epoch = partial(getattr, self, "placement_epoch")
-        self._step_deadlines = DeadlineWatch[QueuedRequest](self._loop, lambda steps: steps.fail(_STEPS_EXPIRED))
-        self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)
+        self.buckets, storage = BucketScanner(machine), machine.store.cold_storage
+        self.pipeline = Pipeline(
+            machine,
+            log,
+            place.config,
+            table_limits=choose_table_limits(place.config.limits, self.memory_bytes_max),
+            build_applier=Applier if storage is None else partial(FetchingApplier, storage),
+            clock_ns=clock.stamp_ns,
+            allows_newest_version=partial(self.gate.allows, FORMAT_LEVEL),
+            has_buckets=partial(getattr, self.buckets, "has_buckets"),
+            address_of=self.members.address_of,
+            failed=failed,
+        )
+        self.applier, self.cross_group_pause = self.pipeline.applier, self.pipeline.pause
+        self.reader = ConsistentReader(place.group, self.members, machine, log, self.pipeline, self.applier, clock)
         self._on_fatal_error = failed
         self._role = Role.FOLLOWER
         self.leader_changes = 0
@@ -124,39 +119,6 @@ class ReplicaCore:
         self.capacity_sources = list[Callable[[], Capacity]]()
         """Functions that measure the limited resources of the process, without waiting."""
         self.is_stopping = self._is_taking_over = False
-
-    def _build_write_path(self, failed: Callable[[EngineStopped], None]) -> tuple[Batcher, Applier]:
-        machine, log, limits = self.machine, self.log, self.identity.config.limits
-        storage = machine.store.cold_storage
-        build_applier = Applier if storage is None else partial(FetchingApplier, storage)
-        batcher = ThawingBatcher(
-            storage,
-            machine,
-            log,
-            replace(limits, store_map_bytes_max=machine.store.map_bytes_max),
-            table_budget=TableBudget(
-                choose_table_limits(limits, self.memory_bytes_max),
-                lambda: machine.ledger_state,
-                lambda rows: applier.run(partial(mask_known_ids, machine, rows), is_short=len(rows) <= INLINE_ROWS_MAX),
-            ),
-            require_own_ids=lambda request: require_own_ids(request, machine.ledger_state),
-            clock_ns=self.clock.stamp_ns,
-            loop=self._loop,
-            address_of=self.members.address_of,
-            failed=failed,
-        )
-        applier: Applier = build_applier(
-            machine,
-            log,
-            self._loop,
-            answered=batcher.deliver_results,
-            failed=failed,
-            group_records_max=limits.apply_group_records_max,
-        )
-        batcher.applier, applier.has_waiting_callers = applier, batcher.has_proposals
-        applier.set_single_result_receiver(batcher.deliver_single_result)
-        batcher.set_preloader(applier.prepare)
-        return batcher, applier
 
     @property
     def is_leader(self) -> bool:
@@ -224,54 +186,12 @@ class ReplicaCore:
         """
         if not self.is_leader:
             raise CallFailed(self.not_leader_fault())
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                await self.batcher.log_texts(texts, frees=frees)
-        except TimeoutError:
-            raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
+        await self.pipeline.log_texts(texts, deadline_s, frees=frees)
 
-    async def step(self, steps: StepRecord, caller: Caller, deadline_s: float) -> StepSubmission:
-        """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
-        return await self.submit_steps(StepSubmission(steps, caller, deadline_s))
-
-    async def submit_steps(self, submission: Steps) -> Steps:
-        """Log and apply ordinary steps or runs, unless resharding forbids them. Raises `CallFailed`."""
-        self.cross_group_pause.require_current_placement(submission, self.settings())
-        if self.cross_group_pause.is_active:
-            await self.cross_group_pause.wait_until_allowed(submission)
-        stop_watching = self._watch_steps(submission)
-        try:
-            return await self.batcher.step(submission)
-        finally:
-            stop_watching()
-
-    def can_admit_steps(self, submission: StepSubmission | RunSubmission) -> bool:
-        """Return whether `submit_steps` would queue the steps without waiting."""
-        return not self.cross_group_pause.is_active and self.batcher.can_admit(submission)
-
-    def admit_steps(self, submission: StepSubmission | RunSubmission) -> Callable[[], None]:
-        """Do the work of `Batcher.admit` with the checks of `submit_steps`, if `can_admit_steps`."""
-        self.cross_group_pause.require_current_placement(submission, self.settings())
-        return self._watch_steps(submission, self.batcher.admit(submission))
-
-    def _watch_steps(
-        self, submission: StepSubmission | RunSubmission, release: Callable[[], None] | None = None
-    ) -> Callable[[], None]:
-        """Enforce the deadline of some steps and make a cutover wait for them, until the returned function runs.
-
-        That function also calls `release`.
-        """
-        starts_transaction = submission.starts_transaction
-        in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
-        self._step_deadlines.add(submission)
-
-        def stop_watching() -> None:
-            in_flight_counter[0] -= starts_transaction
-            self._step_deadlines.discard(submission)
-            if release is not None:
-                release()
-
-        return stop_watching
+    async def submit(self, write: W) -> W:
+        """Run `Pipeline.submit`, unless the group has no settings or no accounts yet. Raises `CallFailed`."""
+        self.settings()
+        return await self.pipeline.submit(write)
 
     def fail(self, stopped: EngineStopped) -> None:
         """End the process with a fatal error."""
@@ -290,8 +210,8 @@ class ReplicaCore:
 
     def not_leader_fault(self) -> Fault:
         """Return the fault for a request that only the leader can serve."""
-        if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
-            return self.batcher.refusal
+        if self.pipeline.refusal is not None and self.pipeline.refusal.reason == Reason.STANDBY:
+            return self.pipeline.refusal
         leader = self.members.address_of(self.log.status().leader)
         return unavailable(
             Reason.NOT_LEADER, "this replica does not lead its group; retry on the group's leader", leader=leader
@@ -309,7 +229,7 @@ class ReplicaCore:
         A follower sets none, because its callers must get NOT_LEADER and look for the leader.
         """
         if not self.is_stopping and self._is_taking_over and self.is_leader:
-            self.batcher.refusal = unavailable(Reason.NOT_READY, _CATCHING_UP_MESSAGE)
+            self.pipeline.refusal = unavailable(Reason.NOT_READY, _CATCHING_UP_MESSAGE)
         elif not self.is_stopping:
             is_short = self.space_warning and self.is_leader
-            self.batcher.refusal = overloaded(self.space_warning, reason=Reason.DISK_NEARLY_FULL) if is_short else None
+            self.pipeline.refusal = overloaded(self.space_warning, reason=Reason.DISK_NEARLY_FULL) if is_short else None

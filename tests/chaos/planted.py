@@ -18,9 +18,8 @@ from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.outcomes import Outcome
-from engine.messages.texts import Texts
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.run_queue import RunSubmission
+from engine.service.pipeline.kinds import RUNS, TRANSFERS
+from engine.service.pipeline.leader import Pipeline
 from engine.service.reading.audit import are_transit
 from engine.storage.apply.state_machine import StateMachine
 from engine.upgrade_gate.log_gate import UpgradeGate
@@ -57,44 +56,40 @@ def wrong_balance(*, is_booked_to_transit: bool = False) -> AbstractContextManag
     return mock.patch.object(StateMachine, "__init__", initialize_and_wait)
 
 
+def _admit_later(admit: Any, pipeline: Pipeline, write: Any) -> None:
+    """End a write without logging it, and log a copy after a delay."""
+    late_write, loop = copy.copy(write), asyncio.get_running_loop()
+    loop.call_later(LOGGING_DELAY_S, lambda: (admit(pipeline, late_write), pipeline.wake(at_once=False)))
+    loop.call_soon(write.end, None)
+
+
 def decide_run_logged_late() -> AbstractContextManager[Any]:
     """Make the coordinator acknowledge DECIDE runs before it logs them, which loses credits only if it crashes."""
-    admit = Batcher.admit
+    admit = Pipeline.admit
 
-    def admit_later(batcher: Batcher, submission: RunSubmission) -> None:
-        release = admit(batcher, submission)
-        submission.done.add_done_callback(lambda done: (done.exception(), release()))
-        batcher.wake(at_once=False)
+    def acknowledge(pipeline: Any, write: Any) -> None:
+        if write.kind is not RUNS or not write.items.kinds >> Step.DECIDE & 1:
+            return admit(pipeline, write)
+        _admit_later(admit, pipeline, write)
+        write.results = RunResults(pipeline._machine.ledger_state.next_position, pipeline._clock_ns())
+        return None
 
-    def acknowledge(batcher: Any, submission: Any, *arguments: Any) -> Callable[[], None]:
-        if not isinstance(submission, RunSubmission) or Step.DECIDE not in submission.step_kinds:
-            return admit(batcher, submission, *arguments)
-        loop = asyncio.get_running_loop()
-        late = RunSubmission(submission.record, submission.settled_count, submission.caller, submission.deadline_s)
-        loop.call_later(LOGGING_DELAY_S, admit_later, batcher, late)
-        submission.results = RunResults(batcher._machine.ledger_state.next_position, batcher.context.clock_ns())
-        loop.call_soon(submission.complete)
-        return lambda: None
-
-    return mock.patch.object(Batcher, "admit", acknowledge)
+    return mock.patch.object(Pipeline, "admit", acknowledge)
 
 
 def single_post_logged_late() -> AbstractContextManager[Any]:
     """Make the short path acknowledge a transfer before it logs it, which loses the transfer only in a crash."""
-    post_single, result = Batcher.post_single, np.zeros(1, RESULT_DTYPE)
+    admit, result = Pipeline.admit, np.zeros(1, RESULT_DTYPE)
     result["outcome"] = Outcome.POSTED
 
-    def post(batcher: Batcher, submission: Any, texts: Texts) -> None:
-        if submission.count > 1:
-            post_single(batcher, submission, texts)
-            return
-        late_submission = copy.copy(submission)
-        late_submission._respond = lambda _: None
-        asyncio.get_running_loop().call_later(LOGGING_DELAY_S, post_single, batcher, late_submission, texts)
-        submission.packed_results, submission.missing, submission.log_index = bytearray(result.tobytes()), [], 1
-        submission.on_end(None)
+    def acknowledge(pipeline: Pipeline, write: Any) -> None:
+        if write.kind is not TRANSFERS or write.count > 1 or not isinstance(write.items, bytes):
+            return admit(pipeline, write)
+        _admit_later(admit, pipeline, write)
+        write.results, write.log_index = bytearray(result.tobytes()), 1
+        return None
 
-    return mock.patch.object(Batcher, "post_single", post)
+    return mock.patch.object(Pipeline, "admit", acknowledge)
 
 
 PATCHES: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {

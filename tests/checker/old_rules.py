@@ -7,17 +7,18 @@ import numpy as np
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, decode_steps
-from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import FORMAT_VERSION, RUN_RULES, RecordKind, encode_log_record
 
 
 def log_steps_with(choose_version: Callable[[StepRecord], int | None]) -> Mapping[str, object]:
     """Return a planted fault that gives each record of steps the chosen version, or else the usual one."""
 
-    def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-        version = choose_version(decode_steps(rows, fields["extra"])) or version
+    def encode(kind: RecordKind, rows: Any, *, version: int = FORMAT_VERSION, **fields: Any) -> bytes:
+        if kind is RecordKind.STEPS and version != RUN_RULES:
+            version = choose_version(decode_steps(b"".join(rows), fields["extra"])) or version
         return encode_log_record(kind, rows, version=version, **fields)
 
-    return {"engine.service.pipeline.step_queue.encode_log_record": encode}
+    return {"engine.service.pipeline.leader.encode_log_record": encode}
 
 
 def has_prepare(record: StepRecord) -> bool:

@@ -16,7 +16,7 @@ import grpc
 from engine.rpc.faults import CallFailed, overloaded
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.clock_exchange import EXCHANGE_CLOCKS
-from engine.service.pipeline.request_queue import RequestQueue
+from engine.service.pipeline.write import WriteQueue
 from tests.checker.scenario import Action
 from tests.equality.cluster import Cluster
 from tests.simulation.groups.node import RouterNode
@@ -68,15 +68,15 @@ class Scheduler:
 
     def overload(self, chance: float) -> contextlib.AbstractContextManager[object]:
         """Let write queues reject new work at random inside the block, which real load would do at far more cost."""
-        admit, rng = RequestQueue.admit, self._cluster.rng
+        admit, rng = WriteQueue.append, self._cluster.rng
 
-        def admit_or_reject(queue: RequestQueue, request: Any) -> None:
-            is_resubmitted = bool(getattr(request, "marks", b""))
+        def admit_or_reject(queue: WriteQueue, request: Any) -> None:
+            is_resubmitted = bool(request.marks)
             if request.is_new_work and rng.random() < (RESUBMISSION_REJECTION_CHANCE if is_resubmitted else chance):
                 raise CallFailed(overloaded("the write queue is full"))
             admit(queue, request)
 
-        return mock.patch.object(RequestQueue, "admit", admit_or_reject) if chance else contextlib.nullcontext()
+        return mock.patch.object(WriteQueue, "append", admit_or_reject) if chance else contextlib.nullcontext()
 
     def arm(self, action: Action, call_number: int) -> Trap:
         """Begin to count calls. The returned trap springs at the call with this number."""

@@ -11,7 +11,7 @@ from engine.messages.message_codec import transfers_to_rows
 from engine.rpc.faults import fault_from_status
 from engine.service.api import account_commands
 from engine.service.api.post_requests import post
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.storage.accounts import account_metadata
 from engine.storage.journal.block import Block
 from postingengine.amounts import uint128

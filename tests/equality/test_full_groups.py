@@ -29,7 +29,7 @@ async def perform(cluster: Cluster, line: str) -> list[str]:
 
 
 def set_limits(cluster: Cluster, group: int, **limits: int) -> None:
-    budget = cluster.nodes[group].replica.batcher.table_budget
+    budget = cluster.nodes[group].replica.pipeline.table_budget
     budget.limits = budget.limits._replace(**limits)
 
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from engine.rpc.faults import Reason
-from engine.service.pipeline import account_counter
+from engine.service.pipeline import capacity
 from engine.service.reading import account_sums
 from engine.storage.accounts import account_metadata
 from engine.storage.journal import range_reader
@@ -162,7 +162,7 @@ def test_totals_omit_accounts_that_are_created_after_their_cutoff(monkeypatch):
 
 
 def test_groups_report_each_account_once_after_splits_and_resharding(monkeypatch):
-    monkeypatch.setattr(account_counter, "ROWS_PER_STEP", 2)
+    monkeypatch.setattr(capacity, "ROWS_PER_STEP", 2)
 
     async def test(player: Player) -> None:
         for change, expected in (("post a b 1 id=t", 9), ("split hot", 9), ("grow 0", 9), ("account i", 10)):
@@ -172,7 +172,7 @@ def test_groups_report_each_account_once_after_splits_and_resharding(monkeypatch
             assert sum(counter.count for counter in counters.values()) == expected, change
         assert [counter.count > 0 for counter in counters.values()] == [True] * 3
 
-    counters = defaultdict[object, account_counter.AccountCounter](account_counter.AccountCounter)
+    counters = defaultdict[object, capacity.AccountCounter](capacity.AccountCounter)
     run(TWO_GROUPS._replace(grows=(0,)), ACCOUNTS, test)
 
 

@@ -13,7 +13,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import BecomeCluster, encode_change
 from engine.messages.batch import batch_from_request
-from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.kinds import CLAIMS
 from engine.storage.sums.settings_changes import was_restored
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from tests.checker.generated_ids import ID_BUILDERS, generated_ids
@@ -58,7 +58,8 @@ def test_transfer_with_an_id_of_its_first_group_logs_no_claim(
     kind: str, line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(cluster: SplitCluster) -> str:
-        monkeypatch.delattr(Batcher, "log_claims")
+        monkeypatch.delattr("engine.service.cross_group.id_claims.wrap_claims")
+        monkeypatch.delattr("engine.service.api.step_requests.wrap_claims")
         return await cluster.send(line)
 
     assert list_outcomes(play(scenario, kind)) == {"POSTED"}
@@ -91,16 +92,13 @@ def test_claim_that_overtakes_a_queued_transfer_keeps_the_id(line: str, monkeypa
     """The leader has admitted the transfer before the claim arrives, so only applying its record can find the claim."""
 
     async def scenario(cluster: SplitCluster) -> list[set[str]]:
-        batcher = cluster.simulated.nodes[0].replica.batcher
-        queues = [queue for queue in batcher._queues if queue is not batcher._claims]
-        for queue in queues:
-            monkeypatch.setattr(queue, "_is_due", lambda: False)
-        monkeypatch.setattr(Batcher, "is_idle", False)
+        pipeline = cluster.simulated.nodes[0].replica.pipeline
+        monkeypatch.setattr(pipeline, "_is_due", lambda queue, _: queue.kind is CLAIMS)
         own = asyncio.create_task(cluster.send(line))
         await asyncio.sleep(0.1)
         other = await cluster.send(OTHER, OTHER_ROUTER)
         monkeypatch.undo()
-        batcher.wake(at_once=False)
+        pipeline.wake(at_once=False)
         return [list_outcomes(await own), {other}]
 
     assert play(scenario) == [{OTHER_PAYER}, {"POSTED"}]
@@ -176,11 +174,11 @@ def test_leader_searches_for_reused_ids_only_without_claims_or_after_a_restore(u
         searched = [list(replica.list_searched_groups())]
         machine, cluster_id = replica.machine, replica.settings().cluster_id
         assert not was_restored(machine.store.journal, replica.settings())
-        await replica.batcher.log_change(encode_change(BecomeCluster("ab" * 16)), "restore")
+        await replica.pipeline.log_change(encode_change(BecomeCluster("ab" * 16)), "restore")
         searched.append(list(replica.list_searched_groups()))
         machine.save()
         assert was_restored(machine.store.journal, replica.settings()) == unique_ids
-        await replica.batcher.log_change(encode_change(BecomeCluster(cluster_id)), "restore")
+        await replica.pipeline.log_change(encode_change(BecomeCluster(cluster_id)), "restore")
         return searched
 
     searched = run_scenario(HOMES, HISTORY, scenario, unique_ids=unique_ids)

@@ -10,6 +10,7 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, overloaded
+from engine.service.pipeline.kinds import MARKED
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import UpdateAccountsRequest, UpdateAccountsResponse
 from tests.equality.acts import read_lines
@@ -166,8 +167,8 @@ def test_buckets_stay_paused_while_the_record_of_an_abandoned_block_can_still_co
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: SplitCluster) -> None:
-        batcher = cluster.simulated.nodes[THREE_HOMES["shop"]].replica.batcher
-        step, is_proposed, is_committed = batcher.step, asyncio.Event(), asyncio.Event()
+        pipeline = cluster.simulated.nodes[THREE_HOMES["shop"]].replica.pipeline
+        step, is_proposed, is_committed = pipeline.submit, asyncio.Event(), asyncio.Event()
 
         async def commit_slowly(submission: object) -> object:
             is_proposed.set()
@@ -177,7 +178,11 @@ def test_buckets_stay_paused_while_the_record_of_an_abandoned_block_can_still_co
             is_committed.set()
             return submission
 
-        monkeypatch.setattr(batcher, "step", lambda submission: asyncio.shield(commit_slowly(submission)))
+        monkeypatch.setattr(
+            pipeline,
+            "submit",
+            lambda write: asyncio.shield(commit_slowly(write)) if write.kind is MARKED else step(write),
+        )
         cluster.simulated.wire.cancels_handlers = True
         sending = asyncio.create_task(cluster.send(STOP))
         await asyncio.wait_for(is_proposed.wait(), CALL_S)

@@ -95,9 +95,9 @@ def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(f
         await asyncio.wait_for(is_announcing.wait(), 5)
         # The leader answers the retry from storage if it can, instead of guessing whether a lookup is worthwhile.
         monkeypatch.setattr("engine.service.api.post_requests.is_probably_stored", lambda *_: True)
-        monkeypatch.setattr("engine.service.api.parts.is_probably_stored", lambda *_: True)
-        monkeypatch.setattr("engine.service.api.parts.has_obstacle", lambda *_: True)
-        monkeypatch.setattr("engine.service.api.parts.handle_steps", handle_as_resent)
+        monkeypatch.setattr("engine.service.api.step_requests.is_probably_stored", lambda *_: True)
+        monkeypatch.setattr("engine.service.api.step_requests.has_obstacle", lambda *_: True)
+        monkeypatch.setattr("engine.service.api.step_requests.handle_steps", handle_as_resent)
         assert (await cluster.send(forced, OTHER_ROUTER)).startswith("POSTED")
         payment = f"post wallet {customer} 50 id=pay"
         assert await cluster.send_with_retries(payment, OTHER_ROUTER) == "INSUFFICIENT_FUNDS"

@@ -11,9 +11,8 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
-from engine.service.api.parts import ClaimsPart, build_invalid_part_error
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.submission import MustWait
+from engine.service.api.step_requests import ClaimsPart, build_invalid_part_error
+from engine.service.pipeline.write import MustWait
 from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -194,7 +193,7 @@ def test_batch_of_one_caller_claims_in_the_lanes_unless_a_group_rejects_that_par
     async def scenario(cluster: SplitCluster) -> list[str]:
         await cluster.send(batch("ann cy", 100))  # Each group logs the setting with its first claim.
         if rejection is None:
-            monkeypatch.delattr(Batcher, "log_claims")
+            monkeypatch.delattr("engine.service.cross_group.id_claims.wrap_claims")
         else:
             monkeypatch.setattr(ClaimsPart, "_submit", mock.Mock(side_effect=rejection))
         return await send_in_turn(cluster, [batch("ann cy", 0), batch("bob ben", 10), batch("ann cy", 0)])

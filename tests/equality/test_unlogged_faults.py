@@ -18,7 +18,7 @@ from engine.rpc.faults import (
 )
 from engine.service.api import post_requests
 from engine.service.cross_group import transaction_steps
-from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.leader import Pipeline
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, Transfer
@@ -73,7 +73,7 @@ def test_any_fault_after_the_log_reports_an_unknown_outcome(fault, payee, module
     assert reported.reason != Reason.OVERLOADED
 
 
-@pytest.mark.parametrize(("payee", "method"), [("near", "_admit_rows"), ("far", "_admit_steps")])
-def test_rejection_before_the_log_reports_that_nothing_was_logged(payee, method):
-    reported, totals = pay_with_fault(payee, patch.object(Batcher, method, side_effect=CallFailed(FAULTS[0])))
+@pytest.mark.parametrize("payee", ["near", "far"])
+def test_rejection_before_the_log_reports_that_nothing_was_logged(payee):
+    reported, totals = pay_with_fault(payee, patch.object(Pipeline, "admit", side_effect=CallFailed(FAULTS[0])))
     assert (reported.reason, reported.logged, totals) == (Reason.OVERLOADED, Logged.NO, "posted 0/0")

@@ -55,6 +55,7 @@ def _serve_customer(client: Client, wallet: bytes, savings: bytes, label: str) -
     yield client.create_account(Account(wallet, LEDGER, flags=LIMITED, name=f"New {label}", balance_max=BALANCE_MAX))
     yield client.create_account(Account(savings, LEDGER, flags=LIMITED, name=f"Savings {label}"))
     changes: dict[str, Any] = {"name": f"Wallet {label}", "debit_limits": Limits(payment_max=BALANCE_MAX + 2)}
+    changes |= {"frozen": False, "overdraft_limit": 0}  # The previous release cannot leave these fields unchanged.
     yield client.update_account(AccountUpdate(wallet, LEDGER, 1, id=named(f"6/{label}/verify", 0), **changes))
     yield client.post_transfer(build("too large", BANK, wallet, BALANCE_MAX + 1))
     yield client.post_transfer(build("salary", BANK, wallet, 2000, description=f"Salary {label}"))

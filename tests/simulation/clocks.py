@@ -24,7 +24,7 @@ from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
 from engine.service.clocks.clock import GroupClock
 from engine.service.clocks.shared_time import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica_identity import ReplicaIdentity
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from engine.service.api.parts import StepsPart
+from engine.service.api.step_requests import StepsPart
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.groups.truth import RUN_EVENTS

@@ -53,11 +53,11 @@ def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_failures() -> Iterator[None]:
-    """Fail the test if a batcher reports an unexpected fatal error."""
+    """Fail the test if a pipeline reports an unexpected fatal error."""
     # Imported here, so that tests without a server do not wait for the kernels to load.
-    from tests.support.service.batcher_harness import no_batcher_fails  # noqa: PLC0415
+    from tests.support.service.pipeline_harness import no_pipeline_fails  # noqa: PLC0415
 
-    with no_batcher_fails():
+    with no_pipeline_fails():
         yield
 
 

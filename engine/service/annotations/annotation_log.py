@@ -28,7 +28,7 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.groups.group_client import GroupClient
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
 
 LOG_ANNOTATIONS: Final = "/engine.peer.v1.PeerService/LogAnnotations"
@@ -76,7 +76,7 @@ class AnnotationLog:
                     part = list(entries[start : start + RECORD_ENTRIES_MAX])
                     payload = msgspec.msgpack.encode(AnnotationPayload(caller.identity, part))
                     async with self._window:
-                        log_index, results = await self._replica.batcher.log_annotations(
+                        log_index, results = await self._replica.pipeline.log_annotations(
                             payload, caller, not_before_ns, TENANT_RULES
                         )
                     receipts += cast(AnnotationResults, results).receipts

@@ -15,7 +15,7 @@ from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed, Fault
 from engine.service.annotations.annotation_log import AnnotationLog
 from engine.service.background_tasks import start_background_task
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
 
 LOG: Final = logging.getLogger(__name__)

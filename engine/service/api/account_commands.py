@@ -12,8 +12,7 @@ from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, with_item_index
 from engine.service.api.account_owners import find_owner_faults, report_other_owners
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item, post
-from engine.service.pipeline.call_settings import SETTINGS_BYTES_TARGET, CallSettings
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import SETTINGS_BYTES_TARGET, Caller, CallSettings
 from engine.service.replica import Replica
 
 

@@ -37,7 +37,7 @@ from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, Reason, invalid, with_item_index
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 from engine.storage.reading.transfer_lookup import look_up_ids
 from postingengine.accounts import OVERDRAFT_UNCHANGED

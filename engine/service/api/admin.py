@@ -209,7 +209,7 @@ class AdminServicer:
         """Set up the service. `client` returns the client for a group, and raises `CallFailed` for an unknown group."""
         self._replica, self._statements, self._waits_for, self._client = replica, statements, waits_for, client
         self._entry_sums = EntrySums(replica, statements)
-        self._account_counter = replica.batcher.table_budget.account_counter
+        self._account_counter = replica.pipeline.table_budget.account_counter
         self._default_timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
     async def DescribeCluster(self, request: DescribeClusterRequest, context: Context) -> DescribeClusterResponse:  # noqa: N802

@@ -21,7 +21,7 @@ from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Logged, Reas
 from engine.rpc.grpc.server import Context
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers

@@ -30,7 +30,7 @@ from engine.messages.responses import BatchResponse
 from engine.rpc.faults import with_item_index
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 
 _DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << FLAGS_SHIFT

@@ -55,7 +55,7 @@ class JournalServicer:
             raise CallFailed(replica.not_leader_fault())
         try:
             async with asyncio.timeout_at(deadline_s(context, self._default_timeout_s)):
-                await replica.batcher.advance_time(replica.now_ns())
+                await replica.pipeline.advance_time(replica.now_ns())
                 return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
         except TimeoutError:
             raise CallFailed(

@@ -80,7 +80,7 @@ async def change_ledgers(
         try:
             async with asyncio.timeout_at(deadline_s):
                 identity = _format_identity(request.changed_by, address)
-                await replica.batcher.log_change(request.change, identity, version=version)
+                await replica.pipeline.log_change(request.change, identity, version=version)
         except TimeoutError:
             raise CallFailed(
                 outcome_unknown(

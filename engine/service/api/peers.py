@@ -46,7 +46,8 @@ from engine.service.callers import (
 )
 from engine.service.cross_group.id_claims import log_claims
 from engine.service.cross_group.reused_ids.worker import find_ids
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.transfers import view_results
+from engine.service.pipeline.write import Caller
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.transfer_callers import read_transfer_callers
 from engine.service.replica import Replica
@@ -94,12 +95,12 @@ class PeerServicer:
             caller_identity(context), clamp_attempt(request.attempt), epoch=parse_request_metadata(context).epoch
         )
         deadline = deadline_s(context, self._default_timeout_s)
-        submission = await make_buckets(self._replica, request.rows, caller, deadline, not_before_ns=request.not_before)
+        write = await make_buckets(self._replica, request.rows, caller, deadline, not_before_ns=request.not_before)
         if request.ranks:
             await rank_buckets(self._replica, request.rows, request.ranks, caller, deadline)
         # after a cutover, each row is logged twice
-        results = submission.results[:: len(submission.results) * RECORD_BYTES // len(request.rows)]
-        return MakeBucketsResponse(results=results.tobytes(), log_index=submission.log_index)
+        results = view_results(write)[:: write.count * RECORD_BYTES // len(request.rows)]
+        return MakeBucketsResponse(results=results.tobytes(), log_index=write.log_index)
 
     async def ReadBuckets(self, request: ReadBucketsRequest, context: Context) -> ReadBucketsResponse:  # noqa: N802
         """Read this group's buckets (its parts of split accounts) with linearizable consistency."""

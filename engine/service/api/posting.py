@@ -33,13 +33,13 @@ from engine.service.api.implied_limits import post_with_implied_limits
 from engine.service.api.ledgers import find_inactive_ledger_faults
 from engine.service.api.post_requests import (
     CountResults,
+    SinglePostHandler,
     check_sender,
     fault_item_index,
     read_post_request,
     serve_post,
 )
 from engine.service.api.reads import build_read_queues
-from engine.service.api.single_posts import SinglePostHandler
 from engine.service.callers import (
     bind_to_placement,
     caller_identity,
@@ -50,8 +50,7 @@ from engine.service.callers import (
 )
 from engine.service.in_doubt.controls import mask_stopped
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
-from engine.service.pipeline.submission import Caller, Priority
-from engine.service.pipeline.write_scope import WriteScope
+from engine.service.pipeline.write import Caller, Priority, WriteScope
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.atomic_reads import find_undecided
 from engine.service.reading.receipts import serve_receipts
@@ -231,7 +230,7 @@ class PostingServicer:
             limits.read_deadline_ms_default / 1000,
         )
         self.read_queues["GetTransferBalances"] = ReadQueue(
-            self._serve_receipts, LOOKUPS, self._read_timeout_s, turns=replica.batcher.turns
+            self._serve_receipts, LOOKUPS, self._read_timeout_s, turns=replica.pipeline.turns
         )
 
     def PostTransfers(self, data: bytes, context: Context) -> Awaitable[bytes]:  # noqa: N802 - the contract's name
@@ -306,7 +305,7 @@ class PostingServicer:
         self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
         request = read_post_request(data, context, *check_sender(self._replica, context, priority))
-        turns, sender = self._replica.batcher.turns, name_sender(request.sender, context)
+        turns, sender = self._replica.pipeline.turns, name_sender(request.sender, context)
         arrived_s = turns.begin_post(sender)
         try:
             response = await serve_post(self._replica, request, deadline, count)

@@ -8,7 +8,7 @@ from engine.core.outcomes import ResultFlag
 from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import FAILED_PRECONDITION, IDS_NOT_CLAIMED, CallFailed, Fault, Reason, with_item_index
 from engine.service.callers import build_router_fault
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 
 _ANY_REDIRECT: Final = np.uint16(ResultFlag.OFF_ROUTE | ResultFlag.DECIDED_ELSEWHERE)

@@ -4,11 +4,11 @@ A log record costs far more than a transfer, so a lane sends all of its waiting 
 
 1. Each part is validated on its own. A part holds claims, steps, runs, local transfers or lookups, for any number
    of callers.
-2. The parts of all routers' requests enter the batcher before it builds a record (`round_turns`). Local transfers, runs
+2. The parts of all routers' requests enter the pipeline before it builds a record (`RoundTurns`). Local transfers, runs
    and texts therefore make one record, and ordinary steps and claims one each. Those records share one sync and one
    message to each follower.
 3. The leader responds from the callback that gives the last part its answers or a fault. A request has no task, future
-   or timer of its own unless one of its `parts` meets an obstacle.
+   or timer of its own unless one of its parts meets an obstacle.
 
 The invariant is that a combined request waits only for this group's own log, because one transfer would otherwise
 block its lane. A step or transfer that depends on another group is reported as in doubt. A part that would wait for a
@@ -23,13 +23,22 @@ proposes two records together: all 50 steps with the descriptions, and the trans
 
 import asyncio
 import logging
-from itertools import chain, repeat
-from typing import Final
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from itertools import accumulate, chain, repeat
+from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
-from engine.core.formats.records import RECORD_BYTES
-from engine.messages.batch import clamp_attempt
+from engine import short_path
+from engine.core.cross_group.runs.request import RunRequest
+from engine.core.cross_group.runs.results import encode_results
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, is_run_payload
+from engine.core.cross_group.step_responses import STEP_RESPONSE, encode_step_responses
+from engine.core.formats.records import RECORD_BYTES, as_words
+from engine.messages.batch import Batch, clamp_attempt, find_item_faults, refuse_commands, require_count
+from engine.messages.moved_amounts import mask_open_amounts
 from engine.messages.texts import NO_TEXTS, read_texts
 from engine.peer.v1.peer_service_pb2 import (
     PART_KIND_ACCOUNT_FLAGS,
@@ -56,34 +65,47 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.grpc.server import Context
-from engine.rpc.short_calls import Reply
+from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.tcp_transport.server import RESPONSE_BYTES_MAX
-from engine.rpc.wire.steps import join_part_responses, split_rows
-from engine.service.api.parts import (
-    ClaimsPart,
-    Lookup,
-    LookupPart,
-    Part,
-    StepsPart,
-    TransfersPart,
-    build_invalid_part_error,
-)
-from engine.service.api.round_turns import RoundTurns
+from engine.rpc.wire.posts import serialize_log_index, serialize_packed_results
+from engine.rpc.wire.steps import MUST_WAIT, encode_answers, join_part_responses, split_rows
+from engine.service.api.post_requests import PostRequest, finish_post, has_plain_outcomes, serve_post
 from engine.service.callers import (
     RequestMetadata,
+    bind_to_placement,
+    must_check_ids,
     parse_request_metadata,
     peer_address,
+    require_current_router,
     require_same_group,
     truncate_identity,
 )
-from engine.service.cross_group.id_claims import log_search_claims
-from engine.service.lookups import read_account_flags, read_originals
-from engine.service.pipeline.submission import Caller, Priority
+from engine.service.cross_group.id_claims import describe_claims, log_search_claims
+from engine.service.cross_group.transaction_steps import (
+    handle_runs,
+    handle_steps,
+    has_obstacle,
+    mask_skipped_rows,
+    resolve_step_flags,
+)
+from engine.service.lookups import is_probably_stored, read_account_flags, read_originals
+from engine.service.pipeline.kinds import RUNS, TRANSFERS, wrap_claims, wrap_runs, wrap_steps
+from engine.service.pipeline.steps import Runs, Steps, join_responses, read_valid_runs, read_valid_steps
+from engine.service.pipeline.transfers import Transfers, ends_in_open_chain, wrap_rows
+from engine.service.pipeline.write import AnyWrite, Caller, MustWait, Priority, WriteScope
 from engine.service.replica import Replica
+from engine.service.split.underfunded_steps import StepBatchResult
 
 LOG: Final = logging.getLogger(__name__)
 
+Answers: TypeAlias = tuple[bytes, int]
+"""The encoded answers of a part, and the log index that they reflect."""
+Lookup: TypeAlias = Callable[[Replica, bytes, Caller, float], Coroutine[Any, Any, bytes]]
+
+_BUG_MESSAGE: Final = "a cross-group request failed with an unexpected error: report this as a bug"
+_FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
+"""The offset of the first step's flags in encoded responses."""
 PARTS_MAX: Final = 1024
 PART_CALLERS_MAX: Final = 1024
 """The most caller ranges in one part. Their entries fit in a log record next to a full batch."""
@@ -109,16 +131,16 @@ class StepRequestHandler:
     """Serves one replica's `Step` requests, on every transport. Use it only on the event loop."""
 
     def __init__(self, replica: Replica) -> None:
-        self.replica, self.turns = replica, RoundTurns(replica.batcher, replica.batcher.context.loop)
+        self.replica = replica
 
     def accept(self, data: bytes, context: Context) -> "StepCall | None":
         """Accept a serialized request, unless this group waits for its accounts. Implements `ShortHandler`."""
-        return None if self.replica.machine.ledger_state.is_source_copy else StepCall(self, data, context)
+        return None if self.replica.machine.ledger_state.is_source_copy else StepCall(self.replica, data, context)
 
     async def serve(self, data: bytes, context: Context, deadline_s: float) -> bytes:
         """Run a `StepCall` for a transport that needs a coroutine. Raises `CallFailed`."""
         await self.replica.wait_for_accounts(deadline_s)
-        call, ended = StepCall(self, data, context), asyncio.Future[bytes | Fault]()
+        call, ended = StepCall(self.replica, data, context), asyncio.Future[bytes | Fault]()
         call.start(deadline_s, lambda response: None if ended.done() else ended.set_result(response))
         try:
             response = await ended
@@ -133,16 +155,16 @@ class StepRequestHandler:
 class StepCall:
     """One request. Implements `ShortCall`. Use it only on the event loop."""
 
-    def __init__(self, handler: StepRequestHandler, data: bytes, context: Context) -> None:
-        self._handler, self._replica, self._data, self._context = handler, handler.replica, data, context
+    def __init__(self, replica: Replica, data: bytes, context: Context) -> None:
+        self._replica, self._data, self._context = replica, data, context
         self._parts: list[Part | Fault] = []
         self._pending_count, self._is_combined, self._is_waiting = 1, False, False
 
     def start(self, deadline_s: float, reply: Reply) -> None:
         """Let the request wait for its turn."""
         self._deadline_s, self._reply, self._is_waiting = deadline_s, reply, True
-        self._arrived_s = self._replica.batcher.context.loop.time()
-        self._handler.turns.add(self._context.peer(), self, len(self._data))
+        self._arrived_s = self._replica.pipeline.loop.time()
+        self._replica.pipeline.rounds.add(self._context.peer(), self, len(self._data))
 
     def submit(self) -> bool:
         """Check the request, and queue its parts. Implements `WaitingRequest`."""
@@ -155,7 +177,7 @@ class StepCall:
             self._respond(error.fault)
             return True
         except Exception:
-            LOG.exception("a cross-group request failed with an unexpected error: report this as a bug")
+            LOG.exception(_BUG_MESSAGE)
             self._parts.append(INTERNAL_ERROR)
         is_queued = all(isinstance(part, Fault) or part.continuation is None for part in self._parts)
         self._end_part()
@@ -190,7 +212,7 @@ class StepCall:
             caller = Caller(identity, clamp_attempt(request.attempt), epoch=request.placement_epoch or None)
             self._start_part(StepsPart(replica, caller, sender, self._deadline_s), rows, request.steps)
             return
-        if (refusal := replica.batcher.refusal) is not None and refusal.reason in _LEADER_REASONS:
+        if (refusal := replica.pipeline.refusal) is not None and refusal.reason in _LEADER_REASONS:
             raise CallFailed(refusal)
         self._is_combined, end = True, 0
         for message, row_count in zip(messages, row_counts, strict=True):
@@ -202,12 +224,12 @@ class StepCall:
             else:
                 self._start_part(part, rows[start:end], message.payload)
 
-    def _start_part(self, part: Part, rows: memoryview, payload: bytes) -> None:
+    def _start_part(self, part: "Part", rows: memoryview, payload: bytes) -> None:
         self._parts.append(part)
         self._pending_count += 1
         part.start(rows, payload, self._end_part)
 
-    def _build_part(self, message: RequestPart, row_count: int, default_identity: str) -> Part:
+    def _build_part(self, message: RequestPart, row_count: int, default_identity: str) -> "Part":
         kind, names, caller_rows = message.kind, message.callers[:], message.caller_rows[:]
         if not len(caller_rows) == len(names) <= PART_CALLERS_MAX or (names and sum(caller_rows) != row_count):
             raise build_invalid_part_error(
@@ -255,8 +277,8 @@ class StepCall:
             return
         responses = [part if isinstance(part, Fault) else part.response for part in self._parts]
         if self._is_combined:
-            context = self._replica.batcher.context
-            busy_s = context.loop.time() - self._arrived_s if context.turns.is_loaded else 0.0
+            pipeline = self._replica.pipeline
+            busy_s = pipeline.loop.time() - self._arrived_s if pipeline.turns.is_loaded else 0.0
             self._respond(_combine_responses(responses, self._replica.gate.find_usable_level(), busy_s))
         elif isinstance(response := responses[0], bytes) and len(response) > RESPONSE_BYTES_MAX:
             self._respond(_ANSWERS_TOO_LARGE)
@@ -266,8 +288,231 @@ class StepCall:
     def _respond(self, response: bytes | Fault) -> None:
         reply = self._reply
         del self._reply  # It refers to this object, and a reference cycle per request would need garbage collections.
-        self._handler.turns.record_response(self)
+        self._replica.pipeline.rounds.record_response(self)
         reply(response)
+
+
+class Part(ABC):
+    """Work for one group that succeeds or fails on its own. Use it only on the event loop.
+
+    A part is validated and admitted before `start` returns, and ends in the callback that ends its write. It gets a
+    task only if it must read stored state or wait for something other than the log, or if a result has a flag.
+    """
+
+    response: bytes | Fault
+    """The serialized `PartResponse` or the fault, after the part has ended."""
+    continuation: CallContinuation | None = None
+    _write: "AnyWrite | None" = None
+
+    def __init__(self, replica: Replica, caller: Caller, sender: RequestMetadata, deadline_s: float) -> None:
+        """`deadline_s` is in event loop time."""
+        self._replica, self._caller, self._sender, self._deadline_s = replica, caller, sender, deadline_s
+
+    def start(self, rows: memoryview, payload: bytes, on_end: Callable[[], None]) -> None:
+        """Queue the part without waking the pipeline. `on_end` is called once, possibly before this returns."""
+        self._on_end = on_end
+        try:
+            self._submit(rows, payload)
+        except MustWait:
+            self._end(MUST_WAIT)
+        except CallFailed as error:
+            self._end(error.fault)
+        except Exception:
+            LOG.exception(_BUG_MESSAGE)
+            self._end(INTERNAL_ERROR)
+
+    def cancel(self) -> None:
+        """End the part unless it has ended. Rows that are still queued are not logged."""
+        if self.continuation is not None:
+            self.continuation.cancel()
+        elif self._write is not None:
+            self._write.end(CALLER_CANCELLED)
+
+    @abstractmethod
+    def _submit(self, rows: memoryview, payload: bytes) -> None:
+        """Admit the part, or continue it in a task. Raises `CallFailed` or `MustWait`."""
+
+    def _respond(self, write: AnyWrite) -> None:
+        """Answer from the results of the part's write, or continue in a task."""
+        raise NotImplementedError
+
+    def _admit(self, write: AnyWrite) -> None:
+        self._replica.pipeline.admit(write)
+        self._write, write.on_end = write, self._respond_after_end
+
+    def _respond_after_end(self, write: AnyWrite) -> None:
+        try:
+            if write.fault is None:
+                self._respond(write)
+            else:
+                self._end(write.fault)
+        except Exception:
+            LOG.exception(_BUG_MESSAGE)
+            if hasattr(self, "_on_end"):
+                self._end(INTERNAL_ERROR)
+
+    def _answer(self, answers: bytes, log_index: int) -> None:
+        if self._has_unlogged_texts():
+            self._continue(_return_answers(answers, log_index))
+        else:
+            self._end(encode_answers(answers, log_index))
+
+    def _has_unlogged_texts(self) -> bool:
+        return bool(self._caller.texts) and not self._replica.pipeline.texts.are_applied(self._caller.texts)
+
+    def _continue(self, rest: Coroutine[Any, Any, Answers]) -> None:
+        def end(response: bytes | Fault) -> None:
+            rest.close()  # A task that is cancelled before it starts never awaits the coroutine.
+            self._end(response)
+
+        self.continuation = CallContinuation(self._finish(rest), self._deadline_s, end)
+
+    async def _finish(self, rest: Coroutine[Any, Any, Answers]) -> bytes:
+        try:
+            answers = await rest
+        except MustWait:
+            return MUST_WAIT
+        try:  # The sender may omit these texts from now on, even if their rows needed no log record.
+            if self._has_unlogged_texts():
+                await self._replica.log_texts(self._caller.texts, self._deadline_s, frees=True)
+        except CallFailed as error:
+            raise CallFailed(after_unknown(error.fault)) from error
+        return encode_answers(*answers)
+
+    def _end(self, response: bytes | Fault) -> None:
+        self.response, on_end = response, self._on_end
+        del self._on_end  # It refers to the request, which refers to this object.
+        on_end()
+
+
+class StepsPart(Part):
+    """Ordinary steps, or runs and settlements."""
+
+    def _submit(self, rows: memoryview, payload: bytes) -> None:
+        replica, caller, deadline_s = self._replica, self._caller, self._deadline_s
+        if caller.epoch is not None:
+            require_current_router(caller.epoch, self._sender, replica)
+            if len(rows) and must_check_ids(self._sender, replica):
+                self._caller = caller = replace(caller, has_unclaimed_ids=True)
+        write: Steps | Runs
+        if is_run_payload(payload):
+            write = wrap_runs(*read_valid_runs(rows, payload, replica.identity.group), caller, deadline_s)
+            is_held = replica.prepare_gate.has_waiters or mask_skipped_rows(replica, write.items.record) is not None
+        else:
+            write = wrap_steps(read_valid_steps(bytes(rows), payload, replica.identity.group), caller, deadline_s)
+            is_held = has_obstacle(replica, write)
+        if is_held or not (replica.pipeline.can_admit(write) and short_path.is_taken()):
+            self._continue(self._submit_after_waiting(write.items.record))
+        else:
+            self._admit(write)
+
+    def _respond(self, write: AnyWrite) -> None:
+        if write.kind is RUNS:
+            self._answer(encode_results(write.results), write.log_index)
+            return
+        answers = encode_step_responses(join_responses(write))
+        if any(answers[_FLAGS_OFFSET :: STEP_RESPONSE.itemsize][: write.count]):
+            self._continue(self._resolve_flags(write))
+        else:
+            self._answer(answers, write.log_index)
+
+    async def _submit_after_waiting(self, record: StepRecord | RunRequest) -> Answers:
+        replica, caller, deadline_s = self._replica, self._caller, self._deadline_s
+        with WriteScope():
+            if isinstance(record, RunRequest):
+                results, log_index = await handle_runs(replica, record, caller, deadline_s)
+                return encode_results(results), log_index
+            result = await handle_steps(replica, record, caller, deadline_s, check_stored_first=caller.attempt > 1)
+        return encode_step_responses(result.answers), result.log_index
+
+    async def _resolve_flags(self, write: Steps) -> Answers:
+        result = StepBatchResult(join_responses(write), write.log_index)
+        with WriteScope(write):
+            result = await resolve_step_flags(self._replica, write.items.record, result, self._caller, self._deadline_s)
+        return encode_step_responses(result.answers), result.log_index
+
+
+class TransfersPart(Part):
+    """Transfers and chains that run entirely in this group."""
+
+    caller_rows: list[int]
+    """The number of rows of each caller."""
+
+    def _submit(self, rows: memoryview, payload: bytes) -> None:
+        replica, sender = self._replica, self._sender
+        if must_check_ids(sender, replica):
+            self._caller = replace(self._caller, has_unclaimed_ids=True)
+        require_current_router(sender.epoch or 0, sender, replica)
+        transfers = as_words(rows)
+        require_count(len(transfers), "rows")
+        if rows.readonly or not transfers.flags.aligned:
+            transfers = transfers.copy()
+        refuse_commands(transfers)
+        for end in accumulate(self.caller_rows[:-1]):
+            if end and ends_in_open_chain(rows[: end * RECORD_BYTES]):
+                raise build_invalid_part_error(
+                    "a router's request is malformed: it assigns the legs of one chain to different callers; report "
+                    "this as a bug"
+                )
+        self._transfers, self._caller = transfers, (caller := bind_to_placement(self._caller, replica))
+        write = wrap_rows(TRANSFERS, transfers, caller, self._deadline_s, caller.texts)
+        is_usual = not (find_item_faults(transfers, []) or is_probably_stored(replica, transfers[-1:]))
+        if is_usual and replica.can_post_at_once(write) and short_path.is_taken():
+            self._admit(write)
+        else:
+            self._continue(self._post(None))
+
+    def _respond(self, write: AnyWrite) -> None:
+        if has_plain_outcomes(self._replica, write) and mask_open_amounts(self._transfers) is None:
+            log_index = serialize_log_index(self._replica.identity.group, write.log_index)
+            self._answer(serialize_packed_results(bytes(write.results), log_index), 0)
+        else:
+            self._continue(self._post(write))
+
+    async def _post(self, ended: Transfers | None) -> Answers:
+        """Post the transfers like a caller's batch, or continue from their ended write."""
+        caller = self._caller
+        batch = Batch(self._transfers, True, caller.attempt, [], caller.is_shared, caller.texts)
+        request = PostRequest(batch, [], caller, self._sender)
+        if ended is None:
+            return await serve_post(self._replica, request, self._deadline_s, None), 0
+        return await finish_post(self._replica, request, ended, self._deadline_s, None), 0
+
+
+class ClaimsPart(Part):
+    """Claims of ids that hash to this group's slots."""
+
+    def _submit(self, rows: memoryview, payload: bytes) -> None:
+        if not (settings := self._replica.settings()).unique_ids:  # The setting must be logged first.
+            raise MustWait
+        caller = Caller(self._caller.identity, 1, epoch=settings.placement_epoch)
+        self._admit(wrap_claims(payload, caller, self._deadline_s))
+
+    def _respond(self, write: AnyWrite) -> None:
+        are_all_first = 0 not in write.results.is_first.tobytes()
+        self._answer(b"" if are_all_first else describe_claims(write).SerializeToString(), 0)
+
+
+class LookupPart(Part):
+    """A lookup that a router needs for its plans. It always has a task, because it may wait for a read barrier."""
+
+    lookup: Lookup
+
+    def _submit(self, rows: memoryview, payload: bytes) -> None:
+        self._continue(self._look_up(payload))
+
+    async def _look_up(self, payload: bytes) -> Answers:
+        answers = await self.lookup(self._replica, payload, self._caller, self._deadline_s)
+        return answers, self._replica.machine.applied_index
+
+
+def build_invalid_part_error(message: str) -> CallFailed:
+    """Return the error for a malformed part."""
+    return CallFailed(invalid(Reason.REQUEST_INVALID, message, field="parts"))
+
+
+async def _return_answers(answers: bytes, log_index: int) -> Answers:
+    return answers, log_index
 
 
 def _parse_request(data: bytes) -> tuple[StepRequest, memoryview]:

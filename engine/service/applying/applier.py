@@ -25,18 +25,18 @@ from weakref import WeakSet
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.replication.interface import ReplicatedLog
-from engine.service.applying.applied_state import (
-    AppliedStateMachine,
+from engine.service.applying.inline_applier import (
     CommittedRecord,
+    FollowerBacklog,
     IndexedHashes,
+    InlineApplier,
     RecordFields,
     RecordResults,
     Results,
     apply_burst,
 )
-from engine.service.applying.follower_backlog import FollowerBacklog
-from engine.service.applying.inline_applier import InlineApplier
 from engine.short_path import SMALL_RECORD_BYTES_MAX
+from engine.storage.apply.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -135,11 +135,12 @@ class Applier:
 
     def __init__(
         self,
-        machine: AppliedStateMachine,
+        machine: StateMachine,
         log: ReplicatedLog,
         loop: asyncio.AbstractEventLoop,
         *,
         answered: Callable[[Iterable[RecordResults]], None],
+        answered_single: Callable[[int, int, Results], None],
         failed: Callable[[EngineStopped], None],
         group_records_max: int,
     ) -> None:
@@ -163,6 +164,7 @@ class Applier:
             self._turn_lock,
             is_idle=lambda: self._queued == self._done,
             answered=answered,
+            answered_single=answered_single,
             failed=lambda error: failed(self._to_fatal_error(error)),
             count=self._count,
             applied=self._note_small,
@@ -188,12 +190,10 @@ class Applier:
         """
         self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
-        self.has_waiting_callers: Callable[[], bool] = lambda: False
-        """Returns whether callers wait for records that this replica proposed, as they may after it stopped leading."""
         self.has_subscribers = False
         """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
-        self.on_delivery: Callable[[], None] = _no_op
-        """Called after a committed record has arrived, so that any later job sees the record."""
+        self.record_arrived = asyncio.Event()
+        """Set after a committed record has arrived, so that any later job sees the record."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
         self.on_apply: list[Callable[[float, Results], None]] = []
@@ -212,17 +212,17 @@ class Applier:
         self._enqueue(None)
         await self._loop.run_in_executor(None, self._thread.join)
 
-    def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
-        """Accept the next committed record. The log calls this method in log order."""
+    def put(self, log_index: int, term: int, record: bytes | memoryview, *, has_waiting_callers: bool = False) -> None:
+        """Accept the next committed record, in log order. Callers may wait even if this replica no longer leads."""
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        if self._is_leader or self.has_waiting_callers():
+        if self._is_leader or has_waiting_callers:
             self._apply_and_respond(log_index, term, record)
         else:
             self._backlog.add((log_index, term, record), is_awaited=self.has_subscribers or self._saves_soon())
         self._delivery.advance_to(log_index)
-        self.on_delivery()
+        self.record_arrived.set()
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
@@ -234,10 +234,6 @@ class Applier:
             return
         if not self._inline.apply(committed := CommittedRecord(log_index, term, record)):
             self._enqueue(committed)
-
-    def set_single_result_receiver(self, receive: Callable[[int, int, Results], None]) -> None:
-        """Register the callback for single transfers and steps. See `InlineApplier.on_single_result`."""
-        self._inline.on_single_result = receive
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while it replicates. See `InlineApplier.prepare`."""

@@ -3,15 +3,18 @@
 import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.rpc.faults import CallFailed, Reason, cold_history_unavailable, invalid
 from engine.service.applying.applier import Applier
+from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import Chunk
+from engine.storage.cross_group.open_transactions import POSITION_COLUMN, OpenReferences
 
 T = TypeVar("T")
 
@@ -103,3 +106,19 @@ class FetchingApplier(Applier):
                 f"{error}; restart this replica after cold storage is readable again",
             )
         return super()._to_fatal_error(error)
+
+
+async def run_on_readable(
+    applier: Applier, machine: StateMachine, job: Callable[[OpenReferences], T], references: OpenReferences
+) -> T:
+    """Run `job` on the apply thread with all references, or with only the hot ones if cold storage fails.
+
+    An overdue reservation whose row is cold would otherwise delay the recovery of other transactions.
+    """
+    try:
+        return await applier.run(partial(job, references))
+    except CallFailed as error:
+        if error.fault.reason != Reason.COLD_HISTORY_UNAVAILABLE:
+            raise
+    is_hot = references[:, POSITION_COLUMN] >= machine.store.cold.hot_start.position
+    return await applier.run(partial(job, references[is_hot]))

@@ -9,20 +9,19 @@ the round trip.
 import asyncio
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.annotations import AnnotationResults
+from engine.core.cross_group.id_claims import ClaimResults
+from engine.core.cross_group.runs.results import CombinedResults, RunResults
+from engine.core.cross_group.step_responses import StepResponses
 from engine.host.threads import count_disk_reads
-from engine.service.applying.applied_state import (
-    AppliedStateMachine,
-    CommittedRecord,
-    IndexedHashes,
-    RecordCounter,
-    RecordFields,
-    RecordResults,
-    Results,
-    apply_burst,
-)
+from engine.storage.apply.state_machine import StateMachine
 
 T = TypeVar("T")
 
@@ -37,6 +36,38 @@ Such work otherwise runs directly on the event loop.
 """
 PACK_DELAY_S_MAX: Final = 0.001
 """Longest delay between returning a log record's results and encoding its rows for the journal."""
+
+
+Results: TypeAlias = (
+    "npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults | AnnotationResults"
+)
+"""The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
+two-phase commit step, or the results of runs or of id claims.
+"""
+
+
+class RecordResults(NamedTuple):
+    """The results of one applied log record, with its log index and term."""
+
+    log_index: int
+    term: int
+    results: Results
+
+
+class CommittedRecord(NamedTuple):
+    """A committed log record with its index and term."""
+
+    log_index: int
+    term: int
+    record: bytes | memoryview
+
+
+RecordFields = tuple[int, int, bytes | memoryview]
+"""The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
+IndexedHashes = Sequence[tuple[int, bytes]]
+"""The log index and state hash after each of some applied records."""
+RecordCounter = Callable[[int, Results, float], None]
+"""Receives an applied record's size, its results and its duration in seconds."""
 
 
 class _UnpackedRecord(NamedTuple):
@@ -54,12 +85,13 @@ class InlineApplier:
 
     def __init__(
         self,
-        machine: AppliedStateMachine,
+        machine: StateMachine,
         loop: asyncio.AbstractEventLoop,
         turn_lock: threading.Lock,
         *,
         is_idle: Callable[[], bool],
         answered: Callable[[Iterable[RecordResults]], None],
+        answered_single: Callable[[int, int, Results], None],
         failed: Callable[[Exception], None],
         count: RecordCounter,
         applied: Callable[[IndexedHashes, int], None],
@@ -69,14 +101,14 @@ class InlineApplier:
         `turn_lock` guards the state machine, and is held until a record's rows are packed for the journal. `is_idle`
         reports whether the apply thread has no work. `count` receives each record's size, results and duration in
         seconds while the lock is held. `applied` receives the state hashes and total size after its release.
+        `answered_single` receives the results of `apply_single`, and must not propose a record.
         """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
         self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
         self._unpacked: _UnpackedRecord | None = None
         self._pack_timer: asyncio.TimerHandle | None = None
         self._backoff_records = self._disk_reads = 0
-        self.on_single_result: Callable[[int, int, Results], None] = lambda *_: None
-        """Receives the log index, term and result of each record of `apply_single`. It must not propose a record."""
+        self._on_single_result = answered_single
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while that record replicates.
@@ -110,7 +142,7 @@ class InlineApplier:
             if result is None:
                 return False
             duration_s = time.perf_counter() - started_s
-            self.on_single_result(log_index, term, result)
+            self._on_single_result(log_index, term, result)
             started_s = time.perf_counter()
             machine.finish_apply()
             duration_s += time.perf_counter() - started_s
@@ -230,3 +262,114 @@ class InlineApplier:
             # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
             if self._disk_reads > previous_reads:
                 self._backoff_records = INLINE_BACKOFF_RECORDS
+
+
+def apply_burst(
+    machine: StateMachine, records: Sequence[RecordFields], count: RecordCounter
+) -> tuple[IndexedHashes, int]:
+    """Apply records for which no caller waits, and return their state hashes and their total size."""
+    hashes, total_bytes, started_s = list[tuple[int, bytes]](), 0, time.perf_counter()
+    for log_index, term, record in records:
+        results = machine.apply_without_responses(log_index, term, record)
+        hashes.append((machine.applied_index, machine.state_hash))
+        ended_s = time.perf_counter()
+        count(len(record), results, ended_s - started_s)
+        started_s, total_bytes = ended_s, total_bytes + len(record)
+    return hashes, total_bytes
+
+
+BURST_RECORDS_MAX: Final = 16
+BACKLOG_RECORDS_MAX: Final = 64
+"""The number of records at which the backlog starts to drain."""
+BURST_BYTES: Final = 8 << 10
+"""The size at which a burst ends early, because a longer burst would delay the next acknowledgement too much."""
+QUEUED_BURST_RECORDS_MAX: Final = 256
+QUEUED_BURST_BYTES: Final = 1 << 20
+"""The limits of a burst for the apply thread, which reports its progress only after each burst.
+
+A report wakes the event loop, after which the next record finds cold caches again.
+"""
+DELAY_S_MAX: Final = 0.3
+"""Longest time for which a record waits for the backlog to fill. Any read drains the backlog first."""
+BULK_BYTES_MIN: Final = 512 << 10
+BULK_DELAY_S_MAX: Final = 0.012
+"""How long a backlog of `BULK_BYTES_MIN` waits, so that a leader on the same machine can respond first."""
+BACKLOG_BYTES_MAX: Final = 2 << 20
+"""The size above which the whole backlog goes to the apply thread at once."""
+
+
+class FollowerBacklog:
+    """Collects a follower's committed records so that they are applied together, because no caller waits for them.
+
+    The first record of a *burst* costs as much as six later ones, because its code has left the processor's caches. The
+    event loop applies one burst per iteration, so that acknowledgements can leave in between. Bulk and a long catch-up
+    go to the apply thread in larger bursts, because handing over a small record costs about as much as applying it.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        apply_inline: Callable[[Sequence[RecordFields]], bool],
+        enqueue: Callable[[Sequence[RecordFields]], None],
+    ) -> None:
+        """`apply_inline` applies a burst or returns False. `enqueue` gives a burst to the apply thread."""
+        self._loop, self._apply_inline, self._enqueue = loop, apply_inline, enqueue
+        self._records = deque[RecordFields]()
+        self._bytes = 0
+        self._callback: asyncio.Handle | None = None
+        self._delay_s = 0.0
+        """The delay with which `_callback` was scheduled."""
+
+    def add(self, record: RecordFields, *, is_awaited: bool) -> None:
+        """Hold the next record. If a reader waits for it, the backlog drains from the next iteration of the loop on."""
+        self._records.append(record)
+        self._bytes += len(record[2])
+        if self._bytes > BACKLOG_BYTES_MAX:
+            self.release()
+        elif is_awaited or len(self._records) >= BACKLOG_RECORDS_MAX:
+            self._drain_within(0.0)
+        else:
+            self._drain_within(BULK_DELAY_S_MAX if self._bytes >= BULK_BYTES_MIN else DELAY_S_MAX)
+
+    def release(self) -> None:
+        """Apply or queue all records now, in log order."""
+        if self._records:
+            self._apply_burst(keeps_remainder=False)
+
+    def _drain_within(self, delay_s: float) -> None:
+        if self._callback is None or delay_s < self._delay_s:
+            self._cancel_callback()
+            loop, self._delay_s = self._loop, delay_s
+            self._callback = (
+                loop.call_later(delay_s, self._apply_burst) if delay_s else loop.call_soon(self._apply_burst)
+            )
+
+    def _cancel_callback(self) -> None:
+        if self._callback is not None:
+            self._callback.cancel()
+            self._callback = None
+
+    def _apply_burst(self, *, keeps_remainder: bool = True) -> None:
+        """Apply the oldest records on the event loop. If that is not possible, queue all records."""
+        self._cancel_callback()
+        if self._bytes < BULK_BYTES_MIN and len(self._records[0][2]) <= INLINE_RECORD_BYTES_MAX:
+            if not self._apply_inline(
+                burst := self._take_burst(BURST_RECORDS_MAX, BURST_BYTES, INLINE_RECORD_BYTES_MAX)
+            ):
+                self._enqueue(burst)
+            elif self._records and keeps_remainder:
+                self._drain_within(0.0)
+                return
+        while self._records:
+            self._enqueue(self._take_burst(QUEUED_BURST_RECORDS_MAX, QUEUED_BURST_BYTES, QUEUED_BURST_BYTES))
+
+    def _take_burst(self, records_max: int, bytes_target: int, record_bytes_max: int) -> list[RecordFields]:
+        """Remove and return at least one record. A record above `record_bytes_max` is returned alone."""
+        records, burst, burst_bytes = self._records, list[RecordFields](), 0
+        while records and len(burst) < records_max and burst_bytes < bytes_target:
+            if (size := len(records[0][2])) > record_bytes_max and burst:
+                break
+            burst.append(records.popleft())
+            burst_bytes += size
+        self._bytes -= burst_bytes
+        return burst

@@ -14,7 +14,6 @@ from engine.pacing.backoff import Backoff
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.applying.fetching import FetchingApplier, run_detached
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.pipeline.thawing import ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.cold.catalog import BlockDrop, ColdCatalog
@@ -54,13 +53,12 @@ class HistoryMover:
     def __init__(
         self,
         replica: Replica,
-        batcher: ThawingBatcher,
         applier: FetchingApplier,
         statements: StatementReader,
         storage: ColdStorage,
     ) -> None:
         self._replica, self._applier, self._statements = replica, applier, statements
-        self.batcher, self.storage = batcher, storage
+        self.thawer, self.storage = replica.pipeline.thawer, storage
         self._loop = asyncio.get_running_loop()
         self._tasks: list[asyncio.Task[None]] = []
         self._unthawed_s = self._loop.time()
@@ -142,7 +140,7 @@ class HistoryMover:
         await self._require_earlier_history()
         await run_detached(partial(self.storage.write_verified, chunks[0].name, data))
         failpoints.reach(Failpoint.COLD_AFTER_OBJECT_WRITTEN)
-        await self.batcher.log_cold_change(AddObject(chunks))
+        await self.thawer.log_change(AddObject(chunks))
         failpoints.reach(Failpoint.COLD_AFTER_OBJECT_LOGGED)
         self.due_rows = max(0, due_end - chunks[-1].end.position)
         LOG.info("the journal before position %d is in cold storage", chunks[-1].end.position)
@@ -168,7 +166,7 @@ class HistoryMover:
             self._unthawed_s = now_s
         has_old_thaws = now_s - self._unthawed_s > THAWED_LIFETIME_S
         if self._is_writing and (state.released < state.end or has_old_thaws):
-            await self.batcher.release_copies()
+            await self.thawer.release_copies()
             failpoints.reach(Failpoint.COLD_AFTER_RELEASE_LOGGED)
             self._unthawed_s = now_s
         return False
@@ -271,7 +269,7 @@ class HistoryMover:
 
 def build_history_mover(replica: Replica, statements: StatementReader) -> HistoryMover | None:
     """Return the replica's mover, or None if cluster.yml has no `cold_history` section."""
-    storage, batcher, applier = replica.machine.store.cold_storage, replica.batcher, replica.applier
-    if storage is None or not isinstance(batcher, ThawingBatcher) or not isinstance(applier, FetchingApplier):
+    storage, applier = replica.machine.store.cold_storage, replica.applier
+    if storage is None or not isinstance(applier, FetchingApplier):
         return None
-    return HistoryMover(replica, batcher, applier, statements, storage)
+    return HistoryMover(replica, applier, statements, storage)

@@ -1,4 +1,4 @@
-"""Handles the two-phase commit steps of cross-group transactions in one group.
+"""Handles the steps and runs of cross-group transactions that may need more than a place in the log.
 
 The group validates the steps, logs the new ones and responds in request order.
 
@@ -11,18 +11,22 @@ the transaction, and a new leader may not have applied every acknowledged record
 """
 
 from functools import partial
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from engine.core.code_sets import is_one_of
+from engine.core.cross_group.runs.request import RunRequest
+from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.states import State, Step, build_transition_table
-from engine.core.cross_group.step_checks import scan_steps
+from engine.core.cross_group.step_checks import NO_SINGLE_GROUP, find_single_groups, scan_steps
 from engine.core.cross_group.step_record import (
     StepRecord,
     select_steps,
+    view_step_arrays,
 )
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
@@ -34,15 +38,25 @@ from engine.core.cross_group.step_responses import (
     merge_responses,
     take_responses,
 )
+from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED
 from engine.core.outcomes import Outcome
+from engine.core.settings import ChainRouting
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.service.cross_group.blocked_steps import handle_blocked_steps
-from engine.service.cross_group.early_reversals import hold_early_reversals, may_have_early_reversal
-from engine.service.cross_group.outdated_chains import mask_outdated_chains
+from engine.service.callers import get_chain_routing
+from engine.service.cross_group.blocked_steps import handle_blocked_steps, hold_early_reversals, may_have_early_reversal
+from engine.service.in_doubt.controls import mask_forced_on_limits
 from engine.service.in_doubt.deadlocks import UNKNOWN_BLOCKER, BlockerReport, write_blocker_report
+from engine.service.in_doubt.prepare_gate import Mask
 from engine.service.lookups import is_probably_stored, run_lookup
-from engine.service.pipeline.step_queue import StepSubmission, select_callers_steps, slice_steps
-from engine.service.pipeline.submission import Caller, MustWait, count_duplicate_prepares
+from engine.service.pipeline.kinds import wrap_runs, wrap_steps
+from engine.service.pipeline.steps import (
+    Steps,
+    count_duplicate_prepares,
+    join_responses,
+    select_callers_steps,
+    slice_steps,
+)
+from engine.service.pipeline.write import Caller, MustWait
 from engine.service.replica import Replica
 from engine.service.split.underfunded_steps import (
     StepBatchResult,
@@ -52,8 +66,6 @@ from engine.service.split.underfunded_steps import (
     screen_steps,
 )
 from engine.storage.cross_group.stored_responses import mask_long_chain_expiries
-
-Flags = npt.NDArray[np.bool_]
 
 _ACCEPTED: Final = build_transition_table() != 0
 """Whether a cross-group transaction in a given state accepts a given two-phase commit step. Shape (states, steps)."""
@@ -69,10 +81,10 @@ _ASK: Final = int(Step.ASK)
 _RETRIED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ASK})
 
 
-def has_obstacle(replica: Replica, submission: StepSubmission) -> bool:
+def has_obstacle(replica: Replica, write: Steps) -> bool:
     """Return whether valid steps need `handle_steps`, because it may do more than log them."""
-    record, caller, recalls = submission.record, submission.caller, replica.recalls
-    if caller.attempt > 1 or submission.scan.kinds & 1 << _ASK:
+    record, caller, recalls = write.items.record, write.caller, replica.recalls
+    if caller.attempt > 1 or write.items.kinds & 1 << _ASK:
         return True
     if replica.prepare_gate.has_waiters or replica.steps_in_doubt.has_entries:
         return True
@@ -122,7 +134,9 @@ async def handle_steps(
             if caller.never_waits and use.is_forced.any():
                 raise MustWait
             await replica.recalls.pay_forced_debts(use, deadline_s)
-        replica.note_duplicates(count_duplicate_prepares(queried_steps, stored.entries, replica.identity.group))
+        replica.pipeline.count_duplicates(
+            count_duplicate_prepares(queried_steps, stored.entries, replica.identity.group)
+        )
         responses, is_new[indexes] = merge_responses(responses, indexes, stored), _accepts(stored, queried_steps)
     outcomes = StepBatchResult(responses, replica.machine.applied_index)
     if not np.count_nonzero(is_new):
@@ -131,7 +145,7 @@ async def handle_steps(
 
 
 async def _log_selected(
-    replica: Replica, record: StepRecord, is_new: Flags, caller: Caller, deadline_s: float
+    replica: Replica, record: StepRecord, is_new: Mask, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
     """Log the new steps of a request whose other steps have been read from the stored state."""
     try:
@@ -251,11 +265,11 @@ async def _log_and_apply(replica: Replica, record: StepRecord, caller: Caller, d
 
 
 async def _log_new_steps(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
-    submission = await replica.step(record, caller, deadline_s)
-    outcomes = StepBatchResult(submission.joined_responses(), submission.log_index)
+    write = await replica.submit(wrap_steps(record, caller, deadline_s))
+    outcomes = StepBatchResult(join_responses(write), write.log_index)
     if not np.count_nonzero(outcomes.answers.entries["flags"]):
         return outcomes
-    return await resolve_step_flags(replica, submission.record, outcomes, caller, deadline_s)
+    return await resolve_step_flags(replica, record, outcomes, caller, deadline_s)
 
 
 async def resolve_step_flags(
@@ -263,10 +277,12 @@ async def resolve_step_flags(
 ) -> StepBatchResult:
     """Handle the applied steps that were repeated, are in doubt or met an underfunded bucket."""
     flags = outcomes.answers.entries["flags"]
-    replica.note_duplicates(count_duplicate_prepares(record, outcomes.answers.entries, replica.identity.group))
+    replica.pipeline.count_duplicates(
+        count_duplicate_prepares(record, outcomes.answers.entries, replica.identity.group)
+    )
     if (flags & IN_DOUBT).any():
         # A loaded leader's next record is logged anyway, and may end the blockers just before the retry.
-        if not (caller.never_waits and replica.batcher.turns.is_loaded):
+        if not (caller.never_waits and replica.pipeline.turns.is_loaded):
             await replica.steps_in_doubt.remember(record, outcomes.answers.entries)
         await handle_blocked_steps(replica, record, outcomes.answers, caller)
     if (is_underfunded := flags & SHORT != 0).any() and replica.recalls.rounds is not None:
@@ -301,7 +317,7 @@ async def _recall(replica: Replica, record: StepRecord, caller: Caller, deadline
     return outcomes
 
 
-def _replace_outcomes(outcomes: StepBatchResult, is_replaced: Flags, replacements: StepBatchResult) -> StepBatchResult:
+def _replace_outcomes(outcomes: StepBatchResult, is_replaced: Mask, replacements: StepBatchResult) -> StepBatchResult:
     """Replace the responses to the steps that a mask selects."""
     answers = merge_responses(outcomes.answers, np.flatnonzero(is_replaced), replacements.answers)
     return StepBatchResult(answers, max(outcomes.log_index, replacements.log_index))
@@ -312,3 +328,61 @@ def _accepts(stored: StepResponses, record: StepRecord) -> npt.NDArray[np.bool_]
     is_same_transaction = (stored.entries["flags"] & OTHER_TRANSACTION) == 0
     is_accepted: npt.NDArray[np.bool_] = _ACCEPTED[stored.entries["state"], record.steps["step"]] & is_same_transaction
     return is_accepted
+
+
+def mask_outdated_chains(replica: Replica, record: StepRecord) -> Mask | None:
+    """Return a mask of the RESERVE steps of chains that belong in a single group, or None if there are none.
+
+    Such a step comes from a router that has missed a split. If this group refused the step, reads would show that
+    refusal, although a retry through another router would skip this group and could be posted. This is not part of the
+    kernel's route rule, because a recovery worker must be able to finish a chain that was prepared under the old plan.
+    """
+    steps, rows = record.steps, record.rows
+    if len(steps) == len(rows) or get_chain_routing(replica) is not ChainRouting.ON:
+        return None
+    ledger_state, is_anchor = replica.machine.ledger_state, np.zeros((len(rows), 2), np.bool_)
+    groups = np.empty(len(steps), np.int64)
+    if not find_single_groups(ledger_state.tables, *view_step_arrays(record), is_anchor, groups):
+        return None
+    is_outdated: Mask = groups != NO_SINGLE_GROUP
+    starts, is_dependent = steps["first_row"], (rows[:, FOLLOWED] | rows[:, FOLLOWED + 1]) != 0
+    # A chain with originals crosses groups on every map, unless they all ran entirely in its anchors' home group.
+    homes = ledger_state.find_homes(rows[:, DEBIT : CREDIT + 2].reshape(-1, 2)).reshape(-1, 2)
+    may_use_originals = np.logical_or.reduceat(is_anchor.any(axis=1), starts) & (steps["decider"] == groups)
+    must_cross = (is_anchor & (homes != groups.repeat(steps["rows"])[:, None])).any(axis=1)
+    must_cross |= is_dependent & ~may_use_originals.repeat(steps["rows"])
+    must_cross[record.amounts["row"][record.amounts["original_coordinator"] != 0]] = True
+    is_outdated &= ~np.logical_or.reduceat(must_cross, starts)
+    return is_outdated if is_outdated.any() else None
+
+
+async def handle_runs(
+    replica: Replica, request: RunRequest, caller: Caller, deadline_s: float
+) -> tuple[RunResults, int]:
+    """Log and apply a valid request that may have to wait, and return its results with their log index.
+
+    `deadline_s` is in event loop time. Raises `CallFailed`.
+    """
+    is_held = mask_skipped_rows(replica, request)
+    if is_held is not None:
+        request = request.select_rows(~is_held)
+        caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_held)))
+    write = wrap_runs(request, request.settled_count, caller, deadline_s)
+    if write.queued_bytes:
+        await replica.submit(write)
+    results = write.results
+    if is_held is not None:
+        skipped = np.union1d(np.flatnonzero(is_held), np.flatnonzero(~is_held)[results.skipped])
+        results = results._replace(skipped=skipped)
+    return results, write.log_index
+
+
+def mask_skipped_rows(replica: Replica, request: RunRequest) -> Mask | None:
+    """Return which transfers to skip because they need the rules of ordinary steps or because waiting requests go
+    first, or None if there are none.
+    """
+    is_held = mask_forced_on_limits(replica.machine.ledger_state, request.rows)
+    if replica.prepare_gate.has_waiters:
+        is_gated = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
+        is_held = is_gated if is_held is None else is_held | is_gated
+    return is_held if is_held is not None and is_held.any() else None

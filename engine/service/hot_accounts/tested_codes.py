@@ -43,7 +43,7 @@ class TestedCodes:
 
     def record_rows(self, rows: Words) -> None:
         """Note the codes that the conditions among new journal rows test. Call this on the apply thread."""
-        if not self._replica.batcher.context.has_conditions:
+        if not self._replica.is_leader:
             return
         last_words, ledger_state = rows[:, LAST_WORD], self._replica.machine.ledger_state
         is_condition = extract_flags(last_words) & np.uint64(CONDITION_FLAGS) == CONDITION_FLAGS
@@ -65,7 +65,7 @@ class TestedCodes:
             if new_codes := codes.difference(self._replica.settings().tested_codes):
                 change = encode_change(AddTestedCodes(tuple(sorted(new_codes))))
                 async with asyncio.timeout(LOGGING_TIMEOUT_S):
-                    await self._replica.batcher.log_change(change, CALLER, version=FAR_TIME_RULES)
+                    await self._replica.pipeline.log_change(change, CALLER, version=FAR_TIME_RULES)
         except (CallFailed, TimeoutError) as error:
             LOG.info("logging the account codes that conditions test failed, and will be repeated: %r", error)
         else:

@@ -31,15 +31,15 @@ from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, e
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.messages.texts import Texts
-from engine.replication.interface import LogStatus
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
 from engine.rpc.groups.outages import build_blocked_fault, has_blocked_wait_ended
 from engine.service.applying.applier import Applier
 from engine.service.in_doubt.prepare_gate import PrepareGate, find_briefly_locked, mask_waiting_controls
 from engine.service.in_doubt.transaction_waiters import TransactionWaiter
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.marked_queue import MarkedSubmission
-from engine.service.pipeline.submission import Caller, MustWait, Submission
+from engine.service.pipeline.kinds import wrap_marked
+from engine.service.pipeline.leader import Pipeline
+from engine.service.pipeline.transfers import Transfers, fail_rows, merge_retry, view_results
+from engine.service.pipeline.write import Caller, MustWait
 from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import EXTENSION_S, Recalls
 from engine.service.recall.waits import RecallWait
@@ -53,10 +53,6 @@ RETRY_DELAY_S_MIN: Final = 0.5
 finished.
 
 The total wait doubles with each retry.
-"""
-DUE_SOON_NS: Final = 1_000_000_000
-"""How close a reservation's deadline must be for the leader to assume that it may pass before the next log record is
-applied.
 """
 CACHED_STEPS_MAX: Final = 1 << 14
 """Maximum number of cached responses to two-phase commit steps that are blocked by undecided transactions.
@@ -95,38 +91,17 @@ class InDoubtResolver:
     def __init__(
         self,
         machine: StateMachine,
-        applier: Applier,
-        batcher: Batcher,
+        pipeline: Pipeline,
         waiter: TransactionWaiter,
         now_ns: Callable[[], int],
         recalls: Recalls,
         gate: PrepareGate,
     ) -> None:
         """Set up the resolver. `now_ns` returns the timestamp that a new record would get."""
-        self._machine, self._applier, self._batcher, self._waiter = machine, applier, batcher, waiter
+        self._machine, self._applier, self._pipeline, self._waiter = machine, pipeline.applier, pipeline, waiter
         self._now_ns, self._recalls, self._gate = now_ns, recalls, gate
 
-    def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
-        """Return whether the next log record must process each call's transfers strictly in order.
-
-        It must if a transfer could have to wait for an undecided cross-group transaction. `steps_in_flight` means that
-        some two-phase commit steps are proposed but not yet applied.
-        """
-        ledger_state = self._machine.ledger_state
-        if ledger_state.settings is None or all(
-            slot_range.group == ledger_state.group for slot_range in ledger_state.settings.slots
-        ):
-            return False
-        is_behind = self._machine.head.term != status().term  # an earlier leader's steps may be unapplied
-        soon_ns = max(self._now_ns(), ledger_state.last_timestamp_ns) + DUE_SOON_NS
-        return (
-            steps_in_flight
-            or is_behind
-            or ledger_state.open_transaction_count > 0
-            or ledger_state.has_overdue_remote_reservation(soon_ns)
-        )
-
-    async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Submission:
+    async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Transfers:
         """Log and resolve a call for which `Recalls.needs_attention` is true. Raises `CallFailed`."""
         recalls, use = self._recalls, self._recalls.classify(rows)
         if caller.never_waits and recalls.may_delay(use):
@@ -137,7 +112,7 @@ class InDoubtResolver:
         toggles_freeze = use.toggles_freeze.any()
         is_marked = toggles_freeze or recalls.find_indebted_sides(use).any() or use.needs_mark_rules.any()
         if texts and not caller.texts and is_marked:
-            await self._batcher.log_texts(texts, frees=False)
+            await self._pipeline.log_texts(texts, deadline_s, frees=False)
         if toggles_freeze:
             # If a cancelled call ended the pauses, the buckets could pay again just before its record is committed
             # (`test_buckets_stay_paused_while_the_record_of_an_abandoned_block_can_still_commit`).
@@ -145,37 +120,35 @@ class InDoubtResolver:
             posting.add_done_callback(lambda task: task.cancelled() or task.exception())
             return await asyncio.shield(posting)
         if is_marked:
-            submission = await self._post_marked(rows, caller, deadline_s, b"")
+            write = await self._post_marked(rows, caller, deadline_s, b"")
         else:
-            submission = await self._batcher.post(rows, caller, deadline_s, texts)
-        await self.resolve(submission, rows, deadline_s)
+            write = await self._pipeline.post(rows, caller, deadline_s, texts)
+        await self.resolve(write, rows, deadline_s)
         await recalls.pay_forced_debts(use, deadline_s)
-        return submission
+        return write
 
-    async def _post_freezes(self, rows: Words, use: BucketUse, caller: Caller, deadline_s: float) -> Submission:
+    async def _post_freezes(self, rows: Words, use: BucketUse, caller: Caller, deadline_s: float) -> Transfers:
         """Log account updates, of which some change a split account's freeze or blocks. Raises `CallFailed`.
 
         If a bucket is not paused, all updates of those accounts fail, because a later update that overtook the freeze
         would be refused permanently. The updates of other accounts are still logged.
 
-        No update is logged after this method has ended the pauses: unlike an ordinary submission, a marked one waits
+        No update is logged after this method has ended the pauses: unlike an ordinary write, a marked one waits
         for its proposed record even after the deadline, and no recall goes on in the background.
         """
-        accounts, submission = use.list_accounts(use.toggles_freeze), self._wrap(rows, caller, b"", deadline_s)
+        accounts, write = use.list_accounts(use.toggles_freeze), wrap_marked(rows, caller, deadline_s)
         async with self._recalls.pause_for_freezes(accounts, deadline_s) as fault:
             is_logged = np.ones(len(rows), np.bool_)
             if fault is not None:
                 is_logged = ~use.select(accounts)[:, 0]
-                submission.fail_rows(np.flatnonzero(~is_logged), fault)
+                fail_rows(write, np.flatnonzero(~is_logged), fault)
             if is_logged.any():
                 part = await self._post_marked(rows[is_logged], caller.select_rows(is_logged), deadline_s, b"")
                 await self.resolve(part, rows[is_logged], deadline_s, may_extend=False)
-                submission.merge_retry(np.flatnonzero(is_logged), part)
-        return submission
+                merge_retry(write, np.flatnonzero(is_logged), part)
+        return write
 
-    async def resolve(
-        self, submission: Submission, words: Words, deadline_s: float, *, may_extend: bool = True
-    ) -> None:
+    async def resolve(self, write: Transfers, words: Words, deadline_s: float, *, may_extend: bool = True) -> None:
         """Retry a call's transfers that undecided transactions or underfunded buckets block, until each has an outcome.
 
         Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
@@ -183,27 +156,27 @@ class InDoubtResolver:
         not delay the other callers. The affected callers then retry. A merged or tentative batch is not retried here,
         and keeps its flags for the router. With `may_extend`, a recall goes on in the background after the deadline.
         """
-        if submission.caller.is_merged or submission.caller.is_tentative:
+        if write.caller.is_merged or write.caller.is_tentative:
             return
-        if not len(rows := _find_blocked_rows(submission)):
+        if not len(rows := _find_blocked_rows(write)):
             return
-        if submission.caller.prefers_router:
-            submission.fail_rows(rows, _HANDED_BACK)
+        if write.caller.prefers_router:
+            fail_rows(write, rows, _HANDED_BACK)
             return
         wait_until_s = deadline_s
-        if submission.caller.is_shared:
-            is_brief = len(rows) < len(words) and not _has_underfunded_row(submission)
+        if write.caller.is_shared:
+            is_brief = len(rows) < len(words) and not _has_underfunded_row(write)
             wait_s = SHARED_BATCH_GRACE_S if is_brief else SHARED_BATCH_WAIT_S
             wait_until_s = min(deadline_s, asyncio.get_running_loop().time() + wait_s)
-        if self._recalls.pending_posts and not await self._await_earlier_attempt(submission, words, rows, wait_until_s):
+        if self._recalls.pending_posts and not await self._await_earlier_attempt(write, words, rows, wait_until_s):
             return
         wait = self._recalls.start_wait()
         try:
-            await self._retry_blocked(submission, words, wait, wait_until_s)
-            if wait is not None and len(rows := _find_blocked_rows(submission)):
-                remainder = self._wrap(words[rows], submission.caller, b"", deadline_s + EXTENSION_S)
-                remainder.results[:] = submission.results[rows]
-                submission.fail_rows(rows, self._recalls.build_pending_fault())
+            await self._retry_blocked(write, words, wait, wait_until_s)
+            if wait is not None and len(rows := _find_blocked_rows(write)):
+                remainder = wrap_marked(words[rows], write.caller, deadline_s + EXTENSION_S)
+                view_results(remainder)[:] = view_results(write)[rows]
+                fail_rows(write, rows, self._recalls.build_pending_fault())
                 if not may_extend:
                     return
                 if task := self._recalls.extend(self._finish_in_background(remainder, words[rows], wait), len(rows)):
@@ -211,12 +184,12 @@ class InDoubtResolver:
                     pending_posts[key] = task
                     task.add_done_callback(lambda _: pending_posts.pop(key, None))
         finally:
-            self._gate.remove_waiter(id(submission))
+            self._gate.remove_waiter(id(write))
             if wait is not None:
                 wait.close()
 
     async def _await_earlier_attempt(
-        self, submission: Submission, words: Words, rows: npt.NDArray[np.int64], deadline_s: float
+        self, write: Transfers, words: Words, rows: npt.NDArray[np.int64], deadline_s: float
     ) -> bool:
         """If an earlier attempt's recall is running for the same blocked `rows`, wait for it and log them again.
 
@@ -226,74 +199,69 @@ class InDoubtResolver:
             return True
         await asyncio.wait([task], timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
         if not task.done():
-            submission.fail_rows(rows, self._recalls.build_pending_fault())
+            fail_rows(write, rows, self._recalls.build_pending_fault())
             return False
         try:
-            retry = await self._post_again(words[rows], submission.caller, submission.deadline_s, b"")
+            retry = await self._post_again(words[rows], write.caller, write.deadline_s, b"")
         except CallFailed as error:
-            submission.fail_rows(rows, after_unknown(error.fault))
+            fail_rows(write, rows, after_unknown(error.fault))
             return False
-        submission.merge_retry(rows, retry)
+        merge_retry(write, rows, retry)
         return True
 
-    async def _finish_in_background(self, submission: Submission, words: Words, wait: RecallWait) -> None:
+    async def _finish_in_background(self, write: Transfers, words: Words, wait: RecallWait) -> None:
         try:
-            await self._retry_blocked(submission, words, wait, submission.deadline_s)
+            await self._retry_blocked(write, words, wait, write.deadline_s)
         finally:
             wait.close()
 
-    async def _retry_blocked(
-        self, submission: Submission, words: Words, wait: RecallWait | None, deadline_s: float
-    ) -> None:
+    async def _retry_blocked(self, write: Transfers, words: Words, wait: RecallWait | None, deadline_s: float) -> None:
         """Log a call's blocked transfers again until none is left.
 
         Transfers keep their flags if a recall is still running at the deadline.
         """
         recalls, since_s = self._recalls, asyncio.get_running_loop().time()
-        while len(blocked_rows := _find_blocked_rows(submission, has_recalls=wait is not None)):
+        while len(blocked_rows := _find_blocked_rows(write, has_recalls=wait is not None)):
             rows = blocked_rows
-            if 2 * len(rows) > RECALL_ACCOUNTS_MAX and wait is not None and _has_underfunded_row(submission):
+            if 2 * len(rows) > RECALL_ACCOUNTS_MAX and wait is not None and _has_underfunded_row(write):
                 rows = rows[: recalls.classify(words[rows]).count_rows_for_recall()]
             blocked_words = words[rows]
-            log = partial(self._post_again, blocked_words, submission.caller, max(deadline_s, submission.deadline_s))
+            log = partial(self._post_again, blocked_words, write.caller, max(deadline_s, write.deadline_s))
             try:
-                if wait is None or not _has_underfunded_row(submission):
-                    if not await self._wait_for_change(blocked_words, submission, rows, since_s, deadline_s):
+                if wait is None or not _has_underfunded_row(write):
+                    if not await self._wait_for_change(blocked_words, write, rows, since_s, deadline_s):
                         return
-                    retry: Submission | None = await log(b"")
+                    retry: Transfers | None = await log(b"")
                 else:
                     retry = await wait.retry(recalls.list_needs(recalls.classify(blocked_words)), log, deadline_s)
             except CallFailed as error:
-                if len(blocked_rows) == submission.count:
+                if len(blocked_rows) == write.count:
                     raise
-                submission.fail_rows(blocked_rows, error.fault)  # the other rows keep their outcomes
+                fail_rows(write, blocked_rows, error.fault)  # the other rows keep their outcomes
                 return
             if retry is not None:
-                submission.merge_retry(rows, retry)
-                if wait is not None and retry.results["outcome"].any():
+                merge_retry(write, rows, retry)
+                if wait is not None and view_results(retry)["outcome"].any():
                     wait.close()
             elif wait is not None:
                 return
 
-    async def _post_again(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
+    async def _post_again(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Transfers:
         if self._recalls.buckets.has_buckets:
             return await self._post_marked(rows, caller, deadline_s, marks)
-        return await self._batcher.post(rows, caller, deadline_s)
+        return await self._pipeline.post(rows, caller, deadline_s)
 
-    async def _post_marked(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
+    async def _post_marked(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Transfers:
         """Log rows in a record of format version 12, or report them as underfunded if a debt needs another mark."""
-        recalls, submission = self._recalls, self._wrap(rows, caller, marks, deadline_s)
+        recalls, write = self._recalls, wrap_marked(rows, caller, deadline_s, marks)
         if recalls.turns.debts and recalls.find_indebted_sides(recalls.classify(rows), marks).any():
-            submission.results["flags"] = ResultFlag.SHORT
+            view_results(write)["flags"] = ResultFlag.SHORT
         else:
-            await self._batcher.step(submission)
-        return submission
-
-    def _wrap(self, rows: Words, caller: Caller, marks: bytes, deadline_s: float) -> MarkedSubmission:
-        return MarkedSubmission(np.ascontiguousarray(rows), caller, marks, now_ns=self._now_ns(), deadline_s=deadline_s)
+            await self._pipeline.submit(write)
+        return write
 
     async def _wait_for_change(
-        self, words: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
+        self, words: Words, write: Transfers, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
     ) -> bool:
         """Wait until a cross-group transaction that blocks these transfers finishes or a retry is due, and return True.
 
@@ -302,16 +270,16 @@ class InDoubtResolver:
         A shared batch hands its blockers to the recovery worker after one interval without progress, because another
         router may delay their final steps for longer than the batch can wait.
         """
-        accounts, reasons = _limited_accounts(words, submission.results[rows])
+        accounts, reasons = _limited_accounts(words, view_results(write)[rows])
         is_control = mask_waiting_controls(reasons)
         find_locked = partial(find_briefly_locked, self._machine, accounts, self._now_ns(), is_control)
         blockers, locked_accounts = await self._applier.run(lambda: (self._find_blockers(accounts), find_locked()))
         meets_lock = bool(locked_accounts)
         self._gate.add_waiter(
-            id(submission), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(is_control.any())
+            id(write), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(is_control.any())
         )
         still_open, now_s = blockers, asyncio.get_running_loop().time
-        retry_at_s, needs_recovery = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s), submission.caller.is_shared
+        retry_at_s, needs_recovery = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s), write.caller.is_shared
         while (
             len(still_open)
             and len(still_open) == len(blockers)
@@ -320,7 +288,7 @@ class InDoubtResolver:
             outage = self._waiter.find_outage(still_open)
             if now_s() >= deadline_s or (outage and has_blocked_wait_ended(since_s, deadline_s)):
                 fault = build_blocked_fault(outage.group) if outage else _build_undecided_fault(still_open)
-                submission.fail_rows(rows, fault)
+                fail_rows(write, rows, fault)
                 return False
             still_open = await self._waiter.wait_until_finished(
                 still_open, min(deadline_s, now_s() + PARTIAL_PROGRESS_RETRY_S)
@@ -336,15 +304,15 @@ class InDoubtResolver:
         return self._machine.open_queries.find_unresolved_on(rows[rows >= 0], self._now_ns())
 
 
-def _find_blocked_rows(submission: Submission, *, has_recalls: bool = True) -> npt.NDArray[np.int64]:
+def _find_blocked_rows(write: Transfers, *, has_recalls: bool = True) -> npt.NDArray[np.int64]:
     """Return the indexes of the blocked transfers that the leader must retry.
 
     Without recalls, an underfunded bucket is left to the router, and so are the transfers that wait behind it.
     """
-    flags = submission.results["flags"]
+    flags = view_results(write)["flags"]
     if has_recalls:
         return np.flatnonzero(flags & (ResultFlag.IN_DOUBT | ResultFlag.SHORT))
-    if submission.caller.resends_waiting and len(underfunded_rows := np.flatnonzero(flags & ResultFlag.SHORT)):
+    if write.caller.resends_waiting and len(underfunded_rows := np.flatnonzero(flags & ResultFlag.SHORT)):
         flags = flags[: underfunded_rows[0]]
     return np.flatnonzero(flags & ResultFlag.IN_DOUBT)
 
@@ -353,8 +321,8 @@ def _digest(rows: Words) -> bytes:
     return hashlib.blake2b(rows.tobytes(), digest_size=16).digest()
 
 
-def _has_underfunded_row(submission: Submission) -> bool:
-    return bool((submission.results["flags"] & ResultFlag.SHORT).any())
+def _has_underfunded_row(write: Transfers) -> bool:
+    return bool((view_results(write)["flags"] & ResultFlag.SHORT).any())
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> tuple[Words, npt.NDArray[np.uint64]]:

@@ -20,7 +20,7 @@ from engine.pacing.waits import RoundTime
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.outages import OutageDetector
 from engine.service.applying.applier import Applier
-from engine.service.applying.open_references import run_on_readable
+from engine.service.applying.fetching import run_on_readable
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction
 
@@ -114,7 +114,7 @@ class TransactionWaiter:
         """Start with no waiters. `now_ns` returns the group's time, and `round_time` is `Turns.round_time`."""
         self._machine, self._applier, self._now_ns, self._round_time = machine, applier, now_ns, round_time
         self._backoff = RecoveryBackoff()
-        self.drive: Callable[[list[OpenTransaction]], None] = _skip_recovery
+        self.drive: Callable[[list[OpenTransaction]], None] = lambda _: None
         """Callback that starts recovery of awaited transactions.
 
         It may be called repeatedly for the same transaction.
@@ -124,8 +124,7 @@ class TransactionWaiter:
         self.on_next_wait: dict[Callable[[], None], None] = {}
         """Callbacks that are called and removed when the next wait starts."""
         self._drive_at_s = 0.0
-        self._needs_check = asyncio.Event()
-        applier.on_delivery = self._needs_check.set
+        self._needs_check = applier.record_arrived
         self._waiting: list[_WaitingRequest] = []
         self._poll_task: asyncio.Task[None] | None = None
 
@@ -246,10 +245,3 @@ class TransactionWaiter:
         return self._machine.open_queries.check_still_open(chains), self._machine.open_queries.describe_oldest_open(
             due_references, RECOVERIES_PER_CHECK_MAX
         ) if len(due_references) else []
-
-
-def _skip_recovery(_: list[OpenTransaction]) -> None:
-    """Do nothing, so that each open cross-group transaction is finished by the router that began it.
-
-    This is the default recovery callback.
-    """

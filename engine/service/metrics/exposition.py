@@ -16,7 +16,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 
 from engine.access.caller_limits import CallerRules
 from engine.core.format_pin import is_pin
-from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
+from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, RECORD_BYTES
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
 from engine.process.capacities import build_capacity_metrics
@@ -30,6 +30,7 @@ from engine.service.cold.mover import HistoryMover
 from engine.service.health.store_size import StoreSizeWatch, is_store_limit
 from engine.service.hot_accounts.statistics import ActivityWindow
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
+from engine.service.pipeline.kinds import RUNS, STEPS, TRANSFERS
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.audit import are_transit
 from engine.service.reading.settings import select_listed_cursors
@@ -191,7 +192,7 @@ class NodeMetrics:
             if self._replica.machine.applied_index == applied_index:
                 raise
             ledger_metrics = []
-        await self._replica.batcher.table_budget.account_counter.update(self._replica.machine.ledger_state)
+        await self._replica.pipeline.table_budget.account_counter.update(self._replica.machine.ledger_state)
         replica_metrics = (
             build_capacity_metrics(list_capacities(self._replica)),
             self._process_metrics(),
@@ -311,7 +312,7 @@ class NodeMetrics:
         yield counter("cold_read_bytes", "Bytes read from cold storage.", storage.fetched_bytes)
         yield counter("cold_failures", "Requests to cold storage that failed or timed out.", storage.failures)
         yield counter(
-            "cold_thawed_chunks", "Cold chunks that this replica logged for writes.", mover.batcher.thawed_chunks
+            "cold_thawed_chunks", "Cold chunks that this replica logged for writes.", mover.thawer.thawed_chunks
         )
 
     def _clock_metrics(self) -> Iterator[Metric]:
@@ -327,22 +328,25 @@ class NodeMetrics:
         )
 
     def _queue_metrics(self) -> Iterator[Metric]:
-        batcher = self._replica.batcher
-        yield gauge("queue_rows", "Transfers waiting to be logged.", batcher.waiting_rows)
-        yield gauge("queue_age_seconds", "Age of the oldest transfer waiting to be logged.", batcher.queue_age_s)
-        step_bytes = batcher.steps.waiting_bytes + batcher.runs.waiting_bytes
+        pipeline = self._replica.pipeline
+        transfers, steps, runs = (pipeline.queues[kind] for kind in (TRANSFERS, STEPS, RUNS))
+        yield gauge("queue_rows", "Transfers waiting to be logged.", transfers.waiting_bytes // RECORD_BYTES)
+        yield gauge("queue_age_seconds", "Age of the oldest transfer waiting to be logged.", transfers.age_s)
+        step_bytes = steps.waiting_bytes + runs.waiting_bytes
         yield gauge("step_queue_bytes", "Bytes of cross-group steps waiting to be logged.", step_bytes)
-        step_age_s = max(batcher.steps.age_s, batcher.runs.age_s)
+        step_age_s = max(steps.age_s, runs.age_s)
         yield gauge("step_queue_age_seconds", "Age of the oldest cross-group step waiting to be logged.", step_age_s)
         rounds = self._replica.recalls.rounds
         round_count, move_count = (0, 0) if rounds is None else (rounds.round_count, rounds.peers.move_count)
         yield counter("recall_rounds", "Rounds in which this replica recalled a split account's buckets.", round_count)
         yield counter("recall_moves", "Moves between buckets that this replica posted as the leader.", move_count)
-        yield gauge("records_in_flight", "Log records proposed but not yet applied.", batcher.in_flight)
+        yield gauge("records_in_flight", "Log records proposed but not yet applied.", pipeline.in_flight)
         yield counter(
-            "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows
+            "refused_by_admission",
+            "Transfers refused for overload; nothing was logged.",
+            transfers.refused_bytes // RECORD_BYTES,
         )
-        refuses_writes = float(batcher.refusal is not None or bool(self._replica.space_warning))
+        refuses_writes = float(pipeline.refusal is not None or bool(self._replica.space_warning))
         yield gauge(
             "writes_refused",
             "1 while the disk or the store is nearly full, or the replica is stopping.",

@@ -6,6 +6,7 @@ the leader keeps in memory only speeds this up. See `engine.service.resharding` 
 """
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -22,9 +23,8 @@ from engine.core.settings_change import MoveSlots, PendingCutover, decode_change
 from engine.host.eager_tasks import enter_task
 from engine.rpc.faults import CallFailed, Reason, overloaded, stale_placement, unavailable
 from engine.service.applying.applier import Applier
-from engine.service.pipeline.run_queue import RunSubmission
-from engine.service.pipeline.step_queue import StepSubmission
-from engine.service.pipeline.submission import MustWait
+from engine.service.pipeline.steps import Runs, Steps
+from engine.service.pipeline.write import AnyWrite, MustWait
 from engine.storage.apply.state_machine import StateMachine
 
 PAUSE_S_MAX: Final = 3.0
@@ -60,10 +60,12 @@ _NEW_GROUP_UNKNOWN_FAULT: Final = unavailable(
 class CrossGroupPause:
     """Holds back new cross-group transactions on a leader during a cutover. Use it only on the event loop."""
 
-    def __init__(self, machine: StateMachine, applier: Applier, config: ClusterConfig) -> None:
-        """Start unpaused. `config` may list new groups that own no accounts yet."""
+    def __init__(
+        self, machine: StateMachine, applier: Applier, config: ClusterConfig, admitted: Collection[AnyWrite]
+    ) -> None:
+        """Start unpaused. `config` may list new groups that own no accounts yet. `admitted` is `Pipeline.admitted`."""
         self.update_groups(config)
-        self._machine, self._applier = machine, applier
+        self._machine, self._applier, self._admitted = machine, applier, admitted
         self._paused_until_s = self._settings_frozen_until_s = self._overdue_at_s = 0.0
         self._timeout_multiplier = 1.0
         self._oldest_open_position: int | None = None
@@ -80,11 +82,6 @@ class CrossGroupPause:
         """The latest new group that was reported to have taken over accounts from a group other than this one."""
         self.log_lock = asyncio.Lock()
         """Serializes the logging of cutover records, because each record depends on the previous one."""
-        self._in_flight_counters = [[0]]
-        """Counts of the unanswered requests that start a cross-group transaction.
-
-        Each pause appends a new counter, so that it waits only for the requests that were admitted before it.
-        """
         self._resumed, self._accounts_arrived = asyncio.Event(), asyncio.Event()
 
     def update_groups(self, config: ClusterConfig) -> None:
@@ -125,35 +122,33 @@ class CrossGroupPause:
         """Whether some or all new cross-group transactions are currently held back."""
         return self._paused_until_s > 0 or self._machine.ledger_state.pending_cutover is not None
 
-    def count_in_flight(self, *, begins: bool) -> list[int]:
-        """Count an admitted request as in flight if it starts a cross-group transaction, and return the counter.
+    async def wait_until_resumed(self, write: AnyWrite) -> None:
+        """Hold a write during a pause, unless that would delay steps on which other groups depend.
 
-        The caller must decrement the counter after the request is answered.
+        Raises `MustWait` for a caller that never waits.
         """
-        self._in_flight_counters[-1][0] += begins
-        return self._in_flight_counters[-1]
-
-    async def wait_until_allowed(self, submission: StepSubmission | RunSubmission) -> None:
-        """Wait until no cutover pause keeps a request from starting its cross-group transactions.
-
-        Returns immediately for two-phase commit steps that start no transaction or come from a recovery worker. Raises
-        `CallFailed` if the pause outlasts the wait, or if waiting would delay steps that other groups depend on.
-        """
-        if submission.caller.epoch is None or not submission.starts_transaction:
-            return
-        if submission.only_starts_transfers and self._paused_until_s:
-            if submission.caller.never_waits:
+        if write.can_be_paused and write.caller.epoch is not None and self._paused_until_s:
+            if write.caller.never_waits:
                 raise MustWait
-            until_s = min(self._paused_until_s, submission.deadline_s)
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(until_s):
+                async with asyncio.timeout_at(min(self._paused_until_s, write.deadline_s)):
                     await self._resumed.wait()
+
+    def require_allowed(self, write: Steps | Runs) -> None:
+        """Raise `CallFailed` or `MustWait` if resharding forbids some steps or runs.
+
+        A pause does not affect steps that start no transaction, or that come from a recovery worker.
+        """
+        if (settings := self._machine.ledger_state.settings) is not None:
+            self._require_current_placement(write, settings)
+        if write.caller.epoch is None or write.frees or not self.is_active:
+            return
         if asyncio.get_running_loop().time() >= self._paused_until_s and not self.log_lock.locked():
             self.resume()
-        if self._paused_until_s or self._may_use_old_placement(submission, submission.caller.epoch):
+        if self._paused_until_s or self._may_use_old_placement(write, write.caller.epoch):
             raise CallFailed(stale_placement(_ABOUT_TO_MOVE_MESSAGE))
 
-    def _may_use_old_placement(self, submission: StepSubmission | RunSubmission, epoch: int) -> bool:
+    def _may_use_old_placement(self, write: Steps | Runs, epoch: int) -> bool:
         """Return whether a call's cross-group transactions may have been routed by an outdated account placement.
 
         Only transactions that involve the source group of an announced resharding cutover count. That group is giving
@@ -167,7 +162,7 @@ class CrossGroupPause:
         ):
             return False
         source = ledger_state.pending_cutover.source
-        return source != ledger_state.group and bool((submission.record.sides == source).any())
+        return source != ledger_state.group and bool((write.items.record.sides == source).any())
 
     def find_source_group(self, new_group: int) -> int | None:
         """Return the source group of a new group, or None if cluster.yml does not name one."""
@@ -199,7 +194,7 @@ class CrossGroupPause:
         if pending_cutover is not None and pending_cutover.group == new_group:
             self._overdue_at_s = 0.0
 
-    def require_current_placement(self, submission: StepSubmission | RunSubmission, settings: Settings) -> None:
+    def _require_current_placement(self, write: Steps | Runs, settings: Settings) -> None:
         """Raise `CallFailed` if two-phase commit steps assume a different account placement than this group has.
 
         That is the case if a transaction involves a new group whose cutover is not logged here yet, or if a step starts
@@ -210,11 +205,10 @@ class CrossGroupPause:
                 settings,
                 self._groups - {slot_range.group for slot_range in settings.slots},
             )
-        if self._groups_without_slots and np.isin(submission.record.sides, tuple(self._groups_without_slots)).any():
-            raise MustWait if submission.caller.never_waits else CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
-        # Check for resharding first, because `record` decodes a single step into arrays.
+        if self._groups_without_slots and np.isin(write.items.record.sides, tuple(self._groups_without_slots)).any():
+            raise MustWait if write.caller.never_waits else CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
         is_resharded = self._machine.ledger_state.reshard_view is not None
-        if is_resharded and submission.starts_transaction and self._uses_old_placement(submission.record):
+        if is_resharded and not write.frees and self._uses_old_placement(write.items.record):
             raise CallFailed(stale_placement(_MOVED_MESSAGE))
 
     def _uses_old_placement(self, record: StepRecord | RunRequest) -> bool:
@@ -283,8 +277,8 @@ class CrossGroupPause:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_multiplier * DRAIN_S_MAX
         self._pause(group)
-        self._in_flight_counters.append([0])
-        while any(count for (count,) in self._in_flight_counters[:-1]) or await self._count_open_transactions():
+        earlier_writes = [write for write in self._admitted if write.kind.list_remote_times and not write.frees]
+        while not all(write.has_ended for write in earlier_writes) or await self._count_open_transactions():
             if loop.time() >= deadline_s:
                 self.resume()
                 await self._adapt_drain_timeout()
@@ -295,7 +289,6 @@ class CrossGroupPause:
                     )
                 )
             await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
-        self._in_flight_counters = self._in_flight_counters[-1:]
 
     async def _adapt_drain_timeout(self) -> None:
         """Double the time that a cutover waits for open transactions, if the oldest one has changed since the last

@@ -45,8 +45,9 @@ from engine.core.split.buckets import (
 from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
-from engine.service.pipeline.marked_queue import MarkedSubmission
-from engine.service.pipeline.submission import Caller, Submission
+from engine.service.pipeline.kinds import wrap_marked
+from engine.service.pipeline.transfers import Transfers
+from engine.service.pipeline.write import Caller
 from engine.service.recall.peers import BucketPeers, advance_past
 from engine.service.replica_core import ReplicaCore
 
@@ -96,7 +97,7 @@ class Pauses:
 
     # ---- In the other groups ----
 
-    async def log_pauses(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
+    async def log_pauses(self, rows: Words, caller: Caller, deadline_s: float) -> Transfers:
         """Log and apply the BUCKET records, shape (n, 16), that pause buckets. Raises `CallFailed`."""
         accounts = [row[DEBIT : DEBIT + 2].tobytes() for row in rows]
         self._pause_counts.update(accounts)
@@ -152,11 +153,9 @@ class Pauses:
             row = as_words(home_report.build_row(account, RESUMING_FLAG if may_resume else 0))
             await self._log(row, Caller(self._peers.identity, 1), asyncio.get_running_loop().time() + RESUME_S_MAX)
 
-    async def _log(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
+    async def _log(self, rows: Words, caller: Caller, deadline_s: float) -> Transfers:
         """Queue BUCKET records without yielding first, so that they are logged in the order of the calls."""
-        submission = MarkedSubmission(rows, caller, b"", now_ns=self._replica.now_ns(), deadline_s=deadline_s)
-        await self._replica.batcher.step(submission)
-        return submission
+        return await self._replica.pipeline.submit(wrap_marked(rows, caller, deadline_s))
 
 
 def build_unpaused_fault(groups: Sequence[int]) -> Fault:

@@ -24,7 +24,9 @@ from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, epoch_metadata
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.kinds import wrap_steps
+from engine.service.pipeline.steps import join_responses
+from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
 
 T = TypeVar("T")
@@ -274,7 +276,9 @@ class BucketPeers:
         """Send steps under any placement, because a cutover may be waiting for the transaction that needs them."""
         record = build_steps(commands, times_ns)._replace(compact=True)
         if group == self._group:
-            responses = (await self._replica.step(record, Caller(self.identity, 1), deadline_s)).joined_responses()
+            responses = join_responses(
+                await self._replica.submit(wrap_steps(record, Caller(self.identity, 1), deadline_s))
+            )
         else:
             client, cluster_id = self._connections.client_of(group), self._replica.identity.config.cluster_id
             options = StepRequestOptions(((CALLER_KEY, self.identity),), ANY_PLACEMENT)
@@ -312,4 +316,4 @@ async def advance_past(replica: ReplicaCore, remote_times_ns: Sequence[int]) -> 
     """
     to_ns = max((time_ns for time_ns in remote_times_ns if replica.clock.stamp_ns(time_ns) >= time_ns), default=0)
     if max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns) < to_ns:
-        await replica.batcher.advance_time(to_ns)
+        await replica.pipeline.advance_time(to_ns)

@@ -16,7 +16,7 @@ from engine.core.split.marks import decode_marks
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.service.bucket_scanner import BucketScanner
-from engine.service.pipeline.write_scope import BackgroundWrite, add_to_scope
+from engine.service.pipeline.write import add_to_scope
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
 from engine.service.recall.pauses import build_unpaused_fault, read_local_states
 from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Connections
@@ -178,7 +178,7 @@ class Recalls:
                 )
 
         if row_count:
-            add_to_scope(BackgroundWrite())
+            add_to_scope(lambda: True)  # The work outlives its call, which cannot stop it.
         self._extended_rows += row_count
         self._extensions.add(task := asyncio.create_task(work))
         task.add_done_callback(end)

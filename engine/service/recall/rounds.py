@@ -331,7 +331,7 @@ class Rounds:
         for seat in seats:
             seat.has_turn = False
         if logging_seats := [seat.released for seat in seats if seat.is_logging]:
-            await asyncio.wait(logging_seats)  # The batcher fails a record that has no result after a minute.
+            await asyncio.wait(logging_seats)  # The pipeline fails a record that has no result after a minute.
 
 
 def _sum_spendable(reading: Reading, account: bytes) -> int:

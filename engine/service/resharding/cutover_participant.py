@@ -44,10 +44,10 @@ async def log_cutover_announcement(
         pause.restart_overdue_timer(timeout_s)
         if replica.identity.config.unique_ids and not replica.settings().unique_ids:
             # If this precedes the first cutover, the journal proves that no id was ever reused, and lookups stay short.
-            await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
+            await replica.pipeline.log_change(encode_change(RequireUniqueIds()), identity)
         if not is_source:
             await pause.pause_and_drain(new_group)
-        await replica.batcher.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)
+        await replica.pipeline.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)
         pending_cutover = replica.machine.ledger_state.pending_cutover
         if not is_source:
             await pause.pause_and_drain(new_group)  # a transaction whose caller has given up may have been logged first
@@ -69,7 +69,7 @@ async def log_attempt_abandoned(replica: Replica, awaited: PendingCutover, ident
     async with replica.cross_group_pause.log_lock:
         if replica.machine.ledger_state.pending_cutover == awaited:
             change = encode_change(AwaitCutover(awaited.group, is_over=True, source=awaited.source))
-            await replica.batcher.log_change(change, identity, frees=True)
+            await replica.pipeline.log_change(change, identity, frees=True)
     replica.cross_group_pause.end(awaited.group)
 
 
@@ -167,9 +167,9 @@ async def _drain_and_log_cutover(
                 await require_matching_transits(replica, timeout_s)
                 _require_attempt(replica, new_group, attempt_ns)  # Another leader may have ended it meanwhile.
             if not_before_ns > replica.now_ns():
-                await replica.batcher.advance_time(not_before_ns)
+                await replica.pipeline.advance_time(not_before_ns)
             version = ROUTE_RULES if change.cut.pinned_accounts else FORMAT_VERSION
-            await replica.batcher.replace_placement(encode_change(change), identity, version)
+            await replica.pipeline.replace_placement(encode_change(change), identity, version)
         finally:
             pause.resume()
     if apply_settings_change(replica.settings(), change) is not None:

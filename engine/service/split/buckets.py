@@ -60,7 +60,8 @@ from engine.rpc.faults import (
     refused,
 )
 from engine.service.in_doubt.controls import find_stopped_transactions
-from engine.service.pipeline.submission import Caller, RouteCheck, Submission, words_of_results
+from engine.service.pipeline.transfers import Transfers, words_of_results
+from engine.service.pipeline.write import Caller, RouteCheck
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.recall.peers import REPEAT_AFTER_S
 from engine.service.recall.turns import TURN_S_MAX
@@ -153,7 +154,7 @@ class BucketIndex:
 
 async def make_buckets(
     replica: Replica, packed: bytes, caller: Caller, deadline_s: float, *, not_before_ns: int = 0
-) -> Submission:
+) -> Transfers:
     """Create or update this group's buckets of split accounts, by logging and applying BUCKET records.
 
     The call then waits for the open cross-group transactions on paused, frozen or blocked buckets. The group's time
@@ -162,16 +163,16 @@ async def make_buckets(
     """
     words = _parse_bucket_rows(packed)
     if not_before_ns > replica.now_ns():
-        await replica.batcher.advance_time(not_before_ns)
+        await replica.pipeline.advance_time(not_before_ns)
     # After a cutover, the first copy turns a leftover account row into a bucket and the second applies the home group's
     # settings.
     if replica.settings().cuts:
         words = np.repeat(words, 2, axis=0)
     flags = words.view(RECORD_DTYPE).reshape(-1)["flags"]
     is_pause = flags & PAUSING_FLAG != 0
-    submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
-    if submission.missing:
-        raise CallFailed(submission.missing[0].fault)
+    write = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
+    if write.missing:
+        raise CallFailed(write.missing[0].fault)
     frozen_ids = words[(flags & _STOP_FLAGS != 0) | is_pause, DEBIT:CREDIT]
     if len(frozen_ids):
         machine = replica.machine
@@ -179,7 +180,7 @@ async def make_buckets(
             lambda: machine.open_queries.find_transactions_on(machine.ledger_state.find_accounts(frozen_ids))
         )
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
-    return submission
+    return write
 
 
 async def rank_buckets(
@@ -191,12 +192,12 @@ async def rank_buckets(
         message = f"a request to rank {len(words)} buckets must have one rank for each, from 1: report this as a bug"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="ranks"))
     words[:, AMOUNT], words.view(RECORD_DTYPE)["flags"] = ranks, 0
-    submission = await replica.post(words, replace(caller, route_check=RouteCheck.IN_KERNEL), deadline_s)
-    if submission.missing:
-        raise CallFailed(submission.missing[0].fault)
+    write = await replica.post(words, replace(caller, route_check=RouteCheck.IN_KERNEL), deadline_s)
+    if write.missing:
+        raise CallFailed(write.missing[0].fault)
 
 
-async def _pause(replica: Replica, words: Words, caller: Caller, deadline_s: float) -> Submission:
+async def _pause(replica: Replica, words: Words, caller: Caller, deadline_s: float) -> Transfers:
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader or replica.recalls.rounds is None:
         raise CallFailed(replica.not_leader_fault())

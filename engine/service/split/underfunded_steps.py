@@ -32,8 +32,9 @@ from engine.core.cross_group.step_responses import (
 from engine.core.split.buckets import is_share_id
 from engine.rpc.faults import CallFailed, Reason
 from engine.service.in_doubt.resolver import accounts_in_doubt, build_step_keys
-from engine.service.pipeline.step_queue import StepSubmission, select_callers_steps, slice_steps
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.kinds import wrap_steps
+from engine.service.pipeline.steps import join_responses, select_callers_steps, slice_steps
+from engine.service.pipeline.write import Caller
 from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import EXTENSION_S
 from engine.service.recall.waits import RecallWait
@@ -188,11 +189,9 @@ class _RecalledSteps:
         if not is_logged.any():
             return StepBatchResult(underfunded, 0)
         record, caller = select_callers_steps(self._record, self._caller, is_logged)
-        submission = StepSubmission(record, caller, deadline_s)
-        submission.marks = marks
-        await self._replica.submit_steps(submission)
-        responses = submission.joined_responses()
-        return StepBatchResult(merge_responses(underfunded, np.flatnonzero(is_logged), responses), submission.log_index)
+        write = await self._replica.submit(wrap_steps(record, caller, deadline_s, marks))
+        responses = join_responses(write)
+        return StepBatchResult(merge_responses(underfunded, np.flatnonzero(is_logged), responses), write.log_index)
 
     def _is_short_of_spread_account(self, answers: StepResponses) -> Mask:
         accounts = accounts_in_doubt(self._record, answers.entries, np.arange(len(answers.entries)))

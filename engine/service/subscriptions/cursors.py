@@ -269,7 +269,7 @@ class SubscriptionCursors:
         version = FORMAT_VERSION
         if isinstance(change, SaveCursor):
             version = PAYMENT_RULES if change.place.binding else TENANT_RULES if change.place.caller else version
-        await self._replica.batcher.log_change(encode_change(change), identity, version=version)
+        await self._replica.pipeline.log_change(encode_change(change), identity, version=version)
 
     def _stored_cursor(self, name: str) -> SubscriptionCursor | None:
         cursors = self._replica.machine.ledger_state.cursors

@@ -14,9 +14,8 @@ import numpy as np
 
 from engine.messages.batch import read_batch
 from engine.rpc.faults import Fault, Reason, fault_from_status
-from engine.service.pipeline.table_budget import Refusal, TableBudget
-from engine.service.pipeline.table_limits import TableRows
-from engine.service.pipeline.table_needs import RESERVATIONS, TableNeeds, count_transfer_needs
+from engine.service.pipeline.capacity import Refusal, TableBudget, TableNeeds, TableRows, count_transfer_needs
+from engine.service.reading.open_list import RESERVATIONS
 from tests.checker.caller import Attempt, send
 from tests.checker.history import History
 from tests.checker.scenario import Scenario

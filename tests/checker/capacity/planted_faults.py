@@ -5,7 +5,7 @@ from typing import Final
 
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
-from engine.service.pipeline.table_budget import TableBudget
+from engine.service.pipeline.capacity import TableBudget
 
 _ensure_capacity = LedgerState.ensure_capacity
 
@@ -24,9 +24,9 @@ def _stop_at_limit(state: LedgerState, accounts: int, reservations: int, transac
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-table-stops-group": {
-        "engine.service.pipeline.table_budget.TableBudget.has_room": _admit_everything,
+        "engine.service.pipeline.capacity.TableBudget.has_room": _admit_everything,
         "engine.core.ledger_state.LedgerState.ensure_capacity": _stop_at_limit,
     },
-    "full-group-refuses-retry": {"engine.service.pipeline.table_needs.TableNeeds.omit_known": lambda needs, _: needs},
+    "full-group-refuses-retry": {"engine.service.pipeline.capacity.TableNeeds.omit_known": lambda needs, _: needs},
 }
 """The replacements that revert each fix, by the dotted name of their target."""

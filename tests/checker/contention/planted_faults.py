@@ -26,7 +26,7 @@ async def _post_and_label(replica, commands, caller, deadline_s):
     accounts = [change.account for change in changes]
     stored = await replica.applier.run(lambda: replica.machine.store.account_metadata.read(accounts))
     if values := [(change.account, value) for change in changes if (value := apply_metadata_change(stored, change))]:
-        await replica.batcher.log_change(encode_change(SetAccountMetadata(tuple(values))), caller.identity)
+        await replica.pipeline.log_change(encode_change(SetAccountMetadata(tuple(values))), caller.identity)
     return response
 
 
@@ -41,7 +41,7 @@ def _fills_debts(record) -> bool:
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "rejected-payment-posts": {
-        "engine.service.pipeline.write_scope.WriteScope.__exit__": lambda *_: None,
+        "engine.service.pipeline.write.WriteScope.__exit__": lambda *_: None,
         "engine.service.split.underfunded_steps.Reason": mock.Mock(),
     },
     "sweeps-swap-balances": log_steps_with(lambda record: WITHDRAWAL_RULES if has_prepare(record) else None),

@@ -23,7 +23,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "router.cross_group.planning.choose_coordinator": _choose_by_current_limits
     },
     "controls-overtake-prepared-legs": {
-        "engine.service.pipeline.request_queue.QueueContext.choose_version": lambda *_, **__: ROUTE_RULES - 1
+        "engine.service.pipeline.leader.Pipeline._choose_version": lambda *_, **__: ROUTE_RULES - 1
     },
     "update-shows-a-pending-freeze": {
         "engine.service.api.posting.mask_stopped": lambda _, rows: np.zeros_like(rows, bool)

@@ -420,7 +420,7 @@ class DisasterCluster(Cluster):
 
     def _is_serving(self, group: int) -> bool:
         leader = self.get_leader(group)
-        if leader is None or leader.replica.batcher.refusal or leader.replica.machine.ledger_state.is_source_copy:
+        if leader is None or leader.replica.pipeline.refusal or leader.replica.machine.ledger_state.is_source_copy:
             return False
         settings = leader.replica.machine.ledger_state.settings
         added = {section.group for section in self.config.groups if section.splits is not None}

@@ -14,7 +14,7 @@ from engine.replication.transport.messages import HelloRefusal
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.backups.standby import _read_next_blocks
 from engine.service.cross_group import transaction_steps
-from engine.service.pipeline.thawing import ThawingBatcher
+from engine.service.pipeline.thawing import Thawer
 from engine.storage import saver
 from engine.storage.archive import dependencies, rebuild
 from engine.storage.archive.dependencies import MISSING, Dependencies, PairedSteps
@@ -33,7 +33,7 @@ _LIMITS: Final = "engine.storage.archive.restore_limits"
 _CLOCK: Final = "engine.service.clocks.clock.GroupClock"
 _pass_gate = transaction_steps._pass_gate
 _write_save, _commit_cluster, _post = saver.SaveBatch.write, staging._commit, PostHandlers.post
-_thaw_for = ThawingBatcher._thaw_for
+_thaw_for = Thawer._thaw_for
 _WITHOUT_BOOKS_CHECK: Final = {
     f"{module}.require_balanced_books": lambda _: None
     for module in ("engine.service.backups.restore", "operations.backups.planned_promotion")
@@ -173,7 +173,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.service.backups.standby._read_next_blocks": lambda *arguments: _read_next_blocks(*arguments)[1:]
     },
     "mover-forgets-cold-ids": {"engine.service.cold.mover.plan_drop": _plan_drop_with_wrong_id_checks},
-    "leader-ignores-cold-outage": {"engine.service.pipeline.thawing.ThawingBatcher._thaw_for": _ignore_cold_outage},
+    "leader-ignores-cold-outage": {"engine.service.pipeline.thawing.Thawer._thaw_for": _ignore_cold_outage},
     "router-repeats-cancelled-post": {"router.post_handlers.PostHandlers.post": _repeat_cancelled_post},
 }
 """The replacements that revert each fix, by the dotted name of their target."""

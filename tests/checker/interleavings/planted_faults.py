@@ -27,11 +27,12 @@ from engine.service.recall.rounds import Rounds
 from router.posting.batch_results import BatchResults
 from tests.checker.old_rules import has_prepare, log_steps_with
 
-_STEP_QUEUE: Final = "engine.service.pipeline.step_queue"
 
-
-def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-    version = CALL_ORDER_RULES if version == NEWEST_VERSION else version
+def _encode_without_bucket_rules(
+    kind: RecordKind, rows: bytes, *, version: int = FORMAT_VERSION, **fields: Any
+) -> bytes:
+    is_unmarked = kind is RecordKind.EVENTS and not fields.get("marks")
+    version = CALL_ORDER_RULES if version == NEWEST_VERSION and is_unmarked else version
     return encode_log_record(kind, rows, version=version, **fields)
 
 
@@ -67,7 +68,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),
     "outdated-route-is-refused": _log_steps_without_bucket_rules(for_reversals=False),
     "batch-overtakes-underfunded-transfer": {
-        "engine.service.pipeline.transfer_queue.encode_log_record": _encode_without_bucket_rules
+        "engine.service.pipeline.leader.encode_log_record": _encode_without_bucket_rules
     },
     "chains-wait-for-each-other": {
         "engine.service.in_doubt.deadlocks.must_step_back": lambda *_: False,

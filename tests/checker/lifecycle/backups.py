@@ -27,7 +27,7 @@ async def back_up(cluster: Deployment, lost_group: int = -1) -> None:
     await asyncio.sleep(0.2)
     leaders = [await cluster.find_leader(group) for group in range(cluster.group_count) if group != lost_group]
     for leader in leaders:
-        await leader.process.spawn(leader.replica.batcher.advance_time(cluster.now_ns()))
+        await leader.process.spawn(leader.replica.pipeline.advance_time(cluster.now_ns()))
     with open_archive(_get_path(cluster, "archive"), cluster.config.cluster_id) as archive:
         add_all(archive, {leader.group: leader.replica.machine for leader in leaders})
         archive.commit({lost_group: ()})

@@ -56,8 +56,8 @@ async def move_history(cluster: Cluster, leaders: Sequence[Node], chunk_bytes: i
     """Move as much of each leader's journal as possible to cold storage, and drop it from every replica."""
     for leader in leaders:
         for change in write_object(leader.replica.machine, chunk_bytes=chunk_bytes)[:1]:
-            await leader.process.spawn(leader.replica.batcher.log_cold_change(change))
-            await leader.process.spawn(leader.replica.batcher.release_copies())
+            await leader.process.spawn(leader.replica.pipeline.thawer.log_change(change))
+            await leader.process.spawn(leader.replica.pipeline.thawer.release_copies())
     await asyncio.sleep(0.1)
     for node in cluster.begun:
         drop_released(node.replica.machine)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from engine.core.formats.log_record import ISOLATION_RULES
 from engine.service.callers import bind_to_placement
-from engine.service.pipeline.submission import RouteCheck
+from engine.service.pipeline.write import RouteCheck
 
 
 def _check_only_routers(caller, replica):
@@ -23,7 +23,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "node-posts-without-route-check": {
         "engine.service.api.post_requests.bind_to_placement": _check_only_routers,
         # The kernel checks the route of every row, unless its record has older rules.
-        "engine.service.pipeline.request_queue.QueueContext.choose_version": lambda _: ISOLATION_RULES,
+        "engine.service.pipeline.leader.Pipeline._choose_version": lambda _: ISOLATION_RULES,
     },
     "node-reads-without-other-groups": {"engine.service.callers.needs_other_groups": lambda *_: False},
     "search-misses-new-group": {"engine.service.lookups.require_epoch": lambda *_: None},

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from engine.core.cross_group.rounds.table import CARRIER, LEG_COUNT, Carrier
-from engine.service.pipeline import batcher
+from engine.service.pipeline import leader
 from router.posting import rounds
 from tests.checker.modes import MODES
 from tests.checker.runner import check
@@ -62,7 +62,7 @@ def count_chains_in_rounds(monkeypatch):
 
 def test_shared_posts_and_chains_fit_one_serial_order(monkeypatch: pytest.MonkeyPatch) -> None:
     counts = count_chains_in_rounds(monkeypatch)
-    monkeypatch.setattr(batcher, "join_runs", join_runs := mock.Mock(wraps=batcher.join_runs))
+    monkeypatch.setattr(leader, "join_runs", join_runs := mock.Mock(wraps=leader.join_runs))
     for seed in range(1, SEEDS_MAX + 1):
         assert check(generate_scenario(seed), seed).violation is None, f"seed {seed}"
         counts["joined_record"] = join_runs.call_count

@@ -25,7 +25,7 @@ from engine.service.api.admin import VERSION
 from engine.service.health import disk_monitor
 from engine.service.metrics import exposition
 from engine.service.node import serve_node
-from engine.service.pipeline.submission import RECORD_WAIT_S_MAX
+from engine.service.pipeline.leader import RECORD_WAIT_S_MAX
 from engine.service.replica import Replica
 from engine.service.replica_identity import ReplicaIdentity
 from operations.common.credentials import load_operator_credentials
@@ -249,7 +249,7 @@ async def test_stalled_or_full_leader_steps_down_and_its_callers_get_responses(t
     async with three(tmp_path) as group:
         with group.not_applying("a"):
             batch = transfer(99, ALICE, BOB)
-            at_leader = asyncio.ensure_future(group.replicas["a"].batcher.advance_time(0))
+            at_leader = asyncio.ensure_future(group.replicas["a"].pipeline.advance_time(0))
             assert await group.cluster.post(batch) == [1]
             assert not group.replicas["a"].is_leader
             with pytest.raises(CallFailed, match="same ids"):

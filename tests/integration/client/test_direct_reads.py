@@ -16,7 +16,7 @@ from engine.rpc.tls.certificates import client_name, spiffe_uri
 from engine.service.api import direct_reads
 from engine.service.api.direct_reads import DirectReads
 from engine.service.in_doubt import transaction_waiters
-from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.leader import Pipeline
 from engine.service.reading import account_batches
 from engine.telemetry.requests import RequestMetrics, TransferCounters
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
@@ -126,8 +126,8 @@ async def test_connection_for_posts_carries_chains_and_reads_with_a_routers_resu
 
 
 async def test_short_chains_need_no_task_and_keep_their_faults_replays_and_amounts(cluster, client_type, monkeypatch):
-    bank, wallet, post_single, leg_counts = cluster.bank, cluster.wallets.pop(), Batcher.post_single, []
-    monkeypatch.setattr(Batcher, "post_single", lambda *a: leg_counts.append(a[1].count) or post_single(*a))
+    bank, wallet, wake_for, leg_counts = cluster.bank, cluster.wallets.pop(), Pipeline.wake_for, []
+    monkeypatch.setattr(Pipeline, "wake_for", lambda *a: leg_counts.append(a[1].count) or wake_for(*a))
     async with connect(cluster, client_type) as call:
         await call.repeat_until_direct("post", bank, cluster.dollars, 1, ledger=1)
         leg_counts.clear()

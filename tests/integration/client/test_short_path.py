@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from engine import short_path
 from engine.rpc.streams import _Stream
-from engine.service.pipeline.batcher import Batcher
+from engine.service.pipeline.leader import Pipeline
 from engine.storage.ids.index import IdempotencyIndex
 from postingengine import Account, AccountFlag, AsyncClient, Client, Limits, NotAllowed, Outcome, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
@@ -38,7 +38,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
         monkeypatch.setattr(owner, name, counted)
 
-    count_calls(Batcher, "post_single")
+    count_calls(Pipeline, "wake_for")
     count_calls(IdempotencyIndex, "add_hashed")
     return counts
 
@@ -65,7 +65,7 @@ async def test_card_payments_get_the_same_results_with_and_without_the_single_tr
         for group in range(GROUPS):
             await pay_by_card(client, *cluster.accounts(group, 2))
     if path == "short":
-        assert min(short_steps["post_single"], short_steps["add_hashed"]) > 0
+        assert min(short_steps["wake_for"], short_steps["add_hashed"]) > 0
     elif path == "general":
         assert not short_steps
 

@@ -1,7 +1,7 @@
 """Deterministic simulation of several groups, running the engine's own nodes and routers in virtual time.
 
 Production code runs from the router's posting service down to the kernel. This includes the senders, the node's RPC
-handlers (without gRPC), the batcher, the recovery worker, the state machine and the LMDB journal (in memory where
+handlers (without gRPC), the pipeline, the recovery worker, the state machine and the LMDB journal (in memory where
 possible). Time, the network, the apply thread and crashes are simulated.
 
 Most seeds use `shared_log`, a simplified log with two replicas. It commits records, loses leaders and their proposals,

@@ -10,8 +10,9 @@ from engine.core.cross_group.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
 from engine.host.eager_tasks import is_eager
 from engine.replication.interface import ReplicatedLog
-from engine.service.applying.applied_state import AppliedStateMachine, CommittedRecord, RecordResults
 from engine.service.applying.applier import DeliveryTracker
+from engine.service.applying.inline_applier import CommittedRecord, RecordResults
+from engine.storage.apply.state_machine import StateMachine
 from tests.simulation.groups.process import CURRENT, Process
 
 T = TypeVar("T")
@@ -26,16 +27,17 @@ class SimulatedApplier:
     """A replacement for `engine.service.applying.applier.Applier` that belongs to the current simulated process."""
 
     rng: random.Random
-    watched: Callable[[Process, AppliedStateMachine, CommittedRecord, Any], None]
+    watched: Callable[[Process, StateMachine, CommittedRecord, Any], None]
     """Callback that receives each record that a replica applies for the first time, with its results."""
 
     def __init__(
         self,
-        machine: AppliedStateMachine,
+        machine: StateMachine,
         log: ReplicatedLog,
         loop: asyncio.AbstractEventLoop,
         *,
         answered: Callable[[Iterable[RecordResults]], None],
+        answered_single: object,
         failed: Callable[[EngineStopped], None],
         group_records_max: int,
     ) -> None:
@@ -46,7 +48,7 @@ class SimulatedApplier:
         self._on_results, self._on_failure = answered, failed
         self._queue: deque[CommittedRecord | Callable[[], None]] = deque()
         self._delivery = DeliveryTracker(machine.applied_index, loop)
-        self._due = False
+        self._due, self.record_arrived = False, asyncio.Event()
         self.turn_s_max = TURN_S_MAX
         self.on_apply: list[Callable[[], None]] = []
         """Never called, because no simulated subscriber waits for new records."""
@@ -80,14 +82,11 @@ class SimulatedApplier:
         except EngineStopped as stopped:
             self._on_failure(stopped)
 
-    def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+    def put(self, log_index: int, term: int, record: bytes | memoryview, **_: bool) -> None:
         """Queue a committed record for applying."""
         self._queue.append(CommittedRecord(log_index, term, bytes(record)))
         self._delivery.advance_to(log_index)
         self._turn_soon()
-
-    def set_single_result_receiver(self, receive: Callable[[int, int, bytes], None]) -> None:
-        """Ignore the callback, because all results are delivered after a virtual delay."""
 
     def set_leading(self, hurries: bool) -> None:
         """Ignore the urgency hint, because the simulation chooses all delays at random."""

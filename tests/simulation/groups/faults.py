@@ -17,10 +17,10 @@ from engine.core.cross_group.step_record import StepRecord, build_steps, decode_
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
-from engine.service.pipeline.batcher import Batcher
 from engine.service.pipeline.cross_group_pause import CrossGroupPause
-from engine.service.pipeline.run_queue import RunSubmission
-from engine.service.pipeline.step_queue import StepSubmission, slice_steps
+from engine.service.pipeline.kinds import RUNS, STEPS
+from engine.service.pipeline.leader import Pipeline
+from engine.service.pipeline.steps import slice_steps
 from engine.storage.apply.record_stager import RecordStager, StagedRecord
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
 
@@ -29,23 +29,26 @@ BYTE = np.uint64(0xFF)
 LATER = (Step.COMMIT, Step.HOLD, Step.RELEASE)
 
 
-def answer_without_logging(answer: Callable[[Batcher, Any], bool]) -> AbstractContextManager[Any]:
+def answer_without_logging(answer: Callable[[Pipeline, Any], bool]) -> AbstractContextManager[Any]:
     """Let `answer` store the results of a submission, and return True, in place of logging it."""
-    admit = Batcher.admit
+    admit = Pipeline.admit
 
-    def admit_unless_answered(batcher: Batcher, submission: Any, *arguments: Any) -> Callable[[], None]:
-        return (lambda: None) if answer(batcher, submission) else admit(batcher, submission, *arguments)
+    def admit_unless_answered(pipeline: Pipeline, submission: Any) -> None:
+        if answer(pipeline, submission):
+            asyncio.get_running_loop().call_soon(submission.end, None)
+        else:
+            admit(pipeline, submission)
 
-    return mock.patch.object(Batcher, "admit", admit_unless_answered)
+    return mock.patch.object(Pipeline, "admit", admit_unless_answered)
 
 
 def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
     """Make groups respond to this step of plain transfers without logging it."""
 
-    def answer(batcher: Batcher, submission: Any) -> bool:
-        if not isinstance(submission, StepSubmission):
+    def answer(pipeline: Pipeline, submission: Any) -> bool:
+        if submission.kind is not STEPS:
             return False
-        record = submission.record
+        record = submission.items.record
         kinds = (record.rows[:, 15] >> KIND_SHIFT) & BYTE
         plain = (
             (record.steps["step"] == step).all() and (record.steps["legs"] == 1).all() and (kinds == Kind.POST).all()
@@ -54,8 +57,8 @@ def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
             return False
         answers = blank_step_responses(len(record.steps))
         answers.entries["state"], answers.entries["reason"] = state, record.steps["reason"]
-        answers.entries["digest"], answers.entries["timestamp"] = record.steps["digest"], batcher.context.clock_ns()
-        asyncio.get_running_loop().call_soon(submission.store_responses, 0, answers, 0)
+        answers.entries["digest"], answers.entries["timestamp"] = record.steps["digest"], pipeline._clock_ns()
+        submission.results = [answers]
         return True
 
     return answer_without_logging(answer)
@@ -153,11 +156,10 @@ def old_places_kept() -> AbstractContextManager[Any]:
 def decide_run_not_logged() -> AbstractContextManager[Any]:
     """Make the coordinator accept DECIDE runs without logging them."""
 
-    def answer(batcher: Batcher, submission: Any) -> bool:
-        if not isinstance(submission, RunSubmission) or submission.step_kinds != {Step.DECIDE}:
+    def answer(pipeline: Pipeline, submission: Any) -> bool:
+        if submission.kind is not RUNS or submission.items.kinds != 1 << Step.DECIDE:
             return False
-        submission.results = RunResults(batcher._machine.ledger_state.next_position, batcher.context.clock_ns())
-        asyncio.get_running_loop().call_soon(submission.complete)
+        submission.results = RunResults(pipeline._machine.ledger_state.next_position, pipeline._clock_ns())
         return True
 
     return answer_without_logging(answer)

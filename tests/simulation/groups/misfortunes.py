@@ -147,4 +147,4 @@ class Misfortunes:
         for group in world.groups:
             leader = world.leader(group)
             if leader is not None and leader.replica is not None and world.book_settings(group) is not None:
-                leader.replica.batcher.propose_without_rows(RecordKind.SETTINGS, encode_settings(settings))
+                leader.replica.pipeline.propose_without_rows(RecordKind.SETTINGS, encode_settings(settings))

@@ -30,8 +30,8 @@ from engine.service.api.admin import AdminServicer
 from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
+from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
-from engine.service.api.single_posts import SinglePostHandler
 from engine.service.api.step_requests import StepRequestHandler
 from engine.service.callers import with_placement_check
 from engine.service.clocks.clock import GroupClock

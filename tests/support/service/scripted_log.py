@@ -40,19 +40,19 @@ class ScriptedLog:
         return [decode_log_record(record) for _, record, _ in self.proposed]
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Do nothing, because the batcher never starts the log."""
+        """Do nothing, because the pipeline never starts the log."""
 
     async def stop(self) -> None:
-        """Do nothing, because the batcher never stops the log."""
+        """Do nothing, because the pipeline never stops the log."""
 
     def barrier(self, done: ProposalCallback) -> None:
-        """Ignore the barrier request, which the batcher never makes."""
+        """Ignore the barrier request, which the pipeline never makes."""
 
     def truncate_below(self, log_index: int) -> None:
-        """Ignore the truncation request, which the batcher never makes."""
+        """Ignore the truncation request, which the pipeline never makes."""
 
     def transfer_leadership(self, *among: str) -> str:
-        """Return no successor, because the batcher never transfers leadership."""
+        """Return no successor, because the pipeline never transfers leadership."""
         return ""
 
     def on_role_change(self, changed: object) -> None:

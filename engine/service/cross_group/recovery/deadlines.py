@@ -68,7 +68,7 @@ class DeadlineSuspender:
             identity = f"{RECOVERY_CALLER_PREFIX}{replica.identity.group}"
             try:
                 async with asyncio.timeout(LOGGING_TIMEOUT_S):
-                    await replica.batcher.log_change(
+                    await replica.pipeline.log_change(
                         encode_change(change), identity, frees=True, version=FAR_TIME_RULES
                     )
             except (CallFailed, TimeoutError) as error:

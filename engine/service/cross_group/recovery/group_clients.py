@@ -16,7 +16,7 @@ from engine.rpc.tcp_transport.frames import MessageParts, Metadata, join_parts
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cross_group.recovery.step_sender import RecoveryStepSender
 from engine.service.cross_group.transaction_steps import handle_steps
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 
 ADDRESS_REFRESH_INTERVAL_S: Final = 60.0
@@ -32,7 +32,7 @@ class _OwnGroupClient:
 
     def __init__(self, replica: Replica) -> None:
         self.group, self._replica = replica.identity.group, replica
-        self.round_time = replica.batcher.turns.round_time
+        self.round_time = replica.pipeline.turns.round_time
 
     def build_timeout_fault(self) -> Fault:
         """Return the fault of a step that has waited in the lane until its deadline."""

@@ -26,7 +26,7 @@ from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import MILLISECOND_NS
-from engine.service.applying.open_references import run_on_readable
+from engine.service.applying.fetching import run_on_readable
 from engine.service.cross_group.recovery.deadlines import PollRotation
 from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.in_doubt.deadlocks import (

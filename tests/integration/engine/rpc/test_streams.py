@@ -16,7 +16,7 @@ from engine.rpc.faults import CallFailed, Reason, fault_from_rpc_error, fault_fr
 from engine.rpc.grpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import STREAM_FEATURES, NumberedBatch, Streams
 from engine.service.api import post_requests
-from engine.service.pipeline.submission import Priority
+from engine.service.pipeline.write import Priority
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     PostTransfersResponse,

@@ -9,6 +9,7 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import CALLER_CANCELLED
 from engine.rpc.tcp_transport.frames import STEP
 from engine.service.api.step_requests import StepCall
+from engine.service.pipeline.kinds import wrap_steps
 from tests.support.clusters.running_cluster import GROUPS, running, two_groups, until
 
 
@@ -19,11 +20,17 @@ def find_link(cluster, group):
 
 
 async def test_money_moves_once_and_leaders_release_their_counts_if_steps_are_cancelled_or_lost(tmp_path, monkeypatch):
-    calls, start = [], StepCall.start
+    calls, start, step_kinds = [], StepCall.start, [0]
+
+    def wrap_and_record(*arguments):
+        write = wrap_steps(*arguments)
+        step_kinds[-1] |= write.items.kinds
+        return write
 
     def start_and_disturb(call, deadline_s, reply):
+        step_kinds.append(0)
         start(call, deadline_s, reply)
-        if any(part._submission.scan.kinds & (1 << Step.RESERVE | 1 << Step.DECIDE) for part in call._parts):
+        if step_kinds.pop() & (1 << Step.RESERVE | 1 << Step.DECIDE):
             calls.append(call)
             if len(calls) == 1:
                 find_link(cluster, 0).abort()
@@ -31,9 +38,9 @@ async def test_money_moves_once_and_leaders_release_their_counts_if_steps_are_ca
                 call.cancel()
 
     def is_released(replica):
-        budget, counters = replica.batcher.map_budget, replica.cross_group_pause._in_flight_counters
+        budget = replica.pipeline.map_budget
         has_bytes = budget._unmeasured_bytes != budget._finished_bytes + budget._saving_bytes
-        return not (has_bytes or replica._step_deadlines._watched or any(counter[0] for counter in counters))
+        return not (has_bytes or replica.pipeline._deadlines._watched or replica.pipeline.admitted)
 
     async with running(two_groups(tmp_path)) as cluster:
         (payer,), (payee,) = (cluster.accounts(group, 1) for group in range(GROUPS))
@@ -41,6 +48,7 @@ async def test_money_moves_once_and_leaders_release_their_counts_if_steps_are_ca
         await until(lambda: all(find_link(cluster, group) for group in range(GROUPS)), "both leaders are connected")
         transfers = [cluster.pay(payer, payee) for _ in range(4)]
         with monkeypatch.context() as patch:
+            patch.setattr("engine.service.api.step_requests.wrap_steps", wrap_and_record)
             patch.setattr(StepCall, "start", start_and_disturb)
             for transfer in transfers * 2:
                 with suppress(grpc.aio.AioRpcError):

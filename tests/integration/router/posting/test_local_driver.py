@@ -9,9 +9,10 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.in_doubt.resolver import InDoubtResolver
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.submission import Caller, Priority, Submission
-from engine.service.replica import Replica
+from engine.service.pipeline.kinds import TRANSFERS
+from engine.service.pipeline.leader import Pipeline
+from engine.service.pipeline.transfers import Transfers
+from engine.service.pipeline.write import Caller, Priority
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
@@ -29,24 +30,24 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()
-    admit, step = Batcher.admit, Batcher.step
+    admit, step = Pipeline.admit, Pipeline.submit
     wait_for_change, waiting_sizes, is_undecided = InDoubtResolver._wait_for_change, list[int](), False
 
-    async def record_wait(resolver: InDoubtResolver, accounts: Any, submission: Submission, *arguments: Any) -> bool:
+    async def record_wait(resolver: InDoubtResolver, accounts: Any, submission: Transfers, *arguments: Any) -> bool:
         waiting_sizes.append(submission.count)
         return await wait_for_change(resolver, accounts, submission, *arguments)
 
-    def record_post(batcher: Batcher, submission: Any, *arguments: Any) -> Any:
-        if isinstance(submission, Submission):
+    def record_post(pipeline: Pipeline, submission: Any, *arguments: Any) -> Any:
+        if submission.kind is TRANSFERS:
             requests.append((submission.count, submission.caller))
-        return admit(batcher, submission, *arguments)
+        return admit(pipeline, submission, *arguments)
 
-    async def delay_decision(batcher: Batcher, submission: Any) -> Any:
+    async def delay_decision(pipeline: Pipeline, submission: Any) -> Any:
         nonlocal is_undecided
-        if not submission.starts_transaction:
+        if submission.frees:
             is_undecided = True
             await may_decide.wait()
-        return await step(batcher, submission)
+        return await step(pipeline, submission)
 
     monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
@@ -54,11 +55,11 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
         await cluster.node.make_accounts(bank, shop)
         await cluster.node.make_accounts(payer, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
         await cluster.post(cluster.pay(bank, payer, 10))
-        monkeypatch.setattr(Replica, "can_admit_steps", lambda *_: False)
-        monkeypatch.setattr(Batcher, "step", delay_decision)
+        monkeypatch.setattr("engine.service.api.step_requests.has_obstacle", lambda *_: True)
+        monkeypatch.setattr(Pipeline, "submit", delay_decision)
         refused_later = asyncio.create_task(cluster.post(cluster.pay(payer, missing, 5)))
         await until(lambda: is_undecided, "the payer's money is reserved")
-        monkeypatch.setattr(Batcher, "admit", record_post)
+        monkeypatch.setattr(Pipeline, "admit", record_post)
         monkeypatch.setattr(InDoubtResolver, "_wait_for_change", record_wait)
 
         async def call(*transfers: Transfer) -> list[int]:
@@ -85,18 +86,18 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
 async def test_merged_bulk_calls_get_no_priority_over_live_payments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests, admit = list[tuple[int, Caller]](), Batcher.admit
+    requests, admit = list[tuple[int, Caller]](), Pipeline.admit
 
-    def record_post(batcher: Batcher, submission: Any, *arguments: Any) -> Any:
-        if isinstance(submission, Submission):
+    def record_post(pipeline: Pipeline, submission: Any, *arguments: Any) -> Any:
+        if submission.kind is TRANSFERS:
             requests.append((submission.count, submission.caller))
-        return admit(batcher, submission, *arguments)
+        return admit(pipeline, submission, *arguments)
 
     monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_TRANSACTIONS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)
-        monkeypatch.setattr(Batcher, "admit", record_post)
+        monkeypatch.setattr(Pipeline, "admit", record_post)
 
         async def call() -> list[int]:
             transfers = [cluster.pay(bank, payee) for payee in (shop, abroad) for _ in PADDING_POSTED]

@@ -20,7 +20,8 @@ from engine.messages.texts import Texts
 from engine.replication.wal.disk import Disk
 from engine.replication.worker import DiskSpeedTracker
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
-from engine.service.pipeline.submission import Caller, Submission
+from engine.service.pipeline.transfers import Transfers
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, StreamTransfersRequest
@@ -194,7 +195,7 @@ async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch
         assert all_came.wait(WAIT_S_MAX)
         durable(disk, descriptor)
 
-    def counted(replica: Replica, words: Words, caller: Caller, deadline_s: float, _: Texts) -> Awaitable[Submission]:
+    def counted(replica: Replica, words: Words, caller: Caller, deadline_s: float, _: Texts) -> Awaitable[Transfers]:
         submission = submit(replica, words, caller, deadline_s)
         if next(came) == CALLERS:
             all_came.set()

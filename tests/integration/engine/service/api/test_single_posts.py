@@ -14,9 +14,9 @@ from engine.messages.message_codec import transfers_to_rows
 from engine.messages.texts import Texts
 from engine.rpc.faults import CALLER_CANCELLED, Logged, fault_from_status
 from engine.rpc.streams import SHORT_ROWS_MAX
-from engine.service.api import single_posts
-from engine.service.api.single_posts import SinglePostHandler
-from engine.service.pipeline.submission import ProposalTracker
+from engine.service.api import post_requests
+from engine.service.api.post_requests import SinglePostHandler
+from engine.service.pipeline.leader import Pipeline
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -81,7 +81,7 @@ async def test_batches_that_span_log_records_get_the_same_responses_through_call
 async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadlines_and_faults(tmp_path, monkeypatch):
     replicas, start, loop = [], Replica.start, asyncio.get_running_loop()
     monkeypatch.setattr(Replica, "start", lambda replica: replicas.append(replica) or start(replica))
-    records, propose, numbers = [], ProposalTracker.propose, iter(range(1000, 2000))
+    records, propose, numbers = [], Pipeline._propose, iter(range(1000, 2000))
 
     def record_proposal(tracker, proposal, **options):
         records.append(decode_log_record(proposal.record))
@@ -97,7 +97,7 @@ async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadl
 
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(ALICE, BOB)
-        monkeypatch.setattr(ProposalTracker, "propose", record_proposal)
+        monkeypatch.setattr(Pipeline, "_propose", record_proposal)
         with short_path.using(short_path.ALWAYS):
             open_chain = send("open", flags=[TransferFlag.TRANSFER_FLAG_LINKED])
             calls = [send("first"), send("late", timeout_s=-1), send("gone"), send("second")]
@@ -115,8 +115,8 @@ async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadl
             assert (describe(invalid)[0], [fault.index for fault in describe(invalid)[2]]) == ([Outcome.POSTED, 0], [1])
             assert describe(valid)[0] == [Outcome.POSTED] * 2
 
-            monkeypatch.setattr(single_posts, "read_moved_amounts", lookup := Mock(wraps=read_moved_amounts))
-            monkeypatch.setattr(single_posts, "SHARED_LOOKUP_S_MAX", WAIT_S_MAX / 2)
+            monkeypatch.setattr(post_requests, "read_moved_amounts", lookup := Mock(wraps=read_moved_amounts))
+            monkeypatch.setattr(post_requests, "SHARED_LOOKUP_S_MAX", WAIT_S_MAX / 2)
             # Alice's balance is negative, so she can receive these amounts in full.
             to_alice = {"debit": BOB, "credit": ALICE, "flags": [TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT]}
             sweeps = await asyncio.gather(*(send(f"{amount}", amount=amount, **to_alice)[1] for amount in (2, 3)))

@@ -23,7 +23,7 @@ from engine.peer.v1 import peer_service_pb2 as peer
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Logged, Reason, fault_from_status
 from engine.rpc.tcp_transport.frames import STEP
-from engine.service.api import parts as request_parts
+from engine.service.api import step_requests as request_parts
 from engine.service.api.step_requests import StepRequestHandler
 from engine.service.lookups import UNKNOWN_FLAGS
 from engine.service.replica import Replica
@@ -105,9 +105,7 @@ class Leader:
         )
 
     def require_nothing_in_flight(self):
-        replica = self.replica
-        assert not replica.batcher.table_budget.list_admitted() and not replica._step_deadlines._watched
-        assert not any(count for (count,) in replica.cross_group_pause._in_flight_counters)
+        assert not self.replica.pipeline.admitted and not self.replica.pipeline._deadlines._watched
 
     async def send(self, *parts, timeout_s=30, format_level=FORMAT_LEVEL):
         self.records, self.barriers = [], []
@@ -276,13 +274,13 @@ async def test_routers_share_a_record_and_a_request_that_is_cancelled_before_its
 
 @pytest.mark.parametrize("obstacle", ["cancelled", "expired", "overloaded", "full"])
 async def test_parts_that_are_cancelled_late_or_over_a_limit_are_not_logged(leader, monkeypatch, obstacle):
-    batcher, leader.records = leader.replica.batcher, []
-    for queue in batcher._queues if obstacle == "overloaded" else ():
+    pipeline, leader.records = leader.replica.pipeline, []
+    for queue in pipeline.queues.values() if obstacle == "overloaded" else ():
         monkeypatch.setattr(queue, "waiting_bytes", 1 << 40)
     if obstacle == "full":
-        monkeypatch.setattr(batcher.table_budget, "limits", batcher.table_budget.limits._make((1000, 0, 0)))
+        monkeypatch.setattr(pipeline.table_budget, "limits", pipeline.table_budget.limits._make((1000, 0, 0)))
     parts = leader.build_all_kinds()[: 2 if obstacle == "full" else 3]
-    batcher.wake(at_once=False)  # The parts stay queued until the next iteration.
+    pipeline.wake(at_once=False)  # The parts stay queued until the next iteration.
     call, response = leader.start(*parts, timeout_s=0 if obstacle == "expired" else 30)
     if obstacle == "cancelled":
         call.cancel()

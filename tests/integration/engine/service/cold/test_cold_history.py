@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig
-from engine.core.formats.records import RECORD_DTYPE, Kind
+from engine.core.formats.records import RECORD_DTYPE, Kind, as_words
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
@@ -25,6 +25,7 @@ from engine.service import node as node_module
 from engine.service.applying.inline_applier import InlineApplier
 from engine.service.cold import mover
 from engine.service.pipeline import thawing
+from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.cold import chunks, cold_storage, moves
@@ -184,15 +185,15 @@ async def test_local_copy_of_archived_history_is_kept_until_an_in_flight_retry_i
     site.objects.behavior = "stalls"
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
-        batcher, catalog = site.replicas[0].batcher, site.replicas[0].machine.store.cold
+        pipeline, catalog = site.replicas[0].pipeline, site.replicas[0].machine.store.cold
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(batcher._transfers, "next_record", lambda: None)
+            patch.setattr(pipeline, "_is_due", lambda queue, _: queue.kind is not TRANSFERS)
             retry = asyncio.create_task(node.post(OLD))
-            await until(lambda: batcher.waiting_rows > 0, "the retry is queued")
+            await until(lambda: pipeline.queues[TRANSFERS].waiting_bytes > 0, "the retry is queued")
             site.objects.repair()
             await until(lambda: catalog.saved_state.end.position == 4, "the move is saved")
             assert not catalog.state.released.position
-        batcher._pump_soon()
+        pipeline.wake(at_once=False)
         assert (await retry)[0].replayed
         await site.until_dropped()
 
@@ -287,7 +288,7 @@ async def test_leader_without_cold_storage_config_evicts_rehydrated_history_at_t
 ):
     monkeypatch.setattr(thawing, "THAWED_BYTES_MAX", 1)
     async with running_node(cluster(tmp_path)) as node, AsyncClient(node.address) as client:
-        await site.replicas[0].batcher.log_cold_change(ThawPiece(bytes(32), 0, b"another chunk"))
+        await site.replicas[0].pipeline.thawer.log_change(ThawPiece(bytes(32), 0, b"another chunk"))
         assert (await client.post(ALICE, BOB, 70, ledger=1, id=OLD.id, timeout_s=WAIT_S_MAX)).replayed
 
 
@@ -405,7 +406,7 @@ async def test_only_plain_transfers_with_new_ids_skip_the_cold_storage_lookup(si
     def may_need_thaw(number: int, kind: Kind = Kind.POST) -> bool:
         row = np.zeros(1, RECORD_DTYPE)
         row["id"], row["kind"], row["followed"] = identity(number), kind, OLD.id if kind != Kind.POST else bytes(16)
-        return replica.batcher.may_need_thaw(row.tobytes())
+        return replica.pipeline.thawer.may_need_chunks(as_words(row.tobytes()))
 
     def check_and_deliver(inline: InlineApplier, results: Any) -> None:
         if inline._unpacked is not None:

@@ -13,8 +13,9 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, overloaded
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.in_doubt.resolver import InDoubtResolver
-from engine.service.pipeline.batcher import Batcher
-from engine.service.pipeline.submission import Submission
+from engine.service.pipeline.kinds import RUNS, STEPS
+from engine.service.pipeline.leader import Pipeline
+from engine.service.pipeline.transfers import Transfers
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from tests.support.clusters.placement import accounts_of
@@ -64,9 +65,9 @@ async def test_failed_retry_of_an_in_doubt_transfer_preserves_other_batch_outcom
         await node.post(transfer(1, bank, payer, 10))
         groups.debit = payer
         await groups.reserve(groups.chain(1))
-        post, calls = Batcher.post, 0
+        post, calls = Pipeline.post, 0
 
-        async def post_once(*arguments: Any) -> Submission:
+        async def post_once(*arguments: Any) -> Transfers:
             nonlocal calls
             calls += 1
             if calls == 2:
@@ -76,7 +77,7 @@ async def test_failed_retry_of_an_in_doubt_transfer_preserves_other_batch_outcom
         async def at_once(*_: Any) -> bool:
             return True
 
-        monkeypatch.setattr(Batcher, "post", post_once)
+        monkeypatch.setattr(Pipeline, "post", post_once)
         monkeypatch.setattr(InDoubtResolver, "_wait_for_change", at_once)
         request = PostTransfersRequest(transfers=[transfer(2, payer, shop, 8), transfer(3, bank, shop, 1)])
         answer = await node.posting.PostTransfers(request, timeout=SOON_S)
@@ -94,6 +95,9 @@ def test_ordered_log_record_is_needed_only_while_funds_may_await_a_cross_group_d
         story.run(StepCommand(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
         story.wait(0.5)
     machine: Any = SimpleNamespace(ledger_state=story.twins.ledger_state, head=SimpleNamespace(term=1))
-    status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
-    in_doubt = InDoubtResolver(machine, machine, machine, machine, lambda: story.now, machine, machine)
-    assert in_doubt.needs_ordered_record(lambda: status, reason == "steps") == (reason != "none")
+    queues = {kind: SimpleNamespace(records_in_flight=reason == "steps" and kind is STEPS) for kind in (STEPS, RUNS)}
+    log = SimpleNamespace(status=lambda: SimpleNamespace(term=1 + (reason == "term")))
+    pipeline = SimpleNamespace(
+        _machine=machine, _log=log, queues=queues, _has_buckets=bool, _clock_ns=lambda: story.now
+    )
+    assert Pipeline._may_block(pipeline) == (reason != "none")

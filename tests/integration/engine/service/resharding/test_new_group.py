@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
+from unittest import mock
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -78,7 +79,7 @@ async def test_settings_changes_are_rejected_for_ten_seconds_after_a_cutover(tmp
         made_ns = GENESIS_NS + 60 * 10**9
         apply_all(machine, [settings_record(), change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), made_ns)])
         applier = cast(Any, Idle())
-        made, elected = (CrossGroupPause(machine, applier, two_groups(tmp_path)) for _ in range(2))
+        made, elected = (CrossGroupPause(machine, applier, two_groups(tmp_path), ()) for _ in range(2))
         made.end(1, is_cutover=True)
         for pause, now_ns in ((made, made_ns + 11 * 10**9), (elected, made_ns + 9 * 10**9)):
             with pytest.raises(CallFailed, match="retry in 10 s"):
@@ -114,23 +115,25 @@ class Idle:
         return job()
 
 
+async def wait_until_allowed(pause: CrossGroupPause, write: Any) -> None:
+    await pause.wait_until_resumed(write)
+    with mock.patch.object(pause, "_require_current_placement"):
+        pause.require_allowed(write)
+
+
 async def test_new_cross_group_transfers_wait_until_the_cutover_pause_ends(tmp_path: Path) -> None:
     idle = cast(Any, Idle())
-    pause = CrossGroupPause(idle, idle, two_groups(tmp_path))
+    pause = CrossGroupPause(idle, idle, two_groups(tmp_path), ())
     loop = asyncio.get_running_loop()
 
     def submission(**kind: bool) -> Any:
         return SimpleNamespace(caller=SimpleNamespace(epoch=1, never_waits=False), deadline_s=loop.time() + 60, **kind)
 
     await pause.pause_and_drain(1)
-    await pause.wait_until_allowed(
-        submission(starts_transaction=False, only_starts_transfers=False)
-    )  # another group has it on record
+    await wait_until_allowed(pause, submission(frees=True, can_be_paused=False))  # another group has it on record
     with pytest.raises(CallFailed, match="about to move"):  # another group may have to wait for it
-        await pause.wait_until_allowed(submission(starts_transaction=True, only_starts_transfers=False))
-    begun = asyncio.create_task(
-        pause.wait_until_allowed(submission(starts_transaction=True, only_starts_transfers=True))
-    )
+        await wait_until_allowed(pause, submission(frees=False, can_be_paused=False))
+    begun = asyncio.create_task(wait_until_allowed(pause, submission(frees=False, can_be_paused=True)))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert pause.is_active and not begun.done()
@@ -179,15 +182,17 @@ async def test_transfers_to_a_cutover_source_wait_until_the_attempt_is_resolved(
     idle: Any = Idle()
     idle.settings = msgspec.structs.replace(initial_settings(two_groups(tmp_path)), placement_epoch=2)
     idle.group = 1
-    pause = CrossGroupPause(idle, idle, splitting_both(tmp_path))
+    pause = CrossGroupPause(idle, idle, splitting_both(tmp_path), ())
 
     def begins(other: int, epoch: int) -> Any:
         record = SimpleNamespace(sides=np.array([[1, other]], np.uint16))
         caller = SimpleNamespace(epoch=epoch)
-        return pause.wait_until_allowed(
+        return wait_until_allowed(
+            pause,
             cast(
-                Any, SimpleNamespace(caller=caller, starts_transaction=True, only_starts_transfers=False, record=record)
-            )
+                Any,
+                SimpleNamespace(caller=caller, frees=False, can_be_paused=False, items=SimpleNamespace(record=record)),
+            ),
         )
 
     await begins(0, 2)
@@ -207,7 +212,7 @@ async def test_transfers_to_a_cutover_source_wait_until_the_attempt_is_resolved(
         return says.pop(0)
 
     replica: Any = SimpleNamespace(
-        cross_group_pause=pause, identity=SimpleNamespace(group=1), machine=idle, batcher=idle
+        cross_group_pause=pause, identity=SimpleNamespace(group=1), machine=idle, pipeline=idle
     )
     for is_over in (False, False, True):
         await StalledCutoverMonitor(replica, ask).resolve_attempt(PendingCutover(2, 0, 5))
@@ -227,11 +232,11 @@ async def test_transfers_to_a_cutover_source_wait_until_the_attempt_is_resolved(
 async def test_only_one_cutover_can_be_pending_at_a_time(tmp_path: Path) -> None:
     idle: Any = Idle()
     config = splitting_both(tmp_path)
-    pause, place = CrossGroupPause(idle, idle, config), SimpleNamespace(config=config, group=0)
+    pause, place = CrossGroupPause(idle, idle, config, ()), SimpleNamespace(config=config, group=0)
     leader: Any = SimpleNamespace(
         is_leader=True, cross_group_pause=pause, identity=place, barrier=AsyncMock(), applier=idle, placement_epoch=2
     )
-    leader.machine = leader.batcher = idle
+    leader.machine = leader.pipeline = idle
 
     async def told(change: AwaitCutover, epoch: int | None) -> int:
         request = ChangeLedgersRequest(change=encode_change(change))

@@ -387,7 +387,7 @@ async def test_frequent_cursor_saves_are_coalesced_into_few_log_records(
 
     async def log(self: cursors.SubscriptionCursors, change: SaveCursor, identity: str) -> None:
         logged.append(change.place)
-        await self._replica.batcher.log_change(encode_change(change), identity)
+        await self._replica.pipeline.log_change(encode_change(change), identity)
 
     async def moved(self: cursors.SubscriptionCursors, to: SubscriptionCursor, *more: Any, **options: Any) -> None:
         came.append(to.position)
@@ -512,8 +512,8 @@ async def test_new_leader_catches_up_before_deleting_a_subscription() -> None:
         logged.append(data)
 
     ledger_state, place = SimpleNamespace(cursors=()), SimpleNamespace(group=0)
-    machine, batcher = SimpleNamespace(ledger_state=ledger_state), SimpleNamespace(log_change=change)
-    leader: Any = SimpleNamespace(machine=machine, batcher=batcher, identity=place, is_leader=True, read=read)
+    machine, pipeline = SimpleNamespace(ledger_state=ledger_state), SimpleNamespace(log_change=change)
+    leader: Any = SimpleNamespace(machine=machine, pipeline=pipeline, identity=place, is_leader=True, read=read)
     leader.settings = lambda: SimpleNamespace(roles=SimpleNamespace(policy=Policy.OFF))
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
     await cursors.SubscriptionCursors(leader).handle_request(

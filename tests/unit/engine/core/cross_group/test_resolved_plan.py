@@ -17,7 +17,7 @@ from engine.core.cross_group.step_record import build_steps, legs_carried
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import CallFailed, Reason
-from engine.service.cross_group.step_validation import validate_steps
+from engine.service.pipeline.steps import validate_steps
 from tests.support.core.scenario import ALICE, BOB, chain
 
 RESERVATION, PAYMENT = b"r" * 16, b"p" * 16

@@ -14,10 +14,15 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.service.applying import applier as applier_module
-from engine.service.applying import follower_backlog, inline_applier
-from engine.service.applying.applied_state import RecordResults
+from engine.service.applying import inline_applier
 from engine.service.applying.applier import Applier
-from engine.service.applying.follower_backlog import BACKLOG_BYTES_MAX, BULK_BYTES_MIN, BURST_BYTES, BURST_RECORDS_MAX
+from engine.service.applying.inline_applier import (
+    BACKLOG_BYTES_MAX,
+    BULK_BYTES_MIN,
+    BURST_BYTES,
+    BURST_RECORDS_MAX,
+    RecordResults,
+)
 from tests.support.service.scripted_log import ScriptedLog
 
 HANDED = 5
@@ -45,7 +50,9 @@ class Machine:
 
 def applier(machine: Machine) -> Applier:
     loop = asyncio.get_running_loop()
-    return Applier(machine, ScriptedLog(), loop, answered=list, failed=print, group_records_max=1)  # type: ignore[arg-type]
+    return Applier(
+        machine, ScriptedLog(), loop, answered=list, answered_single=print, failed=print, group_records_max=1
+    )  # type: ignore[arg-type]
 
 
 async def test_undelivered_raft_no_ops_do_not_count_as_apply_lag():
@@ -152,13 +159,14 @@ class Bench:
 
     def __init__(self, group_records_max: int) -> None:
         self.machine, self.told, self.failures = Noting(), list[int](), list[EngineStopped]()
-        self.applied_when_told = list[int]()
+        self.applied_when_told, self.single_indexes, self.has_waiting_callers = list[int](), list[int](), False
         self.changed = asyncio.Event()
         self.applier = Applier(
             self.machine,  # type: ignore[arg-type]
             ScriptedLog(),
             asyncio.get_running_loop(),
             answered=self._answered,
+            answered_single=lambda log_index, *_: self.single_indexes.append(log_index),
             failed=self._failed,
             group_records_max=group_records_max,
         )
@@ -175,7 +183,9 @@ class Bench:
 
     def put(self, *records: bytes) -> None:
         for record in records:
-            self.applier.put(self.applier._delivery.log_index + 1, 1, record)
+            self.applier.put(
+                self.applier._delivery.log_index + 1, 1, record, has_waiting_callers=self.has_waiting_callers
+            )
 
     async def told_all(self, count: int) -> None:
         """Wait until so many answers were told; they are in order."""
@@ -474,7 +484,7 @@ async def test_follower_applies_buffered_records_on_a_read_on_becoming_leader_or
 async def test_follower_briefly_buffers_bulk_records_then_applies_them_on_the_apply_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)
         bench.put(bytes(BULK_BYTES_MIN))
@@ -501,7 +511,7 @@ def test_time_slicer_pauses_only_after_a_full_time_slice(monkeypatch: pytest.Mon
 
 
 async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.has_subscribers = True
         bench.put(SMALL)
@@ -511,7 +521,7 @@ async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: p
 
 
 async def test_follower_checkpoints_promptly_after_an_early_checkpoint_is_requested(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.save_soon(3600.0)
@@ -526,9 +536,7 @@ async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
     has_waiting_callers, expected_responses
 ):
     async with running(leads=False) as bench:
-        responses, counted = [], []
-        bench.applier.has_waiting_callers = lambda: has_waiting_callers
-        bench.applier.set_single_result_receiver(lambda log_index, *_: responses.append(log_index))
+        responses, counted, bench.has_waiting_callers = bench.single_indexes, [], has_waiting_callers
         bench.applier.on_apply.append(lambda *result: counted.append(result))
         bench.put(POST, STEP, POST, SINGLE)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 4
@@ -548,16 +556,16 @@ async def test_follower_applies_buffered_single_transfers_and_other_records_in_l
 
 
 BURST_TRIGGERS = {
-    "a backlog": lambda bench: bench.put(*[POST] * follower_backlog.BACKLOG_RECORDS_MAX),
+    "a backlog": lambda bench: bench.put(*[POST] * inline_applier.BACKLOG_RECORDS_MAX),
     "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
     "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
-    "a waiting caller": lambda bench: setattr(bench.applier, "has_waiting_callers", lambda: True),
+    "a waiting caller": lambda bench: setattr(bench, "has_waiting_callers", True),
 }
 
 
 @pytest.mark.parametrize("trigger", BURST_TRIGGERS)
 async def test_follower_defers_applying_single_transfer_records_until_their_state_is_needed(monkeypatch, trigger):
-    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(POST)
         await asyncio.sleep(0)
@@ -581,8 +589,8 @@ async def test_follower_applies_a_partial_batch_of_buffered_records_after_a_time
 async def test_follower_applies_one_batch_of_buffered_records_per_event_loop_iteration(
     monkeypatch, size_bytes, burst_records
 ):
-    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
-    count = follower_backlog.BACKLOG_RECORDS_MAX + 1
+    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
+    count = inline_applier.BACKLOG_RECORDS_MAX + 1
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(*[bytes(size_bytes)] * count)
         seen_indexes = {0}
@@ -640,7 +648,7 @@ async def test_waiting_reader_triggers_an_early_checkpoint_of_already_applied_re
 
 
 async def test_follower_hands_a_long_backlog_to_the_apply_thread_in_bursts_and_reports_every_hash():
-    burst_records, burst_count = follower_backlog.QUEUED_BURST_RECORDS_MAX, 20
+    burst_records, burst_count = inline_applier.QUEUED_BURST_RECORDS_MAX, 20
     async with running(leads=False) as bench:
         hashed_indexes = []
         bench.applier._log.note_state_hash = lambda log_index, _: hashed_indexes.append(log_index)

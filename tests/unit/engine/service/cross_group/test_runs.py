@@ -17,7 +17,7 @@ from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.service.cross_group.runs import read_valid_runs
+from engine.service.pipeline.steps import read_valid_runs
 from engine.service.replica import Replica
 from tests.support.clusters.placement import accounts_of
 from tests.support.core.protocol_rows import row

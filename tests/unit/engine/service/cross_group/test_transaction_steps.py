@@ -23,7 +23,8 @@ from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.cross_group.transaction_steps import MULTI_LEG_PER_JOB_MAX, handle_steps
 from engine.service.in_doubt.prepare_gate import PrepareGate
 from engine.service.in_doubt.resolver import InDoubtStepCache
-from engine.service.pipeline.submission import Caller
+from engine.service.pipeline.steps import Steps
+from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import laid_out, row
@@ -43,7 +44,7 @@ class Record:
         self.is_leader = leads
         self.logged: list[bytes] = []
         self.looked: list[bytes] = []
-        self.applier = self
+        self.applier = self.pipeline = self
         self.machine = self
         self.identity = SimpleNamespace(group=0)
         self.prepare_gate = PrepareGate(lambda: 1)
@@ -56,7 +57,7 @@ class Record:
     def not_leader_fault(self) -> Any:
         return unavailable(Reason.NOT_LEADER, "ask another")
 
-    def note_duplicates(self, transfers: int) -> None:
+    def count_duplicates(self, transfers: int) -> None:
         self.duplicates += transfers
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
@@ -72,11 +73,13 @@ class Record:
         self.looked += ids(record)
         return self._answers(record)
 
-    async def step(self, record: StepRecord, caller: Caller, deadline_s: float) -> Any:
+    async def submit(self, write: Steps) -> Steps:
+        record = write.items.record
         self.logged += ids(record)
         for one in ids(record):
             self.states.setdefault(one, TransactionState(chain(int(one.rstrip(b"\0")[1:])), State.RESERVED, (30,)))
-        return SimpleNamespace(joined_responses=lambda: self._answers(record), record=record, log_index=9)
+        write.results, write.log_index = [self._answers(record)], 9
+        return write
 
     def _answers(self, record: StepRecord) -> StepResponses:
         digests = [one.tobytes() for one in record.steps["digest"]]

@@ -13,7 +13,7 @@ from engine.core.formats.log_record import Caller as RecordCaller
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Kind
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault
-from engine.service.cross_group.step_validation import validate_steps
+from engine.service.pipeline.steps import validate_steps
 from tests.support.core.protocol_rows import laid_out, row
 
 PLAIN = laid_out(row("t1"), sides=((0, 1),))

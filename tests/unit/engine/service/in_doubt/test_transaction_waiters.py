@@ -40,7 +40,7 @@ class _Here:
 
     def __init__(self, looks: int) -> None:
         self.ledger_state, self.looks = _ledger_state(), looks
-        self.driven: list[int] = []
+        self.driven, self.record_arrived = list[int](), asyncio.Event()
 
     async def run(self, job: Callable[[], T], is_short: bool = False) -> T:
         return job()
@@ -127,7 +127,7 @@ async def test_waiter_checks_after_a_log_record_arrives_and_not_in_between(monke
     while here.looks == 2:
         await asyncio.sleep(0.02)
     assert here.looks == 1
-    here.on_delivery()
+    here.record_arrived.set()
     assert not len(await wait)
 
 

@@ -28,7 +28,7 @@ class Leader:
 
     def __init__(self) -> None:
         self.now, self.asked, self.takes = BEFORE, 0, asyncio.Event()
-        self.batcher = self
+        self.pipeline = self
         self.log = SimpleNamespace(barrier=lambda _: None)
         self.ledger_state = SimpleNamespace(
             group=0, settings=None, open_transaction_count=0, pending_cutover=PendingCutover(CUT.group, 0, 7)
@@ -36,7 +36,7 @@ class Leader:
         self.applier = self.machine = self
         groups = [SimpleNamespace(group=group, splits=source) for group, source in ((0, None), (1, 0), (2, 1))]
         myself: Any = self
-        self.cross_group_pause = CrossGroupPause(myself, myself, cast(Any, SimpleNamespace(groups=groups)))
+        self.cross_group_pause = CrossGroupPause(myself, myself, cast(Any, SimpleNamespace(groups=groups)), ())
 
     def settings(self) -> Settings:
         return self.now

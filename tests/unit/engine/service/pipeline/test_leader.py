@@ -4,22 +4,24 @@ from collections.abc import AsyncIterator
 import numpy as np
 import pytest
 
+from engine.core.apply.batch import NO_RESULTS
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
 from engine.core.formats.log_record import IN_ORDER, PREVIOUS_VERSION, TENTATIVE
 from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
+from engine.pacing.turns import INTERVAL_S_MIN, SLOW_COMMITS_MIN
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
-from engine.service.applying.applied_state import RecordResults
-from engine.service.pipeline.batcher import APPLY_CHECK_RETRY_S
-from engine.service.pipeline.request_queue import INTERVAL_S_MIN, SLOW_COMMITS_MIN
-from engine.service.pipeline.submission import RECORD_WAIT_S_MAX, Caller, Priority, ProposalTracker, Submission
-from engine.service.pipeline.transfer_queue import LIVE_CALL_MEMORY_S, TransferQueue
+from engine.service.applying.inline_applier import RecordResults
+from engine.service.pipeline.kinds import TRANSFERS
+from engine.service.pipeline.leader import APPLY_CHECK_RETRY_S, RECORD_WAIT_S_MAX, Pipeline
+from engine.service.pipeline.transfers import LIVE_CALL_MEMORY_S, Transfers, view_results, wrap_rows
+from engine.service.pipeline.write import Caller, Priority
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.reference_cycles import record_cyclic_garbage
-from tests.support.service.batcher_harness import NOW_NS, BatcherBench, expected_failures
+from tests.support.service.pipeline_harness import NOW_NS, PipelineBench, expected_failures
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
@@ -42,11 +44,11 @@ def rows(count: int, *, first: int = 1, linked: int = 0) -> Words:
     return words
 
 
-class Bench(BatcherBench):
+class Bench(PipelineBench):
     """Posts rows; the position of each is its id."""
 
-    def post(self, words: Words, caller: Caller = ME, within_s: float = 60) -> "asyncio.Task[Submission]":
-        return self.loop.create_task(self.batcher.post(words, caller, self.loop.time() + within_s))
+    def post(self, words: Words, caller: Caller = ME, within_s: float = 60) -> "asyncio.Task[Transfers]":
+        return self.loop.create_task(self.pipeline.post(words, caller, self.loop.time() + within_s))
 
     def answer_next(self) -> None:
         """Commit and answer the oldest record."""
@@ -54,10 +56,10 @@ class Bench(BatcherBench):
         results = np.zeros(len(record.rows), RESULT_DTYPE)
         results["position"] = record.rows[:, 0]
         results["outcome"] = 1
-        self.batcher.deliver_results([RecordResults(index, TERM, results)])
+        self.pipeline.respond([RecordResults(index, TERM, results)])
 
 
-async def answered(bench: Bench, *tasks: "asyncio.Task[Submission]") -> list[Submission]:
+async def answered(bench: Bench, *tasks: "asyncio.Task[Transfers]") -> list[Transfers]:
     while not all(task.done() for task in tasks):
         await bench.settle()
         if bench.log.proposed:
@@ -65,13 +67,13 @@ async def answered(bench: Bench, *tasks: "asyncio.Task[Submission]") -> list[Sub
     return [await task for task in tasks]
 
 
-async def refused(post: "asyncio.Task[Submission]") -> CallFailed:
+async def refused(post: "asyncio.Task[Transfers]") -> CallFailed:
     with pytest.raises(CallFailed) as failed:
         await post
     return failed.value
 
 
-async def test_idle_batcher_proposes_a_record_immediately() -> None:
+async def test_idle_pipeline_proposes_a_record_immediately() -> None:
     bench = Bench()
     bench.post(rows(1))
     await bench.settle()
@@ -83,9 +85,9 @@ async def test_idle_batcher_proposes_a_record_immediately() -> None:
 async def test_completed_post_request_is_freed_without_the_garbage_collector() -> None:
     bench = Bench()
     with record_cyclic_garbage() as garbage_types:
-        for _ in range(3):  # The batcher keeps the last record's submissions until it proposes the next record.
+        for _ in range(3):  # The pipeline keeps the last record's submissions until it proposes the next record.
             await answered(bench, bench.post(rows(2)))
-    assert "Submission" not in garbage_types
+    assert "Write" not in garbage_types
 
 
 async def test_concurrent_callers_share_a_record_and_get_their_own_results() -> None:
@@ -98,8 +100,8 @@ async def test_concurrent_callers_share_a_record_and_get_their_own_results() -> 
         (2, 1, "me", NOW_NS),
     ]
     bench.answer_next()
-    assert (await first).results["position"].tolist() == [10, 11]
-    assert (await second).results["position"].tolist() == [20]
+    assert view_results(await first)["position"].tolist() == [10, 11]
+    assert view_results(await second)["position"].tolist() == [20]
 
 
 async def test_unterminated_chain_is_rejected_and_not_linked_to_the_next_callers_transfer() -> None:
@@ -125,13 +127,13 @@ async def test_small_posts_are_batched_while_a_record_is_in_flight() -> None:
     await answered(bench, *tasks)
 
 
-async def test_batcher_splits_a_large_batch_into_ordered_log_records_of_the_target_size() -> None:
+async def test_pipeline_splits_a_large_batch_into_ordered_log_records_of_the_target_size() -> None:
     bench = Bench(log_record_bytes_target=100 * 128)
     task = bench.post(rows(190))
     await bench.settle()
     assert [len(record.rows) for record in bench.log.records()] == [100, 90]
     (submission,) = await answered(bench, task)
-    assert submission.results["position"].tolist() == list(range(1, 191))
+    assert view_results(submission)["position"].tolist() == list(range(1, 191))
     assert submission.log_index == 2
 
 
@@ -260,7 +262,7 @@ async def test_account_limit_flag_is_not_mistaken_for_the_linked_flag() -> None:
     await answered(bench, task)
 
 
-async def test_batcher_respects_the_limit_on_in_flight_log_records() -> None:
+async def test_pipeline_respects_the_limit_on_in_flight_log_records() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=3)
     task = bench.post(rows(10))
     await bench.settle()
@@ -323,7 +325,7 @@ async def test_bulk_stream_keeps_its_order_regardless_of_batch_size() -> None:
     await asyncio.gather(*tasks)
 
 
-async def test_batcher_drops_a_post_whose_deadline_has_passed_without_logging_it() -> None:
+async def test_pipeline_drops_a_post_whose_deadline_has_passed_without_logging_it() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     running = bench.post(rows(1))
     await bench.settle()
@@ -344,7 +346,7 @@ async def test_queued_submission_fails_at_its_deadline_and_is_never_logged() -> 
     late = bench.post(rows(3, first=50), within_s=0.01)
     (missing,) = (await late).missing
     assert (missing.rows, missing.fault.reason, missing.fault.logged) == (3, "DEADLINE_PASSED", "no")
-    assert bench.batcher.waiting_rows == 0
+    assert bench.waiting_rows == 0
     bench.answer_next()
     await bench.settle()
     assert not bench.log.proposed
@@ -353,14 +355,30 @@ async def test_queued_submission_fails_at_its_deadline_and_is_never_logged() -> 
 
 async def test_request_expired_by_an_early_timer_is_never_put_into_a_log_record() -> None:
     bench = Bench()
-    queue, deadline_s = TransferQueue(bench.batcher.context, lambda: False), bench.loop.time() + 60
-    early = Submission(rows(2), ME, bench.loop.create_future(), first_seen_ns=0, arrived_s=0, deadline_s=deadline_s)
-    queue.admit(early)
-    queue.expire(early)
-    assert queue.next_record() is None
-    assert (queue.has_pending, queue.waiting_bytes) == (False, 0)
+    early, queue = wrap_rows(TRANSFERS, rows(2), ME, bench.loop.time() + 60, {}), bench.pipeline.queues[TRANSFERS]
+    bench.pipeline.admit(early)
+    bench.pipeline._expire(early)
+    bench.pipeline.wake(at_once=True)
+    assert (bench.log.proposed, queue.peek(), queue.waiting_bytes) == ([], None, 0)
     assert [part.fault.reason for part in early.missing] == ["DEADLINE_PASSED"]
-    assert early.done.done()
+    assert early.has_ended
+
+
+async def test_record_that_a_snapshot_has_overtaken_gives_its_transfers_an_unknown_outcome():
+    bench = Bench()
+    task = bench.post(rows(2))
+    await bench.settle()
+    bench.pipeline.respond([RecordResults(bench.log.commit_next()[0], TERM, NO_RESULTS)])
+    assert [(count, fault.logged) for _, count, fault in (await task).missing] == [(2, "unknown")]
+
+
+@pytest.mark.parametrize(("counts", "sizes_at_once"), [([1], [1]), ([2], []), ([1, 1], [1])])
+async def test_only_a_single_transfer_on_an_idle_leader_gets_a_turn_of_one(counts, sizes_at_once):
+    bench = Bench()
+    for count in counts:
+        bench.pipeline.admit(write := wrap_rows(TRANSFERS, rows(count), ME, bench.loop.time() + 60, {}))
+        bench.pipeline.wake_for(write)
+    assert [len(record.rows) for record in bench.log.records()] == sizes_at_once
 
 
 async def test_partly_logged_submission_has_an_unknown_outcome_at_its_deadline() -> None:
@@ -375,10 +393,10 @@ async def test_partly_logged_submission_has_an_unknown_outcome_at_its_deadline()
     bench.answer_next()
     await bench.settle()
     assert not bench.log.proposed
-    assert bench.batcher.waiting_rows == 0
+    assert bench.waiting_rows == 0
 
 
-async def test_batcher_resumes_logging_after_a_stuck_record_times_out() -> None:
+async def test_pipeline_resumes_logging_after_a_stuck_record_times_out() -> None:
     bench = Bench(log_records_in_flight_max=1)
     first = bench.post(rows(1))
     await bench.settle()
@@ -386,7 +404,7 @@ async def test_batcher_resumes_logging_after_a_stuck_record_times_out() -> None:
     await bench.settle()
     let_pass(RECORD_WAIT_S_MAX + 1)
     await refused(first)
-    bench.batcher.fail_overdue()
+    bench.pipeline.fail_overdue()
     await bench.settle()
     bench.post(rows(1, first=60))
     await bench.settle()
@@ -405,23 +423,23 @@ async def test_cancelled_submission_is_not_logged() -> None:
     bench.answer_next()
     await bench.settle()
     assert not bench.log.proposed
-    assert await bench.batcher.wait_until_drained(0.1)
+    assert await bench.pipeline.wait_until_drained(0.1)
     await running
 
 
-async def test_batcher_matches_results_to_proposals_by_index_and_term_before_the_commit_callback() -> None:
+async def test_pipeline_matches_results_to_proposals_by_index_and_term_before_the_commit_callback() -> None:
     bench = Bench()
     task = bench.post(rows(1))
     await bench.settle()
     (index, _, _), results = bench.log.proposed[0], np.ones(1, RESULT_DTYPE)
-    bench.batcher.deliver_results(
+    bench.pipeline.respond(
         [RecordResults(index, TERM + 1, np.zeros(1, RESULT_DTYPE))]
     )  # another leader's record took the place
-    assert bench.batcher.in_flight == 1
-    bench.batcher.deliver_results([RecordResults(index, TERM, results)])
-    assert (await task).results["outcome"].tolist() == [1]
+    assert bench.pipeline.in_flight == 1
+    bench.pipeline.respond([RecordResults(index, TERM, results)])
+    assert view_results(await task)["outcome"].tolist() == [1]
     bench.log.commit_next()
-    assert bench.batcher.in_flight == 0
+    assert bench.pipeline.in_flight == 0
 
 
 async def test_lost_log_proposal_gives_an_unknown_outcome_only_to_the_transfers_in_it() -> None:
@@ -433,16 +451,16 @@ async def test_lost_log_proposal_gives_an_unknown_outcome_only_to_the_transfers_
     (submission,) = await answered(bench, task)
     (missing,) = submission.missing
     assert (missing.first, missing.rows, missing.fault.logged) == (0, 2, "unknown")
-    assert submission.results["position"].tolist() == [0, 0, 3, 4]
+    assert view_results(submission)["position"].tolist() == [0, 0, 3, 4]
 
 
 async def test_posts_are_rejected_until_a_placement_change_is_applied() -> None:
     bench = Bench()
-    replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
+    replacing = bench.loop.create_task(bench.pipeline.replace_placement(b"", "me"))
     for _ in range(2):
         await bench.settle()
         let_pass(RECORD_WAIT_S_MAX + 1)
-        bench.batcher.fail_overdue()
+        bench.pipeline.fail_overdue()
         await bench.settle()
         assert (await refused(bench.post(rows(1)))).fault.reason == "PLACEMENT_STALE"
         let_pass(APPLY_CHECK_RETRY_S)
@@ -456,7 +474,7 @@ async def test_posts_are_rejected_until_a_placement_change_is_applied() -> None:
 
 async def test_placement_change_fails_if_leadership_is_lost() -> None:
     bench = Bench()
-    replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
+    replacing = bench.loop.create_task(bench.pipeline.replace_placement(b"", "me"))
     await bench.settle()
     bench.log.refuse = NotProposed("not the leader", leader="b")
     bench.log.lose_next()
@@ -491,18 +509,18 @@ async def test_stop_fails_queued_posts_and_lets_logged_ones_finish() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     logged, waiting = bench.post(rows(1)), bench.post(rows(1, first=50))
     await bench.settle()
-    bench.batcher.fail_queued(unavailable(Reason.STOPPING, "stopping"))
+    bench.pipeline.fail_queued(unavailable(Reason.STOPPING, "stopping"))
     assert (await waiting).missing[0].fault.reason == "STOPPING"
     assert not logged.done()
     bench.answer_next()
     assert not (await logged).missing
 
 
-async def test_unexpected_batcher_error_stops_the_process(
+async def test_unexpected_pipeline_error_stops_the_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench()
-    monkeypatch.setattr(TransferQueue, "next_record", lambda _: 1 // 0)
+    monkeypatch.setattr(Pipeline, "_pack", lambda *_: 1 // 0)
     bench.post(rows(1))
     await bench.settle()
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
@@ -510,8 +528,8 @@ async def test_unexpected_batcher_error_stops_the_process(
 
 async def test_result_delivery_error_stops_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    monkeypatch.setattr(ProposalTracker, "deliver_results", lambda *_: 1 // 0)
-    bench.batcher.deliver_results([])
+    monkeypatch.setattr(Pipeline, "_respond", lambda *_: 1 // 0)
+    bench.pipeline.respond([RecordResults(1, TERM, NO_RESULTS)])
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
 
 
@@ -528,7 +546,7 @@ async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_t
 
 async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its_own() -> None:
     bench = Bench()
-    bench.batcher.needs_ordered_record = lambda _: True
+    bench.has_buckets = True
     calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)
     tasks = [bench.post(*one) for one in calls]
     await bench.settle()
@@ -550,7 +568,7 @@ async def test_overload_rejections_are_counted_and_a_slow_interactive_queue_stil
     await refused(bench.post(rows(2)))
     admitted.append(bench.post(rows(6)))
     await bench.settle()
-    assert (bench.batcher.refused_rows, bench.batcher.waiting_rows) == (9, 10)
+    assert (bench.pipeline.queues[TRANSFERS].refused_bytes // 128, bench.waiting_rows) == (9, 10)
     await answered(bench, *admitted)
 
 

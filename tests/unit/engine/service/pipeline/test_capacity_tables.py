@@ -9,9 +9,10 @@ from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, 
 from engine.core.kernel.arrays import RESERVATION_COUNT
 from engine.replication.interface import Role
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Logged, Reason, unavailable
-from engine.service.pipeline.marked_queue import MarkedSubmission
-from engine.service.pipeline.submission import Caller, Submission
-from tests.support.service.batcher_harness import BatcherBench
+from engine.service.pipeline.kinds import wrap_marked
+from engine.service.pipeline.transfers import Transfers
+from engine.service.pipeline.write import Caller
+from tests.support.service.pipeline_harness import PipelineBench
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 CALLER = Caller("me", 1)
@@ -23,7 +24,7 @@ def row(kind: Kind, row_id: int, debit: int = 901, credit: int = 902, *, of: int
     return words
 
 
-class Bench(BatcherBench):
+class Bench(PipelineBench):
     """A leader with room for `room` more reservations, whose records are never applied."""
 
     def __init__(self, room: int, **limits: int) -> None:
@@ -32,8 +33,8 @@ class Bench(BatcherBench):
         self.role = Role.LEADER
         self.log.status = lambda: SimpleNamespace(role=self.role, leader="b")
 
-    def post(self, *rows: Words, caller: Caller = CALLER) -> "asyncio.Task[Submission]":
-        return self.loop.create_task(self.batcher.post(np.array(rows), caller, self.loop.time() + 60))
+    def post(self, *rows: Words, caller: Caller = CALLER) -> "asyncio.Task[Transfers]":
+        return self.loop.create_task(self.pipeline.post(np.array(rows), caller, self.loop.time() + 60))
 
     async def list_logged_ids(self) -> list[int]:
         for _ in range(3):
@@ -57,7 +58,7 @@ async def test_unapplied_requests_count_only_with_the_rows_that_they_need() -> N
 
 async def test_request_far_from_the_limits_is_not_examined() -> None:
     bench = Bench(room=50)
-    with mock.patch.object(bench.batcher.table_budget, "_count_needs", side_effect=AssertionError):
+    with mock.patch.object(bench.pipeline.table_budget, "_count_needs", side_effect=AssertionError):
         bench.post(row(Kind.RESERVE, 1), row(Kind.RESERVE, 2))
         assert await bench.list_logged_ids() == [1, 2]
 
@@ -96,8 +97,8 @@ async def test_update_waits_for_the_refused_creation_of_its_account_and_buckets_
 async def test_transfers_with_marks_pass_the_same_check() -> None:
     bench = Bench(room=0)
     rows = np.array([row(Kind.POST, 1), row(Kind.RESERVE, 2)])
-    submission = MarkedSubmission(rows, CALLER, b"", now_ns=1, deadline_s=bench.loop.time() + 60)
-    bench.loop.create_task(bench.batcher.step(submission))
+    submission = wrap_marked(rows, CALLER, bench.loop.time() + 60)
+    bench.loop.create_task(bench.pipeline.submit(submission))
     assert await bench.list_logged_ids() == [1]
     assert [(first, fault.reason) for first, _, fault in submission.missing] == [(1, Reason.GROUP_FULL)]
 
@@ -115,7 +116,7 @@ async def test_request_that_waits_for_its_lookup_fails_with_the_queued_requests(
     bench.known_ids = {1}
     post = bench.post(row(Kind.RESERVE, 1))
     await asyncio.sleep(0)
-    bench.batcher.fail_queued(unavailable(Reason.NOT_READY, "accounts are moving"))
+    bench.pipeline.fail_queued(unavailable(Reason.NOT_READY, "accounts are moving"))
     assert await bench.list_logged_ids() == []
     with pytest.raises(CallFailed, match="accounts are moving"):
         await post

@@ -4,7 +4,7 @@ import pytest
 
 from engine.rpc.faults import CallFailed
 from engine.service.health.store_size import is_store_limit
-from engine.service.pipeline.map_budget import MapBudget
+from engine.service.pipeline.capacity import MapBudget
 
 MIB = 1 << 20
 

@@ -12,11 +12,11 @@ from engine.core.formats.texts import decode_texts, encode_reference_text
 from engine.messages.texts import GroupTexts, Texts
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
-from engine.service.applying.applied_state import RecordResults
-from engine.service.pipeline import text_queue
-from engine.service.pipeline.submission import Caller
+from engine.service.applying.inline_applier import RecordResults
+from engine.service.pipeline.kinds import TEXTS
+from engine.service.pipeline.write import Caller
 from postingengine.texts import reference_of
-from tests.support.service.batcher_harness import BatcherBench
+from tests.support.service.pipeline_harness import PipelineBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
@@ -34,11 +34,11 @@ def rows(first: int) -> Words:
     return words
 
 
-class Bench(BatcherBench):
+class Bench(PipelineBench):
     def post(self, first: int, known: Texts) -> None:
         self.tasks = [
             *getattr(self, "tasks", []),
-            self.loop.create_task(self.batcher.post(rows(first), ME, 1e9, known)),
+            self.loop.create_task(self.pipeline.post(rows(first), ME, 1e9, known)),
         ]
 
     def logged(self) -> list[set[str] | int]:
@@ -63,11 +63,24 @@ async def test_transfer_description_is_logged_only_once_unless_it_may_have_been_
     bench = Bench()
     bench.post(1, texts("a"))
     await bench.settle()
-    bench.batcher._texts.put(texts("a"))
-    assert not bench.batcher._texts.has_pending
-    bench.batcher.fail_queued(AWAY)
-    bench.batcher._texts.put(texts("a"))
-    assert bench.batcher._texts.has_pending
+    assert not bench.pipeline.texts.select_new(texts("a"))
+    bench.pipeline.fail_queued(AWAY)
+    assert bench.pipeline.texts.select_new(texts("a"))
+
+
+async def test_caller_waits_until_texts_that_are_already_in_flight_have_been_applied():
+    bench = Bench()
+    bench.post(1, texts("a"))
+    await bench.settle()
+    waiting = bench.loop.create_task(bench.pipeline.log_texts(texts("a", "b"), 1e9, frees=False))
+    await bench.settle()
+    assert bench.logged() == [{"a"}, 1, {"b"}]
+    while bench.log.proposed:
+        assert not waiting.done() and not bench.pipeline.texts.are_applied(texts("a", "b"))
+        bench.pipeline.respond([RecordResults(bench.log.commit_next()[0], TERM, np.zeros(1, RESULT_DTYPE))])
+        await bench.settle()
+    await waiting
+    assert bench.pipeline.texts.are_applied(texts("a", "b"))
 
 
 async def test_transfers_are_not_logged_if_the_log_rejects_their_descriptions() -> None:
@@ -92,7 +105,7 @@ async def test_descriptions_are_still_logged_before_their_transfers_after_the_lo
     bench.log.refuse = None
     index, record = bench.log.commit_next()
     results = np.zeros(1, RESULT_DTYPE)
-    bench.batcher.deliver_results([RecordResults(index, TERM, results)])
+    bench.pipeline.respond([RecordResults(index, TERM, results)])
     await bench.settle()
     assert len(record.rows) == 1
     assert bench.logged() == [{"a"}, 2]
@@ -102,20 +115,22 @@ async def test_transfer_descriptions_are_split_across_log_records_and_rejected_i
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench()
-    monkeypatch.setattr(text_queue, "RECORD_BYTES_TARGET", 40)
-    monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
+    monkeypatch.setattr("engine.service.pipeline.texts.RECORD_BYTES_TARGET", 40)
+    bench.pipeline.queues[TEXTS].bytes_max = 50
     bench.post(1, texts("a", "b", "c", "d", "e"))
     await bench.settle()
     assert [len(one) if isinstance(one, set) else one for one in bench.logged()] == [2, 2, 1, 1]
+    bench.post(2, texts("f"))
+    bench.post(3, texts(*map(str, range(9))))
     with pytest.raises(CallFailed, match="queue is full"):
-        bench.batcher._texts.put(texts(*map(str, range(9))))
+        await bench.tasks[-1]
 
 
 async def test_descriptions_of_cancelled_posts_do_not_keep_the_write_queue_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench(log_records_in_flight_max=1)
-    monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
+    bench.pipeline.queues[TEXTS].bytes_max = 50
     bench.post(1, {})
     await bench.settle()
     bench.post(2, texts("a", "b", "c", "d"))
@@ -123,7 +138,7 @@ async def test_descriptions_of_cancelled_posts_do_not_keep_the_write_queue_full(
     bench.tasks[1].cancel()
     await bench.settle()
     index, _ = bench.log.commit_next()
-    bench.batcher.deliver_results([RecordResults(index, TERM, np.zeros(1, RESULT_DTYPE))])
+    bench.pipeline.respond([RecordResults(index, TERM, np.zeros(1, RESULT_DTYPE))])
     await bench.settle()
     bench.post(3, texts("e", "f"))
     await bench.settle()

@@ -13,15 +13,15 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import RUN_RULES, LogRecord, RecordKind
 from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, unavailable
-from engine.service.applying.applied_state import RecordResults
-from engine.service.pipeline.request_queue import CONTINUATION_BYTES_FACTOR
-from engine.service.pipeline.run_queue import REQUEST_BYTES_MAX, RunSubmission
-from engine.service.pipeline.submission import Caller
+from engine.service.applying.inline_applier import RecordResults
+from engine.service.pipeline.kinds import RUNS, wrap_runs
+from engine.service.pipeline.steps import REQUEST_BYTES_MAX, Runs
+from engine.service.pipeline.write import CONTINUATION_BYTES_FACTOR, Caller
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, build_request, list_runs, list_settlements
 from tests.support.fake_time import let_pass
 from tests.support.reference_cycles import record_cyclic_garbage
-from tests.support.service.batcher_harness import NOW_NS, BatcherBench
+from tests.support.service.pipeline_harness import NOW_NS, PipelineBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
@@ -44,26 +44,24 @@ def read_request(record: LogRecord) -> RunRequest:
     return request
 
 
-class Bench(BatcherBench):
-    """Submits runs and settlements to a batcher, and applies its log records."""
+class Bench(PipelineBench):
+    """Submits runs and settlements to a pipeline, and applies its log records."""
 
-    def submit(
-        self, *parts: Run | Settlement, caller: Caller = ROUTER, timeout_s: float = 60
-    ) -> "asyncio.Task[RunSubmission]":
+    def submit(self, *parts: Run | Settlement, caller: Caller = ROUTER, timeout_s: float = 60) -> "asyncio.Task[Runs]":
         request = build_request(*parts)
-        submission = RunSubmission(request, request.settled_count, caller, self.loop.time() + timeout_s)
-        return self.loop.create_task(self.batcher.step(submission))
+        submission = wrap_runs(request, request.settled_count, caller, self.loop.time() + timeout_s)
+        return self.loop.create_task(self.pipeline.submit(submission))
 
     async def apply_next(self, *skipped: int) -> LogRecord:
         await self.settle()
         log_index, record = self.log.commit_next()
         results = RunResults(100, 900, np.array(skipped, np.int64))
-        self.batcher.deliver_results([RecordResults(log_index, TERM, results)])
+        self.pipeline.respond([RecordResults(log_index, TERM, results)])
         await self.settle()
         return record
 
 
-async def read_fault(task: "asyncio.Task[RunSubmission]") -> Fault:
+async def read_fault(task: "asyncio.Task[Runs]") -> Fault:
     with pytest.raises(CallFailed) as failure:
         await task
     return failure.value.fault
@@ -79,7 +77,7 @@ async def test_cross_group_batches_share_a_log_record_and_each_gets_its_own_resu
     first, _, last = (task.result().results for task in tasks)
     assert (first[:2], first.skipped.tolist(), last[:2], last.skipped.tolist()) == ((100, 900), [1], (102, 902), [0])
     assert [task.result().log_index for task in tasks] == [1, 1, 1]
-    assert not bench.batcher.runs.are_in_flight and bench.batcher.runs.waiting_bytes == 0
+    assert not bench.pipeline.queues[RUNS].records_in_flight and bench.pipeline.queues[RUNS].waiting_bytes == 0
 
 
 @pytest.mark.long
@@ -87,10 +85,10 @@ async def test_cross_group_batches_share_a_log_record_and_each_gets_its_own_resu
 async def test_an_applied_request_is_freed_without_the_garbage_collector() -> None:
     bench = Bench()
     with record_cyclic_garbage() as garbage_types:
-        for name in "abc":  # The batcher keeps the last record's requests until it proposes the next record.
+        for name in "abc":  # The pipeline keeps the last record's requests until it proposes the next record.
             bench.submit(reserve(name))
             await bench.apply_next()
-    assert "RunSubmission" not in garbage_types
+    assert "Write" not in garbage_types
 
 
 async def test_log_record_lists_callers_of_range_commits_after_callers_of_full_transfers() -> None:
@@ -155,10 +153,10 @@ async def test_lost_log_proposal_gives_its_cross_group_batches_an_unknown_outcom
     bench = Bench()
     tasks = [bench.submit(reserve("a")), bench.submit(SETTLEMENT)]
     await bench.settle()
-    assert bench.batcher.runs.are_in_flight
+    assert bench.pipeline.queues[RUNS].records_in_flight
     bench.log.lose_next()
     assert [(await read_fault(task)).logged for task in tasks] == [Logged.UNKNOWN] * 2
-    assert not bench.batcher.runs.are_in_flight
+    assert not bench.pipeline.queues[RUNS].records_in_flight
 
 
 async def test_cross_group_queue_limit_counts_the_journal_rows_that_queued_requests_will_write() -> None:
@@ -170,7 +168,7 @@ async def test_cross_group_queue_limit_counts_the_journal_rows_that_queued_reque
     assert (fault.reason, fault.logged) == (Reason.OVERLOADED, Logged.NO)
     while bench.log.proposed:
         await bench.apply_next()
-    assert bench.batcher.runs.waiting_bytes == 0
+    assert bench.pipeline.queues[RUNS].waiting_bytes == 0
 
 
 async def test_overloaded_queue_rejects_new_prepares_but_admits_already_prepared_transactions() -> None:
@@ -187,7 +185,7 @@ async def test_overloaded_queue_rejects_new_prepares_but_admits_already_prepared
 
 async def test_nearly_full_disk_rejects_batched_prepares_but_accepts_decisions_and_commits() -> None:
     bench = Bench()
-    bench.batcher.refusal = overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL)
+    bench.pipeline.refusal = overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL)
     assert (await read_fault(bench.submit(decide("a"), reserve("b")))).reason == Reason.DISK_NEARLY_FULL
     finishing = bench.submit(decide("a"), SETTLEMENT)
     await bench.apply_next()
@@ -200,7 +198,7 @@ async def test_clearing_the_cross_group_queue_fails_its_requests_without_logging
     await bench.settle()
     queued = bench.submit(reserve("queued"))
     await bench.settle()
-    bench.batcher.runs.fail_queued(fault)
+    bench.pipeline.queues[RUNS].fail_all(fault)
     assert await read_fault(queued) == fault
     await bench.apply_next()
-    assert not bench.log.proposed and bench.batcher.runs.waiting_bytes == 0
+    assert not bench.log.proposed and bench.pipeline.queues[RUNS].waiting_bytes == 0

@@ -1,6 +1,6 @@
 from engine.config import LimitsConfig
 from engine.core.bounds import ACCOUNTS_MAX, OPEN_RESERVATIONS_MAX, OPEN_TRANSACTIONS_MAX
-from engine.service.pipeline.table_limits import choose_table_limits
+from engine.service.pipeline.capacity import choose_table_limits
 
 
 def test_default_limits_are_those_of_the_sizing_page() -> None:

@@ -20,10 +20,12 @@ from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.marks import MARK_BYTES
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
-from engine.service.applying.applied_state import RecordResults
-from engine.service.pipeline.step_queue import StepSubmission, slice_steps
-from engine.service.pipeline.submission import Caller, Submission
-from tests.support.service.batcher_harness import BatcherBench
+from engine.service.applying.inline_applier import RecordResults
+from engine.service.pipeline.kinds import wrap_steps
+from engine.service.pipeline.steps import Steps, join_responses, slice_steps
+from engine.service.pipeline.transfers import Transfers
+from engine.service.pipeline.write import Caller
+from tests.support.service.pipeline_harness import PipelineBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
@@ -50,17 +52,17 @@ def steps(kind: Step, *numbers: int, amounts: tuple[int, ...] = (), legs: int = 
     return build_steps([StepCommand(kind, group, chain(number, legs), amounts) for number in numbers])
 
 
-class Bench(BatcherBench):
+class Bench(PipelineBench):
     """Takes steps, and posts."""
 
-    def step(self, record: StepRecord, within_s: float = 60) -> "asyncio.Task[StepSubmission]":
-        submission = StepSubmission(record, ROUTER, self.loop.time() + within_s)
-        return self.loop.create_task(self.batcher.step(submission))
+    def step(self, record: StepRecord, within_s: float = 60) -> "asyncio.Task[Steps]":
+        submission = wrap_steps(record, ROUTER, self.loop.time() + within_s)
+        return self.loop.create_task(self.pipeline.submit(submission))
 
-    def post(self, count: int) -> "asyncio.Task[Submission]":
+    def post(self, count: int) -> "asyncio.Task[Transfers]":
         words = np.ones((count, 16), np.uint64)
         words[:, 15] = 0
-        return self.loop.create_task(self.batcher.post(words, ROUTER, self.loop.time() + 60))
+        return self.loop.create_task(self.pipeline.post(words, ROUTER, self.loop.time() + 60))
 
     def kinds(self) -> list[RecordKind]:
         return [record.kind for record in self.log.records()]
@@ -73,11 +75,11 @@ class Bench(BatcherBench):
         """Commit and answer the oldest record: each state has the chain's number as its position."""
         index, record = self.log.commit_next()
         if record.kind == RecordKind.EVENTS:
-            self.batcher.deliver_results([RecordResults(index, TERM, np.zeros(len(record.rows), RESULT_DTYPE))])
+            self.pipeline.respond([RecordResults(index, TERM, np.zeros(len(record.rows), RESULT_DTYPE))])
             return
         numbers = numbers_of(decode_steps(record.rows, record.extra))
         states = [TransactionState(chain(number), State.RESERVED, (5,), position=number) for number in numbers]
-        self.batcher.deliver_results(
+        self.pipeline.respond(
             [RecordResults(index, TERM, build_step_responses(ReportedState(logged) for logged in states))]
         )
 
@@ -86,12 +88,12 @@ def numbers_of(record: StepRecord) -> list[int]:
     return [int.from_bytes(one.tobytes(), "little") // 1000 for one in record.steps["chain_id"]]
 
 
-def positions(submission: StepSubmission) -> list[int]:
-    answers: StepResponses = submission.joined_responses()
+def positions(submission: Steps) -> list[int]:
+    answers: StepResponses = join_responses(submission)
     return answers.entries["position"].tolist()
 
 
-async def refused(task: "asyncio.Task[StepSubmission]") -> Fault:
+async def refused(task: "asyncio.Task[Steps]") -> Fault:
     with pytest.raises(CallFailed) as failed:
         await task
     return failed.value.fault
@@ -121,7 +123,7 @@ async def test_large_prepare_batch_is_split_into_several_log_records_with_one_co
     done = await task
     assert positions(done) == list(range(1, 751))
     assert done.log_index == 3
-    states = read_states(done.joined_responses(), [chain(number) for number in range(1, 751)], 0)
+    states = read_states(join_responses(done), [chain(number) for number in range(1, 751)], 0)
     assert all(logged is not None and logged.amounts == (5,) for logged in states)
 
 
@@ -157,7 +159,7 @@ async def test_batched_two_phase_commit_messages_never_exceed_the_log_record_siz
     bench = Bench()
     for first in range(1, 5 * 2100, 2100):
         record = batched(2100, first)
-        bench.loop.create_task(bench.batcher.step(StepSubmission(record, LONG, bench.loop.time() + 60)))
+        bench.loop.create_task(bench.pipeline.submit(wrap_steps(record, LONG, bench.loop.time() + 60)))
     await bench.settle()
     lengths = [len(record) for _, record, _ in bench.log.proposed]
     assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
@@ -167,7 +169,7 @@ async def test_request_with_many_long_caller_identities_does_not_overfill_a_log_
     identities = tuple(f"{number:0{IDENTITY_BYTES_MAX}}" for number in range(1000))
     bench, many_callers = Bench(), Caller("", 1, row_identities=identities)
     for record, caller in ((batched(7300, 1), LONG), (batched(1000, 8001), many_callers)):
-        bench.loop.create_task(bench.batcher.step(StepSubmission(record, caller, bench.loop.time() + 60)))
+        bench.loop.create_task(bench.pipeline.submit(wrap_steps(record, caller, bench.loop.time() + 60)))
     await bench.settle()
     assert 7300 * RECORD_BYTES < max(len(record) for _, record, _ in bench.log.proposed) <= SHARED_RECORD_BYTES_MAX
 
@@ -265,17 +267,17 @@ async def test_queued_prepares_fail_as_definitely_not_applied_when_leadership_is
     bench.answer_next()
     fault = await refused(waiting)
     assert (fault.reason, fault.leader, fault.logged) == (Reason.NOT_LEADER, "b:1", "no")
-    assert bench.batcher.in_flight == 0
+    assert bench.pipeline.in_flight == 0
 
 
 async def test_nearly_full_disk_rejects_prepares_but_accepts_commits() -> None:
     bench = Bench()
-    bench.batcher.refusal = overloaded("full", reason=Reason.DISK_NEARLY_FULL)
+    bench.pipeline.refusal = overloaded("full", reason=Reason.DISK_NEARLY_FULL)
     assert (await refused(bench.step(steps(Step.RESERVE, 1)))).reason == Reason.DISK_NEARLY_FULL
     bench.step(steps(Step.COMMIT, 2, amounts=(5,)))
     await bench.settle()
     assert bench.logged() == [[2]]
-    bench.batcher.refusal = unavailable(Reason.STOPPING, "stopping")
+    bench.pipeline.refusal = unavailable(Reason.STOPPING, "stopping")
     assert (await refused(bench.step(steps(Step.COMMIT, 3, amounts=(5,))))).reason == Reason.STOPPING
 
 
@@ -283,10 +285,10 @@ async def test_draining_the_write_queue_waits_for_in_flight_prepares() -> None:
     bench = Bench()
     task = bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
-    assert not await bench.batcher.wait_until_drained(0.01)
+    assert not await bench.pipeline.wait_until_drained(0.01)
     bench.answer_next()
     await task
-    assert await bench.batcher.wait_until_drained(0.01)
+    assert await bench.pipeline.wait_until_drained(0.01)
 
 
 def test_slice_of_a_two_phase_commit_batch_keeps_only_its_own_transfers_groups_and_amounts() -> None:
@@ -302,9 +304,9 @@ def test_slice_of_a_two_phase_commit_batch_keeps_only_its_own_transfers_groups_a
 async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_balance_snapshots():
     bench = Bench(step_queue_bytes_max=SHARED_RECORD_BYTES_MAX)
     record = steps(Step.DECIDE, 1, amounts=(4,) * CHAIN_LEGS_MAX, legs=CHAIN_LEGS_MAX)
-    submission = StepSubmission(record, LONG, bench.loop.time() + 60)
+    submission = wrap_steps(record, LONG, bench.loop.time() + 60)
     submission.marks = bytes(RECALL_ACCOUNTS_MAX * MARK_BYTES)
-    request = bench.loop.create_task(bench.batcher.step(submission))
+    request = bench.loop.create_task(bench.pipeline.submit(submission))
     await bench.settle()
     assert bench.logged() == [[1]]
     bench.answer_next()
@@ -313,14 +315,14 @@ async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_bala
 
 async def test_an_oversized_record_fails_only_its_own_request():
     bench = Bench()
-    submission = StepSubmission(steps(Step.DECIDE, 1), ROUTER, bench.loop.time() + 60)
+    submission = wrap_steps(steps(Step.DECIDE, 1), ROUTER, bench.loop.time() + 60)
     submission.marks = bytes(LOG_RECORD_BYTES_MAX)
-    oversized, following = bench.loop.create_task(bench.batcher.step(submission)), bench.step(steps(Step.DECIDE, 2))
+    oversized, following = bench.loop.create_task(bench.pipeline.submit(submission)), bench.step(steps(Step.DECIDE, 2))
     await bench.settle()
     assert bench.logged() == [[2]]
     bench.answer_next()
     await following
-    for request in (oversized, bench.batcher.log_change(bytes(LOG_RECORD_BYTES_MAX), "operator")):
+    for request in (oversized, bench.pipeline.log_change(bytes(LOG_RECORD_BYTES_MAX), "operator")):
         with pytest.raises(CallFailed) as failure:
             await request
         assert failure.value.fault.reason == Reason.BATCH_TOO_LARGE
@@ -340,8 +342,8 @@ async def test_overloaded_queue_refuses_prepares_and_logs_transaction_completion
 
 async def test_transfers_stay_attributed_to_their_callers_if_a_request_spans_several_log_records():
     bench, caller = Bench(log_record_bytes_target=RECORD_BYTES), Caller("", 1, row_identities=tuple("aabbbbbbcccc"))
-    submission = StepSubmission(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60)
-    request = bench.loop.create_task(bench.batcher.step(submission))
+    submission = wrap_steps(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60)
+    request = bench.loop.create_task(bench.pipeline.submit(submission))
     await bench.settle()
     tables = [[entry[:3] for entry in record.callers] for record in bench.log.records()]
     assert tables == [[(0, 2, "a"), (2, 2, "b")], [(0, 4, "b")], [(0, 4, "c")]]

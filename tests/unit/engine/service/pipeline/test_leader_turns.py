@@ -9,17 +9,19 @@ import pytest
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.messages.texts import NO_TEXTS
 from engine.pacing import turns
+from engine.pacing.turns import SLOW_COMMIT_S
 from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
-from engine.service.applying.applied_state import RecordResults
-from engine.service.pipeline.request_queue import SLOW_COMMIT_S
-from engine.service.pipeline.submission import Caller, SingleSubmission
+from engine.service.applying.inline_applier import RecordResults
+from engine.service.pipeline.kinds import TRANSFERS
+from engine.service.pipeline.transfers import wrap_rows
+from engine.service.pipeline.write import Caller
 from tests.support.fake_time import let_pass, standing_still
-from tests.support.service.batcher_harness import BatcherBench
+from tests.support.service.pipeline_harness import PipelineBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 TURN_S = 0.8 * SLOW_COMMIT_S
-"""The time from a record's proposal to its response. It is too short to make the batcher pipeline its records."""
+"""The time from a record's proposal to its response. It is too short to make the pipeline pipeline its records."""
 
 
 @pytest.fixture(autouse=True)
@@ -28,30 +30,33 @@ async def still() -> AsyncIterator[None]:
         yield
 
 
-class Post(SingleSubmission):
-    """One row that waits in the inbox."""
+class Post:
+    """One row that waits for its turn."""
 
     packed = bytes(128)
 
     def __init__(self, bench, sender, **options):
         self.bench, self.caller, self.deadline_s = bench, Caller(sender, 1, **options), bench.loop.time() + 60
-        self.began_s = bench.batcher.turns.begin_post(sender)
+        self.began_s = bench.pipeline.turns.begin_post(sender)
 
     def submit(self, valid_rows, amount_readers):
-        self.bench.batcher.post_single(self, NO_TEXTS)
+        write = wrap_rows(TRANSFERS, self.packed, self.caller, self.deadline_s, NO_TEXTS)
+        write.on_end = self.on_end
+        self.bench.pipeline.admit(write)
+        self.bench.pipeline.wake(at_once=False)
 
-    def on_end(self, fault):
+    def on_end(self, write):
         let_pass(self.bench.response_s)
-        self.bench.batcher.turns.end_post(self.caller.identity, self.began_s, self.bench.reported_rows)
+        self.bench.pipeline.turns.end_post(self.caller.identity, self.began_s, self.bench.reported_rows)
 
 
-class Bench(BatcherBench):
+class Bench(PipelineBench):
     response_s, reported_rows = 0.0, 1
 
     def __init__(self):
         super().__init__()
         self.read_batches = []
-        self.reads = ReadQueue(self.serve, LOOKUPS, turns=self.batcher.turns)
+        self.reads = ReadQueue(self.serve, LOOKUPS, turns=self.pipeline.turns)
 
     async def serve(self, reads):
         self.read_batches.append([read.request.decode() for read in reads])
@@ -60,11 +65,11 @@ class Bench(BatcherBench):
 
     async def post(self, senders, **options):
         for sender in senders:
-            self.batcher.post_in_turn(Post(self, sender, **options))
+            self.pipeline.post_in_turn(Post(self, sender, **options))
             await self.settle()
 
     async def read(self, sender, count=1):
-        self.batcher.turns.record_request(sender)
+        self.pipeline.turns.record_request(sender)
         self.reads.submit([Read(sender.encode(), self.loop.time() + 60, (), lambda *_: None) for _ in range(count)])
         await self.settle()
 
@@ -78,7 +83,7 @@ class Bench(BatcherBench):
         index, record = self.log.commit_next()
         results = np.zeros(len(record.rows), RESULT_DTYPE)
         results["outcome"] = 1
-        self.batcher.deliver_results([RecordResults(index, TERM, results)])
+        self.pipeline.respond([RecordResults(index, TERM, results)])
         await self.settle()
         return "".join(caller.identity for caller in record.callers)
 
@@ -109,7 +114,7 @@ async def test_single_sender_never_waits():
     for _ in range(8):
         await bench.post("a")
         assert await bench.commit() == "a"
-        assert not bench.batcher.turns.is_awaiting_senders()
+        assert not bench.pipeline.turns.is_awaiting_senders()
 
 
 async def test_turn_waits_for_a_silent_sender_for_half_a_turn_and_only_once():
@@ -194,7 +199,7 @@ async def test_full_batch_of_reads_and_a_routers_part_do_not_wait():
     assert len(bench.read_batches) == 1
 
     bench = await start_in_step()
-    bench.batcher.post_single(Post(bench, "r", never_waits=True), NO_TEXTS)
+    Post(bench, "r", never_waits=True).submit(b"", [])
     await bench.settle()
     assert bench.list_record_sizes() == [1]
 
@@ -211,6 +216,6 @@ async def test_time_spent_sending_responses_does_not_use_up_the_wait():
 async def test_failed_step_does_not_stop_the_other_steps_of_a_turn():
     bench, errors = Bench(), []
     asyncio.get_running_loop().set_exception_handler(lambda _, details: errors.append(details["exception"]))
-    bench.batcher.turns.request_reads(lambda: 1 / 0)
+    bench.pipeline.turns.request_reads(lambda: 1 / 0)
     await bench.post("a")
     assert bench.list_record_sizes() == [1] and [type(error) for error in errors] == [ZeroDivisionError]

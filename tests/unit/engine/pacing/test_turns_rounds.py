@@ -1,12 +1,10 @@
 """Tests which requests of routers share a leader's turn, in virtual time."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
-from engine.pacing.turns import Turns
-from engine.service.api.round_turns import FULL_BYTES, WAIT_S_MAX, RoundTurns
+from engine.pacing.turns import FULL_BYTES, ROUND_WAIT_S_MAX, RoundTurns, Turns
 from tests.simulation.virtual_loop import virtually
 
 TURN_S = 0.004
@@ -23,12 +21,12 @@ class Request:
 
 
 class Leader:
-    """A batcher that lists the senders of each turn, and responds to them after `TURN_S`."""
+    """A leader that lists the senders of each turn, and responds to them after `TURN_S`."""
 
     def __init__(self):
         loop, self.turns, self._queued = asyncio.get_running_loop(), [], []
-        self.batcher = SimpleNamespace(turns=Turns(loop), are_commits_slow=False, wake=self._wake)
-        self.rounds = RoundTurns(self.batcher, loop)
+        self.are_commits_slow = False
+        self.rounds = RoundTurns(Turns(loop, lambda: self.are_commits_slow), loop, self._wake)
 
     def _wake(self, *, at_once):
         self.turns.append("".join(request.sender for request in self._queued))
@@ -82,7 +80,7 @@ def test_stalled_router_delays_the_others_once():
         leader.send("a")
         await asyncio.sleep(GAP_S)
         assert leader.turns == []
-        await asyncio.sleep(WAIT_S_MAX)
+        await asyncio.sleep(ROUND_WAIT_S_MAX)
         assert leader.turns == ["a"]
         leader.send("a")
         assert leader.turns == ["a", "a"]
@@ -94,7 +92,7 @@ def test_stalled_router_delays_the_others_once():
 def test_request_does_not_wait_if_waiting_gains_nothing(reason):
     async def run():
         leader = await start_in_step()
-        leader.turns, leader.batcher.are_commits_slow = [], reason == "commits are slow"
+        leader.turns, leader.are_commits_slow = [], reason == "commits are slow"
         await asyncio.sleep(1 if reason == "the other router is idle" else 0)
         leader.send("a", FULL_BYTES if reason == "the request is large" else 128)
         await asyncio.sleep(GAP_S)

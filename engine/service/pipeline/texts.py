@@ -1,0 +1,80 @@
+"""Packs the descriptions and text references of transfers, which are logged with or before those transfers.
+
+A log that loses a record also loses all later records, so no transfer is ever committed without its texts. Recently
+logged texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
+"""
+
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Iterable
+from itertools import accumulate
+from typing import Final, TypeAlias
+
+from engine.core.formats.texts import encode_texts
+from engine.messages.texts import Texts
+from engine.service.pipeline.write import Packed, Slice, Write, WriteQueue
+
+TextItems: TypeAlias = list[tuple[bytes, bytes]]
+"""The key and the encoded value of each text."""
+
+RECORD_BYTES_TARGET: Final = 256 << 10
+RECENT_TEXTS_MAX: Final = 1 << 16
+_TEXT_HEADER_BYTES: Final = 18
+
+
+class RecentTexts:
+    """The keys of the texts that this leader has recently queued or logged."""
+
+    def __init__(self) -> None:
+        self._keys = OrderedDict[bytes, None]()
+        self._unapplied_keys = set[bytes]()
+
+    def select_new(self, texts: Texts) -> TextItems:
+        """Return the texts that must be queued."""
+        return [item for item in texts.items() if item[0] not in self._keys]
+
+    def track(self, write: Write[TextItems, None]) -> None:
+        """Remember the texts of a queued write, unless that write fails."""
+        keys, write.on_end = dict(write.items).keys(), self._record_end
+        self._unapplied_keys.update(keys)
+        self._keys.update(dict.fromkeys(keys))
+        while len(self._keys) > RECENT_TEXTS_MAX:
+            self._keys.popitem(last=False)
+
+    def are_applied(self, texts: Texts) -> bool:
+        """Return whether all of the texts are known to be stored."""
+        return texts.keys() <= self._keys.keys() and self._unapplied_keys.isdisjoint(texts)
+
+    def forget(self) -> None:
+        """Forget all texts, because the records in flight may be lost."""
+        self._keys.clear()
+
+    def _record_end(self, write: Write[TextItems, None]) -> None:
+        self._unapplied_keys.difference_update(dict(write.items))
+        if write.fault is not None:
+            self.forget()
+
+
+def count_text_bytes(items: Iterable[tuple[bytes, bytes]]) -> int:
+    """Return the space that some texts take in a log record."""
+    return sum([len(value) + _TEXT_HEADER_BYTES for _, value in items])
+
+
+def fill_texts(queue: WriteQueue) -> list[Slice]:
+    """Take the texts of the next record, in the order of their arrival."""
+    slices, room_bytes = list[Slice](), RECORD_BYTES_TARGET
+    while room_bytes > 0 and (write := queue.peek()):
+        count, size_bytes = write.count - write.next_item, write.queued_bytes
+        if size_bytes > room_bytes:
+            ends = list(accumulate(count_text_bytes([item]) for item in write.items[write.next_item :]))
+            count = bisect_left(ends, room_bytes) + 1
+            size_bytes = ends[count - 1]
+        slices.append(queue.take(write, count, size_bytes))
+        room_bytes -= size_bytes
+    return slices
+
+
+def pack_texts(slices: list[Slice]) -> Packed:
+    """Return the texts of the slices as the payload."""
+    items = [item for piece in slices for item in piece.write.items[piece.first : piece.first + piece.count]]
+    return Packed((), encode_texts(items), [])
