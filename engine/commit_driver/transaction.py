@@ -21,6 +21,7 @@ from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, StepReply
 from engine.core.cross_group.withdrawal import find_bound_coordinator, ignores_fence
 from engine.core.outcomes import Outcome
+from engine.pacing.waits import STALL_ROUNDS
 from engine.rpc.faults import (
     IDS_NOT_CLAIMED,
     CallFailed,
@@ -56,9 +57,8 @@ STUCK_PAUSE_DIVISOR: Final = 4
 
 A long wait then causes little load and little extra delay.
 """
-RETRY_ROUNDS: Final = 6
 RETRY_S_MIN: Final = 0.1
-"""For `RETRY_ROUNDS` rounds more than this time, a step that is blocked at a loaded group joins each request to it."""
+"""For `STALL_ROUNDS` rounds more than this time, a step that is blocked at a loaded group joins each request to it."""
 _MISSING_ORIGINAL_REASONS: Final = (Outcome.FOLLOWED_MISSING, Outcome.ACCOUNT_IS_SPLIT)
 _RESERVE, _ABORT, _WITHDRAWN = Step.RESERVE, Step.ABORT, State.WITHDRAWN
 
@@ -347,7 +347,7 @@ class TransactionDriver:
 
     def _find_lane_to_follow(self, now_s: float) -> Lane | None:
         """Return the lane of a blocked step, if the step should be repeated with that lane's next request."""
-        retries_s = RETRY_S_MIN + RETRY_ROUNDS * self.lanes.compute_round_s()
+        retries_s = RETRY_S_MIN + STALL_ROUNDS * self.lanes.compute_round_s()
         has_time = now_s + retries_s < self.origin.deadline_s and not self.origin.is_cancelled
         is_recent = now_s - (self._stuck_since_s or now_s) < retries_s
         if not (has_time and is_recent and self._down_group is None and (commands := self.choose_steps()[1])):

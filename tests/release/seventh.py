@@ -59,9 +59,11 @@ def _serve_tenant(client: Client, round_number: int, number: int) -> Iterator[Re
     yield client.annotate(sale, {"review": "skipped"}, id=build_id("stale"), expected_version=0)
     if is_redacted:
         yield client.redact_transfer(sale, id=build_id("redact sale"))
-        yield client.update_account(AccountUpdate(tenant, LEDGER, 1, id=build_id("adopt"), owner=owner))
+        yield client.update_account(AccountUpdate(tenant, LEDGER, 1, id=build_id("adopt"), owner=owner, **sixth.STATED))
         yield client.post_transfer(Transfer(BANK, tenant, 40, LEDGER, id=build_id("settle")))
-        yield client.update_account(AccountUpdate(tenant, LEDGER, 2, id=build_id("close"), closed=True, redact=True))
+        yield client.update_account(
+            AccountUpdate(tenant, LEDGER, 2, id=build_id("close"), closed=True, redact=True, **sixth.STATED)
+        )
     else:
         yield client.annotate(sale, {"review": "done"}, remove=["note"], id=build_id("done"), expected_version=1)
 

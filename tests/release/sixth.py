@@ -17,6 +17,8 @@ LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 CUSTOMERS_PER_ROUND = 6
 BALANCE_MAX = 10**18 + 1
 """A limit with more significant digits than a command's row can hold, so that it needs a tagged setting."""
+STATED: dict[str, Any] = {"frozen": False, "overdraft_limit": 0}
+"""The fields that an update must state, because servers of 0.4.0 would reset them."""
 
 
 def list_customers(round_number: int) -> list[tuple[bytes, bytes]]:
@@ -41,7 +43,9 @@ def send_round(client: Client, round_number: int) -> Iterator[Result]:
         yield from _serve_customer(client, wallet, savings, f"{round_number}.{number}")
     for step, reason in enumerate(("Review", "")):
         version, label = 1 + 2 * round_number + step, f"6/{round_number}/review {step}"
-        yield client.update_account(AccountUpdate(SHOP, LEDGER, version, id=named(label, 0), credit_block=reason))
+        yield client.update_account(
+            AccountUpdate(SHOP, LEDGER, version, id=named(label, 0), credit_block=reason, **STATED)
+        )
         for number, (wallet, _) in enumerate(customers):
             yield client.post_transfer(Transfer(wallet, SHOP, 1, LEDGER, id=named(f"{label}/payment", number)))
 
@@ -55,8 +59,7 @@ def _serve_customer(client: Client, wallet: bytes, savings: bytes, label: str) -
     yield client.create_account(Account(wallet, LEDGER, flags=LIMITED, name=f"New {label}", balance_max=BALANCE_MAX))
     yield client.create_account(Account(savings, LEDGER, flags=LIMITED, name=f"Savings {label}"))
     changes: dict[str, Any] = {"name": f"Wallet {label}", "debit_limits": Limits(payment_max=BALANCE_MAX + 2)}
-    changes |= {"frozen": False, "overdraft_limit": 0}  # The previous release cannot leave these fields unchanged.
-    yield client.update_account(AccountUpdate(wallet, LEDGER, 1, id=named(f"6/{label}/verify", 0), **changes))
+    yield client.update_account(AccountUpdate(wallet, LEDGER, 1, id=named(f"6/{label}/verify", 0), **changes, **STATED))
     yield client.post_transfer(build("too large", BANK, wallet, BALANCE_MAX + 1))
     yield client.post_transfer(build("salary", BANK, wallet, 2000, description=f"Salary {label}"))
     yield client.post_transfer(build("save", wallet, savings, 500, description=f"Saving {label}"))

@@ -182,7 +182,8 @@ class Operator:
         """Give the stopped cluster new servers from its archive. `booked_ns` is the time for a rewind, or 0."""
         folder, is_rewind = self._standby, recovery is Recovery.REWIND and self._has_time(booked_ns)
         if recovery in (Recovery.RESTORE, Recovery.REWIND) or not self._promote(recovery, replicas):
-            folder, options = self._site / "restored", ["--at", format_timestamp(booked_ns)] if is_rewind else []
+            folder = self._site / "restored"
+            options = ["--at", format_timestamp(booked_ns), "--times-apart"] if is_rewind else []
             arguments = self._archive, "--to", folder, "--replicas", replicas, *options
             self._run_with_mishaps(folder, lambda: self._run(restore, *arguments))
         self._cluster.adopt(load_config(folder / FILE_NAME))
