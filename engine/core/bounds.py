@@ -10,7 +10,7 @@ CHAIN_LEGS_MAX: Final = BATCH_TRANSFERS_MAX
 TRANSACTION_GROUPS_MAX: Final = 16
 """The maximum number of groups in one cross-group transaction, including the coordinator. Each stores all legs."""
 LOG_RECORD_BYTES_TARGET: Final = 128 << 10
-"""The size at which the batcher stops adding transfers to a log record.
+"""The size at which a leader stops adding transfers to a log record.
 
 A chain of linked transfers is never divided, so a record can be larger.
 """

@@ -827,7 +827,7 @@ class LedgerState:
         """Grow the tables to fit this many more accounts, reservations and open transactions.
 
         Call this before each batch, because the kernel cannot grow a table. No limit applies here, because a logged
-        record must be applied. A leader enforces the limits before it logs (`engine.service.pipeline.table_budget`).
+        record must be applied. A leader enforces the limits before it logs (`engine.service.pipeline.capacity`).
         """
         if accounts:
             self._ensure_account_capacity(accounts)

@@ -34,6 +34,7 @@ from engine.process.process import ProcessLifetime, finish_startup
 from engine.reading.subscriptions import Subscriptions
 from engine.replication.interface import LogStatus, Role
 from engine.replication.raft.follower_acks import StalenessTracker
+from engine.replication.wal.disk import TimedDisk
 from engine.rpc.faults import MILLISECOND_NS
 from engine.rpc.grpc.server import (
     CAUGHT_UP,
@@ -83,7 +84,7 @@ from engine.service.health.disk_monitor import DataFolderMonitor, DiskScrubber
 from engine.service.health.store_size import StoreSizeWatch, choose_map_bytes
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.log_spans import NodeTracing
-from engine.service.metrics.exposition import NodeMetrics, TimedDisk
+from engine.service.metrics.exposition import NodeMetrics
 from engine.service.metrics.tally import ApplyCounters
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.statements import StatementReader

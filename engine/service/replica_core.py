@@ -11,7 +11,7 @@ from engine.host.memory import find_memory_bytes_max
 from engine.messages.texts import Texts
 from engine.peer.v1.peer_service_pb2 import TransitReport
 from engine.process.capacities import Capacity
-from engine.replication.interface import ReplicatedLog, Role
+from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import (
     CallFailed,
     Fault,
@@ -19,6 +19,7 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
+from engine.service.activity import Activity
 from engine.service.applying.applier import Applier
 from engine.service.applying.fetching import FetchingApplier
 from engine.service.bucket_scanner import BucketScanner
@@ -83,7 +84,7 @@ class ReplicaCore:
         self.memory_bytes_max = find_memory_bytes_max(
             MAPS_PER_REPLICA * machine.store.map_bytes_max, place.local_replica_count
         )
-        self.buckets, storage = BucketScanner(machine), machine.store.cold_storage
+        self.buckets, self.activity, storage = BucketScanner(machine), Activity(), machine.store.cold_storage
         self.pipeline = Pipeline(
             machine,
             log,
@@ -93,13 +94,15 @@ class ReplicaCore:
             clock_ns=clock.stamp_ns,
             allows_newest_version=partial(self.gate.allows, FORMAT_LEVEL),
             has_buckets=partial(getattr, self.buckets, "has_buckets"),
+            on_record=self.activity.record,
             address_of=self.members.address_of,
             failed=failed,
         )
         self.applier, self.cross_group_pause = self.pipeline.applier, self.pipeline.pause
         self.reader = ConsistentReader(place.group, self.members, machine, log, self.pipeline, self.applier, clock)
         self._on_fatal_error = failed
-        self._role = Role.FOLLOWER
+        self.leads_log = False
+        """Whether this replica leads the group's log, even if the group is still copying its accounts."""
         self.leader_changes = 0
         """The number of times that this replica gained or lost leadership."""
         self.space_warning = ""
@@ -126,12 +129,7 @@ class ReplicaCore:
 
         False while a group added by resharding is still copying its source group's journal.
         """
-        return self._role is Role.LEADER and not self.machine.ledger_state.is_source_copy
-
-    @property
-    def leads_log(self) -> bool:
-        """Whether this replica leads the group's log, even if the group is still copying its accounts."""
-        return self._role is Role.LEADER
+        return self.leads_log and not self.machine.ledger_state.is_source_copy
 
     @property
     def placement_epoch(self) -> int:

@@ -103,6 +103,12 @@ def open_old_cluster() -> Iterator[OpenCluster]:
         cluster.close()
 
 
+def wait_for_leaders(cluster: MixedCluster) -> None:
+    """Read from every group, because a new cluster's processes serve before their groups have elected leaders."""
+    with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+        list(client.find_accounts())
+
+
 def run_old(*arguments: object) -> None:
     """Run a command of the previous release, which must succeed."""
     result = forked_servers.run(*map(str, arguments), timeout_s=VERIFY_S_MAX, release=OLD_RELEASE)
@@ -252,6 +258,7 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     caller = await open_caller(cluster)
 
     # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
+    wait_for_leaders(cluster)
     # The first command runs on the main thread, because the fork server ends with the thread that started it.
     pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
     assert f"format level {PREVIOUS_LEVEL}" in pinning.stdout, pinning.stderr
@@ -329,6 +336,7 @@ async def run_chaos_during_upgrade(cluster: MixedCluster, path: Path, planted: s
             os.kill(pid, signal.SIGCONT)
         await wait_for_calls()
 
+    wait_for_leaders(cluster)
     # The first command runs on the main thread, because the fork server ends with the thread that started it.
     pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
     assert pinning.returncode == 0, pinning.stderr

@@ -8,6 +8,7 @@ because the kernel may have dropped the dirty pages and would report success the
 import errno
 import os
 import secrets
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -16,6 +17,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import has_durable_data_sync, preallocate, sync_file
 from engine.host.paths import is_dir
 from engine.host.unix import fcntl
+from engine.process.metrics import Histogram
 
 BytesLike = bytes | bytearray | memoryview
 
@@ -181,3 +183,16 @@ def _build_sync_error(error: OSError) -> EngineStopped:
         ExitCode.SYNC_FAILED,
         f"a write or sync of the log failed ({error.strerror}); check the disk's health, then start again",
     )
+
+
+class TimedDisk(Disk):
+    """The real disk, with a histogram (`sync_times`) of how long each sync of a log segment took."""
+
+    def __init__(self) -> None:
+        self.sync_times = Histogram()
+
+    def sync(self, descriptor: int) -> None:
+        """Sync a file to disk and record the duration."""
+        started_s = time.perf_counter()
+        super().sync(descriptor)
+        self.sync_times.observe(time.perf_counter() - started_s)

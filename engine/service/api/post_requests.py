@@ -224,7 +224,7 @@ class SinglePost:
     def _admit(self, valid_rows: bytes) -> None:
         replica = self._handler.replica
         try:
-            if self._wrap(valid_rows) and replica.can_post_at_once(self.write):
+            if self._wrap(valid_rows) and can_post_at_once(replica, self.write):
                 replica.pipeline.admit(write := self.write)
                 write.on_end, self._cancel = self.respond_after_end, partial(write.end, CALLER_CANCELLED)
                 replica.pipeline.wake_for(write)
@@ -306,6 +306,15 @@ class SinglePost:
             finally:
                 turns.end_post(self._sender, self._began_s, len(self.packed) // RECORD_BYTES)
                 turns.close_batch(self)
+
+
+def can_post_at_once(replica: Replica, write: Transfers) -> bool:
+    """Return whether valid transfers may skip `Replica.post`, and go straight to `Pipeline.admit`."""
+    state = replica.machine.ledger_state
+    if not replica.leads_log or state.settings is None or state.is_source_copy:
+        return False
+    needs_recall = replica.buckets.has_buckets and replica.recalls.needs_attention(as_words(write.items))
+    return not needs_recall and replica.pipeline.can_admit(write)
 
 
 def has_plain_outcomes(replica: Replica, write: Transfers) -> bool:

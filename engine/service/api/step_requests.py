@@ -70,7 +70,7 @@ from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.tcp_transport.server import RESPONSE_BYTES_MAX
 from engine.rpc.wire.posts import serialize_log_index, serialize_packed_results
 from engine.rpc.wire.steps import MUST_WAIT, encode_answers, join_part_responses, split_rows
-from engine.service.api.post_requests import PostRequest, finish_post, has_plain_outcomes, serve_post
+from engine.service.api.post_requests import PostRequest, can_post_at_once, finish_post, has_plain_outcomes, serve_post
 from engine.service.callers import (
     RequestMetadata,
     bind_to_placement,
@@ -457,7 +457,7 @@ class TransfersPart(Part):
         self._transfers, self._caller = transfers, (caller := bind_to_placement(self._caller, replica))
         write = wrap_rows(TRANSFERS, transfers, caller, self._deadline_s, caller.texts)
         is_usual = not (find_item_faults(transfers, []) or is_probably_stored(replica, transfers[-1:]))
-        if is_usual and replica.can_post_at_once(write) and short_path.is_taken():
+        if is_usual and can_post_at_once(replica, write) and short_path.is_taken():
             self._admit(write)
         else:
             self._continue(self._post(None))

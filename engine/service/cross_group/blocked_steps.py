@@ -22,7 +22,7 @@ from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, KIND_BYTE, 
 from engine.core.formats.words import LOW_16_MASK
 from engine.core.outcomes import Outcome
 from engine.rpc.groups.outages import DOWN_GROUP_BASE
-from engine.service.in_doubt.deadlocks import BlockerReport, write_blocker_report
+from engine.service.in_doubt.deadlocks import Priority, write_blocker_report
 from engine.service.in_doubt.prepare_gate import (
     Mask,
     find_briefly_locked,
@@ -53,7 +53,7 @@ _FIRST_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: StepResponses, caller: Caller) -> None:
     """Register the steps that are in doubt as waiting, and start the recovery of their blockers.
 
-    If the sender is a recovery worker, this also writes a `BlockerReport` into each of those steps' responses. A
+    If the sender is a recovery worker, this also writes the oldest blocker into each of those steps' responses. A
     router learns instead which of the steps wait for a group that is down.
     """
     machine, entries, now_ns = replica.machine, responses.entries, replica.now_ns()
@@ -129,7 +129,7 @@ async def _report_blockers(
 ) -> None:
     """Write reports into the responses at `indexes`. `ids`, shape (n, 6), has two accounts and an original for each."""
     distinct_ids, numbers = np.unique(ids, axis=0, return_inverse=True)
-    reports = list[BlockerReport | None]()
+    reports = list[Priority | None]()
     for start in range(0, len(distinct_ids), ACCOUNT_PAIRS_PER_JOB_MAX):
         job = partial(_list_blockers, replica.machine, distinct_ids[start : start + ACCOUNT_PAIRS_PER_JOB_MAX])
         reports += [replica.deadlocks.build_report(*blockers) for blockers in await replica.applier.run(job)]

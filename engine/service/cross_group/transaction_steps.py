@@ -45,7 +45,7 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.callers import get_chain_routing
 from engine.service.cross_group.blocked_steps import handle_blocked_steps, hold_early_reversals, may_have_early_reversal
 from engine.service.in_doubt.controls import mask_forced_on_limits
-from engine.service.in_doubt.deadlocks import UNKNOWN_BLOCKER, BlockerReport, write_blocker_report
+from engine.service.in_doubt.deadlocks import UNKNOWN_BLOCKER, write_blocker_report
 from engine.service.in_doubt.prepare_gate import Mask
 from engine.service.lookups import is_probably_stored, run_lookup
 from engine.service.pipeline.kinds import wrap_runs, wrap_steps
@@ -313,7 +313,7 @@ async def _recall(replica: Replica, record: StepRecord, caller: Caller, deadline
         entries[is_in_doubt] = answers.entries
     if caller.is_recovery_worker:
         for index in np.flatnonzero(entries["flags"] & SHORT).tolist():
-            write_blocker_report(entries[index], BlockerReport(UNKNOWN_BLOCKER, True))
+            write_blocker_report(entries[index], UNKNOWN_BLOCKER)
     return outcomes
 
 

@@ -34,7 +34,7 @@ class DataFolderMonitor:
         """Watch the open data folder of `replica`, which must not have started yet."""
         self._replica, self._folder = replica, folder
         self._task: asyncio.Task[None] | None = None
-        replica.before_first_record = self._write_markers
+        replica.pipeline.before_first_record.append(self._write_markers)
 
     def start(self) -> None:
         """Start checking the data folder periodically."""
@@ -45,11 +45,12 @@ class DataFolderMonitor:
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        identity = self._folder / IDENTITY_FILE
+        identity, callbacks = self._folder / IDENTITY_FILE, self._replica.pipeline.before_first_record
         # Held open, so that no other file gets its inode.
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), identity.open("rb") as identity_file:
             while await asyncio.to_thread(is_same_file, identity, identity_file.fileno()):
-                if self._replica.before_first_record is not None and self._has_own_data():
+                if self._write_markers in callbacks and self._has_own_data():
+                    callbacks.remove(self._write_markers)
                     self._write_markers()
                 await sleep_aligned(FOLDER_CHECK_INTERVAL_S)
         problem = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
@@ -58,7 +59,6 @@ class DataFolderMonitor:
 
     def _write_markers(self) -> None:
         """Write the data markers once. This blocks the event loop, so that no write is acknowledged without them."""
-        self._replica.before_first_record = None
         write_data_markers(self._replica.identity)
 
     def _has_own_data(self) -> bool:

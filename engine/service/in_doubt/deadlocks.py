@@ -17,15 +17,13 @@ group compares and reports only the priorities that it has stored itself, so the
 
 **Exceptions.** No transaction steps back while one of its blockers waits for an unavailable group, because that group
 may free enough money. If the blockers are unknown, as behind a recall, a transaction steps back after
-`UNKNOWN_WAIT_NS_MAX`. A leader of 0.2.2 withdraws no single transfer while one of its replicas has never reported its
-release, so such a transfer is aborted after `ABORT_WAIT_NS` instead.
+`UNKNOWN_WAIT_NS_MAX`.
 
 **Example.** Two full wallets pay each other 50 times, and each payment waits for the room that the opposite payments
 would free. The 50 younger payments step back together. The older payments are refused, and then the younger ones.
 """
 
 from collections.abc import Callable, Iterable
-from enum import Enum
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -40,7 +38,6 @@ AGE_UNIT_NS: Final = 1_000_000_000
 """The precision of ages. It is coarse so that concurrent payments in one direction all stay or all step back."""
 UNKNOWN_WAIT_NS_MAX: Final = 400_000_000
 """How long a transaction may wait for unknown blockers, in addition to the latency of its last step."""
-ABORT_WAIT_NS: Final = 2_000_000_000
 WAITS_MAX: Final = 1 << 16
 """The most transactions whose waits, or whose next early recovery, a leader remembers."""
 WAIT_TTL_NS: Final = 2_000_000_000
@@ -50,8 +47,8 @@ EARLY_RECOVERY_AGE_NS: Final = 30_000_000
 EARLY_RECOVERIES_MAX: Final = 128
 """The most blocking transactions that one request hands to the recovery worker."""
 
-# The values in the `position` field of an in-doubt response.
-_WITHDRAWS_CHAINS, _WITHDRAWS_ALL = 2, 3
+_HAS_REPORT: Final = 3
+"""The value in the `position` field of an in-doubt response that reports a blocker."""
 
 
 class Priority(NamedTuple):
@@ -75,33 +72,15 @@ def must_step_back(own: Priority, oldest_blocker: Priority) -> bool:
     return oldest_blocker < own
 
 
-class BlockerReport(NamedTuple):
-    """A group's explanation of why a recovery worker's step must wait."""
-
-    oldest: Priority
-    """The priority of the oldest blocker that is waiting too, or `NO_WAITING_BLOCKER`, or `UNKNOWN_BLOCKER`."""
-    withdraws_single_transfers: bool
+def write_blocker_report(response: np.void, oldest: Priority) -> None:
+    """Report the oldest blocker that is waiting too, in the unused fields of an in-doubt `STEP_RESPONSE`."""
+    response["timestamp"], response["digest"] = oldest.rank, np.void(oldest.transaction_id)
+    response["position"] = _HAS_REPORT
 
 
-def write_blocker_report(response: np.void, report: BlockerReport) -> None:
-    """Write a report into the fields that an in-doubt `STEP_RESPONSE` does not otherwise use."""
-    response["timestamp"], response["digest"] = report.oldest.rank, np.void(report.oldest.transaction_id)
-    response["position"] = _WITHDRAWS_ALL if report.withdraws_single_transfers else _WITHDRAWS_CHAINS
-
-
-def read_blocker_report(reply: StepReply) -> BlockerReport | None:
-    """Return the report in the response to a blocked step, or None if the step must simply wait."""
-    if not any(reply.digest) or reply.position not in (_WITHDRAWS_CHAINS, _WITHDRAWS_ALL):
-        return None
-    return BlockerReport(Priority(reply.timestamp_ns, reply.digest), reply.position == _WITHDRAWS_ALL)
-
-
-class Reaction(Enum):
-    """What a recovery worker does with a blocked transaction."""
-
-    WAIT = 0
-    WITHDRAW = 1
-    ABORT = 2
+def read_blocker_report(reply: StepReply) -> Priority | None:
+    """Return the blocker in the response to a blocked step, or None if the step must simply wait."""
+    return Priority(reply.timestamp_ns, reply.digest) if any(reply.digest) and reply.position == _HAS_REPORT else None
 
 
 class _Wait(NamedTuple):
@@ -134,17 +113,16 @@ class DeadlockPreventer:
                 indexes.append(index)
         return blockers[indexes]
 
-    def build_report(self, positions: list[int], oldest_ids: Iterable[bytes]) -> BlockerReport | None:
+    def build_report(self, positions: list[int], oldest_ids: Iterable[bytes]) -> Priority | None:
         """Describe the blockers at these journal positions, unless one of the oldest waits for an unavailable group."""
         if any(map(self.blocking_groups, oldest_ids)):
             return None
         now_ns = self._clock_ns()
         priorities = (wait.priority for wait in map(self._waits.get, positions) if wait and wait.expires_ns >= now_ns)
-        oldest = min(priorities, default=NO_WAITING_BLOCKER if positions else UNKNOWN_BLOCKER)
-        return BlockerReport(oldest, True)
+        return min(priorities, default=NO_WAITING_BLOCKER if positions else UNKNOWN_BLOCKER)
 
-    def react(self, prepared: TransactionState, deadline_ns: int, report: BlockerReport, latency_ns: int) -> Reaction:
-        """Record that a prepared transaction waits in another group, and apply the rule to it."""
+    def must_withdraw(self, prepared: TransactionState, deadline_ns: int, oldest: Priority, latency_ns: int) -> bool:
+        """Record that a prepared transaction waits in another group, and return whether it steps back."""
         transaction, now_ns = prepared.transaction, self._clock_ns()
         while self._waits:
             position, wait = next(iter(self._waits.items()))
@@ -155,9 +133,5 @@ class DeadlockPreventer:
         priority = compute_priority(transaction, deadline_ns)
         self._waits[prepared.position] = _Wait(priority, since_ns, now_ns + WAIT_TTL_NS + 3 * latency_ns)
         has_waited_long = now_ns - since_ns >= UNKNOWN_WAIT_NS_MAX + latency_ns
-        can_withdraw = transaction.leg_count > 1 or report.withdraws_single_transfers
-        is_due = has_waited_long if report.oldest == UNKNOWN_BLOCKER else must_step_back(priority, report.oldest)
-        is_due &= can_withdraw or now_ns - since_ns >= ABORT_WAIT_NS
-        if is_due and self._gate.favor_waiters(transaction, latency_ns):
-            return Reaction.WITHDRAW if can_withdraw else Reaction.ABORT
-        return Reaction.WAIT
+        is_due = has_waited_long if oldest == UNKNOWN_BLOCKER else must_step_back(priority, oldest)
+        return is_due and self._gate.favor_waiters(transaction, latency_ns)

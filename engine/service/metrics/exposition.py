@@ -20,9 +20,9 @@ from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, RECORD_BY
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
 from engine.process.capacities import build_capacity_metrics
-from engine.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
+from engine.process.metrics import PREFIX, counter, gauge, histogram_metric
 from engine.replication.interface import Role
-from engine.replication.wal.disk import Disk
+from engine.replication.wal.disk import TimedDisk
 from engine.rpc.grpc.server import CallLimiter
 from engine.service.api.admin import VERSION
 from engine.service.capacities import list_capacities
@@ -38,19 +38,6 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 
 # Timing of the log's disk syncs.
-
-
-class TimedDisk(Disk):
-    """The real disk, with a histogram (`sync_times`) of how long each sync of a log segment took."""
-
-    def __init__(self) -> None:
-        self.sync_times = Histogram()
-
-    def sync(self, descriptor: int) -> None:
-        """Sync a file to disk and record the duration."""
-        started_s = time.perf_counter()
-        super().sync(descriptor)
-        self.sync_times.observe(time.perf_counter() - started_s)
 
 
 # Tables with millions of rows are scanned in chunks, so that records can be applied in between.

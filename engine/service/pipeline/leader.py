@@ -164,13 +164,20 @@ class Pipeline:
         clock_ns: TimestampSource,
         allows_newest_version: Callable[[], bool],
         has_buckets: Callable[[], bool],
+        on_record: Callable[[], None],
         address_of: Callable[[str | None], str],
         failed: Callable[[EngineStopped], None],
     ) -> None:
-        """`address_of` maps a replica's name to its API address. `failed` receives errors that must end the process."""
+        """Start with empty queues, and create the applier with `build_applier`.
+
+        `on_record` runs after each committed record has arrived. `address_of` maps a replica's name to its API address.
+        `failed` receives errors that must end the process.
+        """
         self._machine, self._log, self._limits, self._clock_ns = machine, log, config.limits, clock_ns
         self._allows_newest_version, self._has_buckets = allows_newest_version, has_buckets
-        self._address_of, self._on_fatal_error = address_of, failed
+        self._on_record, self._address_of, self._on_fatal_error = on_record, address_of, failed
+        self.before_first_record: list[Callable[[], None]] = []
+        """The callbacks that must run once before this replica applies a record of its group's own log."""
         self.loop = loop = asyncio.get_running_loop()
         self.applier = build_applier(
             machine,
@@ -437,7 +444,8 @@ class Pipeline:
         return Stamp(time_ns, kind.version or self._choose_version(), duplicates)
 
     def _choose_version(self) -> int:
-        return NEWEST_VERSION if self._allows_newest_version() else PREVIOUS_VERSION
+        is_allowed = self._machine.store.has_newest_version or self._allows_newest_version()
+        return NEWEST_VERSION if is_allowed else PREVIOUS_VERSION
 
     def count_duplicates(self, count: int) -> None:
         """Let the next record report retried transfers, which leave no journal rows. A crash loses the count."""
@@ -571,7 +579,10 @@ class Pipeline:
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> None:
         """Apply the next committed record, on a leader or a follower. The applier then calls a method of stage 7."""
+        while self.before_first_record:
+            self.before_first_record.pop()()
         self.applier.put(log_index, term, record, has_waiting_callers=bool(self._in_flight))
+        self._on_record()
 
     # Stage 7: respond.
 

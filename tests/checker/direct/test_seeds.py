@@ -5,7 +5,6 @@ from unittest import mock
 import pytest
 
 from engine.service.api import post_requests
-from engine.service.replica import Replica
 from postingengine.ids import KEY_MARKER
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
@@ -52,7 +51,7 @@ def test_chain_between_keyed_accounts_goes_to_their_leader_and_can_spend_another
     """
     assert MODES["direct-routes"].check(parse_script(script), 1).violation is None
     with (
-        mock.patch.object(Replica, "can_post_at_once", return_value=False),  # The short path skips `post`.
+        mock.patch.object(post_requests, "can_post_at_once", return_value=False),  # The short path skips `post`.
         mock.patch.object(post_requests, "post", wraps=post_requests.post) as post,
     ):
         assert MODES["direct-routes"].check(parse_script(script), 1).violation is None

@@ -42,6 +42,7 @@ class PipelineBench:
         store = SimpleNamespace(
             map_bytes_max=1 << 40,
             uses_packs=False,
+            has_newest_version=False,
             cold=SimpleNamespace(state=SimpleNamespace(end=SimpleNamespace(position=0))),
         )
         with mock.patch("engine.service.pipeline.thawing.SingleTransferCheck"):
@@ -54,6 +55,7 @@ class PipelineBench:
                 clock_ns=lambda brought_ns=0: max(NOW_NS, brought_ns),
                 allows_newest_version=bool,
                 has_buckets=lambda: self.has_buckets,
+                on_record=lambda: None,
                 address_of=lambda replica: f"{replica}:1",
                 failed=_failures.append,
             )

@@ -30,9 +30,8 @@ from engine.service.applying.fetching import run_on_readable
 from engine.service.cross_group.recovery.deadlines import PollRotation
 from engine.service.cross_group.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.in_doubt.deadlocks import (
-    BlockerReport,
     DeadlockPreventer,
-    Reaction,
+    Priority,
     read_blocker_report,
 )
 from engine.service.in_doubt.prepare_gate import PrepareGate
@@ -370,16 +369,13 @@ class RecoveryWorker:
             # The transaction has stepped back, and only its router prepares it again.
             attempt.facts = attempt.facts._replace(must_withdraw=True)
 
-    def _prevent_deadlock(self, attempt: _RecoveryAttempt, report: BlockerReport) -> None:
+    def _prevent_deadlock(self, attempt: _RecoveryAttempt, report: Priority) -> None:
         """Make a blocked transaction step back if its priority does not let it wait."""
         opened, latency_ns = attempt.opened, self._clock_ns() - attempt.begun_ns
         if opened.logged.state is not State.RESERVED:
             return
-        reaction = self._deadlocks.react(opened.logged, opened.deadline_ns, report, latency_ns)
-        if reaction is Reaction.WITHDRAW:
+        if self._deadlocks.must_withdraw(opened.logged, opened.deadline_ns, report, latency_ns):
             attempt.facts = attempt.facts._replace(must_withdraw=True)
-        elif reaction is Reaction.ABORT:
-            attempt.facts = attempt.facts._replace(must_abort=True)
 
     def _finish_command(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply | None) -> None:
         if reply is None:

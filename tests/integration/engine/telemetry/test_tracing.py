@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.sdk.trace.sampling import TraceIdRatioBased
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics_families
 
-from engine.service.metrics.exposition import TimedDisk
+from engine.replication.wal.disk import TimedDisk
 from engine.telemetry import tracing
 from postingengine import AsyncClient, Client
 from postingengine.v1.account_pb2 import Account

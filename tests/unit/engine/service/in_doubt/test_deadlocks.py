@@ -5,16 +5,13 @@ import pytest
 from engine.core.cross_group.states import State, TransactionState
 from engine.service.in_doubt import deadlocks
 from engine.service.in_doubt.deadlocks import (
-    ABORT_WAIT_NS,
     AGE_UNIT_NS,
     NO_WAITING_BLOCKER,
     UNKNOWN_BLOCKER,
     UNKNOWN_WAIT_NS_MAX,
     WAIT_TTL_NS,
-    BlockerReport,
     DeadlockPreventer,
     Priority,
-    Reaction,
     compute_priority,
 )
 from engine.service.in_doubt.prepare_gate import PrepareGate
@@ -33,33 +30,31 @@ class Leader:
         gate.add_waiter(bytes(16), {PAYMENT.rows[16:32]}, meets_lock=False, is_prepared=has_waiter)
         self.preventer = DeadlockPreventer(lambda: self.now_ns, gate)
 
-    def react(self, oldest: Priority, *, withdraws_all: bool = True, position: int = 0) -> Reaction:
+    def react(self, oldest: Priority, *, position: int = 0) -> bool:
         prepared = TransactionState(PAYMENT, State.RESERVED, position=position)
-        return self.preventer.react(prepared, AGE_UNIT_NS, BlockerReport(oldest, withdraws_all), 0)
+        return self.preventer.must_withdraw(prepared, AGE_UNIT_NS, oldest, 0)
 
 
 @pytest.mark.parametrize(
-    ("oldest", "withdraws_all", "at_first", "later"),
+    ("oldest", "at_first", "later"),
     [
-        (OLDER, True, Reaction.WITHDRAW, Reaction.WITHDRAW),
-        (YOUNGER, True, Reaction.WAIT, Reaction.WAIT),
-        (NO_WAITING_BLOCKER, True, Reaction.WAIT, Reaction.WAIT),
-        (UNKNOWN_BLOCKER, True, Reaction.WAIT, Reaction.WITHDRAW),
-        (OLDER, False, Reaction.WAIT, Reaction.ABORT),
-        (UNKNOWN_BLOCKER, False, Reaction.WAIT, Reaction.ABORT),
+        (OLDER, True, True),
+        (YOUNGER, False, False),
+        (NO_WAITING_BLOCKER, False, False),
+        (UNKNOWN_BLOCKER, False, True),
     ],
 )
 def test_transaction_steps_back_only_for_an_older_or_unknown_blocker(
-    oldest: Priority, withdraws_all: bool, at_first: Reaction, later: Reaction
+    oldest: Priority, at_first: bool, later: bool
 ) -> None:
     leader = Leader()
-    assert leader.react(oldest, withdraws_all=withdraws_all) is at_first
-    leader.now_ns += UNKNOWN_WAIT_NS_MAX if withdraws_all else ABORT_WAIT_NS
-    assert leader.react(oldest, withdraws_all=withdraws_all) is later
+    assert leader.react(oldest) is at_first
+    leader.now_ns += UNKNOWN_WAIT_NS_MAX
+    assert leader.react(oldest) is later
 
 
 def test_transaction_that_blocks_no_prepared_transaction_keeps_waiting() -> None:
-    assert Leader(has_waiter=False).react(OLDER) is Reaction.WAIT
+    assert Leader(has_waiter=False).react(OLDER) is False
 
 
 def test_leader_reports_only_a_bounded_number_of_recent_waits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,7 +62,7 @@ def test_leader_reports_only_a_bounded_number_of_recent_waits(monkeypatch: pytes
     leader = Leader()
     for position in range(3):
         leader.react(YOUNGER, position=position)
-    assert leader.preventer.build_report([0], ()) == BlockerReport(NO_WAITING_BLOCKER, True)
-    assert leader.preventer.build_report([0, 2], ()) == BlockerReport(OWN, True)
+    assert leader.preventer.build_report([0], ()) == NO_WAITING_BLOCKER
+    assert leader.preventer.build_report([0, 2], ()) == OWN
     leader.now_ns += WAIT_TTL_NS + 1
-    assert leader.preventer.build_report([0, 2], ()) == BlockerReport(NO_WAITING_BLOCKER, True)
+    assert leader.preventer.build_report([0, 2], ()) == NO_WAITING_BLOCKER
