@@ -96,6 +96,7 @@ def open_old_cluster() -> Iterator[OpenCluster]:
         cluster.start(*cluster.programs)
         for name in cluster.programs:
             cluster.until_serving(name)
+        wait_for_leaders(cluster)
         return cluster
 
     yield start
@@ -258,7 +259,6 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     caller = await open_caller(cluster)
 
     # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
-    wait_for_leaders(cluster)
     # The first command runs on the main thread, because the fork server ends with the thread that started it.
     pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
     assert f"format level {PREVIOUS_LEVEL}" in pinning.stdout, pinning.stderr
@@ -336,7 +336,6 @@ async def run_chaos_during_upgrade(cluster: MixedCluster, path: Path, planted: s
             os.kill(pid, signal.SIGCONT)
         await wait_for_calls()
 
-    wait_for_leaders(cluster)
     # The first command runs on the main thread, because the fork server ends with the thread that started it.
     pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
     assert pinning.returncode == 0, pinning.stderr
