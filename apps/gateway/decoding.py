@@ -33,7 +33,7 @@ _RAW_ITEMS: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _CHOICE_ERROR: Final = "Invalid enum value "
 _AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max", "share", "refunded_before")
 _NULL_ADVICE: Final = {
-    ("amount",): 'send an amount, or "all" for the whole remaining amount of a commit or reversal',
+    ("amount",): 'send an amount. Only the commit of a hold and the reversal of a transfer also take "all"',
     ("_block", "_max"): "send a value or leave the field out. To remove the setting, name it in an update's `remove`",
 }
 """What to send in place of null, by the ending of the field's name."""

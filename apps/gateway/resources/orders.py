@@ -4,8 +4,10 @@ A resent request gives the same chain on any gateway. A split depends only on th
 earlier reversals, so its retry repeats the stored chain.
 """
 
+import asyncio
 from decimal import Decimal
 from typing import Final
+from weakref import WeakValueDictionary
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation, derive_leg_id
@@ -31,6 +33,10 @@ from postingengine import (
     split_by_percentages,
     split_by_shares,
 )
+
+REFUND_WAIT_S_MAX: Final = 10.0
+_refund_turns: Final = WeakValueDictionary[object, asyncio.Lock]()
+"""A lock for each chain that this process is refunding, by the id of its first leg."""
 
 
 async def create_split(call: Call, body: inputs.NewSplit) -> outputs.ChainReceipt:
@@ -64,6 +70,23 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     remaining amounts. With `backwards`, the last part is instead reversed in full before the part that precedes it.
     """
     id, legs = call.choose_id(body.id), await _read_order(call, body.other_chains)
+    # Concurrent refunds would each read the chain without the other, and take the same part twice.
+    turn = _refund_turns.setdefault(legs[0].transfer.id, asyncio.Lock())
+    try:
+        await asyncio.wait_for(turn.acquire(), REFUND_WAIT_S_MAX)
+    except TimeoutError:
+        raise request_error(
+            503, "NOT_READY", "another refund of this chain is running: resend this one later"
+        ) from None
+    try:
+        return await _post_refund(call, body, id, await _read_order(call, body.other_chains))
+    finally:
+        turn.release()
+
+
+async def _post_refund(
+    call: Call, body: inputs.NewRefund, id: bytes, legs: list[StoredTransfer]
+) -> outputs.ChainReceipt:
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")

@@ -375,6 +375,22 @@ def test_http_refund_of_several_chains_reverses_each_leg_once_in_booking_order(b
     assert books.get(f"/v1/transfers/{books.id('dispute')}")["reference"] == "dispute 3"
 
 
+def test_concurrent_backward_refunds_of_one_chain_end_like_one_refund_of_their_sum(books: Books) -> None:
+    passed_on = books.payment("passed-on", "90", debit=books.id("shop"), credit=books.id("bank"))
+    books.post("/v1/chains", {"transfers": [books.payment("paid", "100"), passed_on]})
+
+    def refund(number: int) -> None:
+        body = {"id": books.id(f"refund {number}"), "amount": "10", "backwards": True}
+        books.post(f"/v1/transfers/{books.id('paid')}/refunds", body)
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(refund, range(8)))
+    assert [books.get(f"/v1/accounts/{books.id(name)}")["balance"] for name in ("customer", "shop")] == [
+        "80.00",
+        "0.00",
+    ]
+
+
 def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(books: Books) -> None:
     sources, hold = [books.id("customer"), books.id("bank")], books.id("hold")
     payment = {"id": hold, "kind": "reserve", "sources": sources, "credit": books.id("shop"), "ledger": "EUR"}
