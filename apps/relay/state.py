@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
 from apps.relay.runner import SinkUnavailable
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.files import make_private
 from engine.host.paths import exists
 from engine.redaction import redact_urls
@@ -46,12 +46,21 @@ class RelayStateFile:
         self._database: sqlite3.Connection | None = None
         self._is_redacted = False
 
-    def open(self) -> str | None:
+    def open(self, target: str = "") -> str | None:
         """Lock and open the file, creating it if needed, and return the saved cursor.
 
-        Raises `SinkUnavailable` while another relay holds the lock.
+        Raises `SinkUnavailable` while another relay holds the lock, or `EngineStopped` if that relay does not serve
+        `target`, because this relay could then never take over.
         """
-        self._lock = acquire_file_lock(self._path.with_name(f"{self._path.name}.lock"), self._path)
+        try:
+            self._lock = acquire_file_lock(self._path.with_name(f"{self._path.name}.lock"), self._path)
+        except SinkUnavailable:
+            if target and exists(self._path):
+                with open_dead_letters(self._path) as database:
+                    is_other = CursorBinding(target, {}).has_other_target(read_binding(database))
+                message = f"a relay to another URL is using {self._path}: give each relay its own --state and --secret"
+                require(not is_other, ExitCode.REFUSED, message)
+            raise
         with _translate_sqlite_errors(self._path):
             self._database = connect(self._path)
             if not self._is_redacted:

@@ -181,7 +181,7 @@ class WebhookSink(Sink):
 
     def open(self) -> str | None:
         """Open the state file, and return its cursor unless the saved cursor is ignored."""
-        cursor = self._state.open()
+        cursor = self._state.open(self.target)
         return None if self._ignore_saved_cursor else cursor
 
     def bind(self, binding: CursorBinding) -> None:

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from confluent_kafka import Producer
 
 from apps.relay.nats import NatsSink
+from apps.relay.runner import SinkUnavailable
 from apps.relay.state import RelayStateFile, build_dead_letter
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
@@ -106,6 +107,16 @@ def test_state_file_without_a_binding_adopts_its_next_relay(shop: Shop, receiver
     assert len(second.taken) == 1 and Path("webhook.state").stat().st_mode & 0o077 == 0
     with pytest.raises(EngineStopped, match="another target"):
         shop.relay("webhook", first.url)
+
+
+def test_second_webhook_fails_instead_of_standing_by_for_a_relay_to_another_url(tmp_path: Path) -> None:
+    with closing(RelayStateFile(tmp_path / "webhook.state")) as running:
+        running.open("webhook first")
+        running.bind(CursorBinding("webhook first", {}))
+        with pytest.raises(SinkUnavailable, match="stands by"):
+            RelayStateFile(tmp_path / "webhook.state").open("webhook first")
+        with pytest.raises(EngineStopped, match="its own --state"):
+            RelayStateFile(tmp_path / "webhook.state").open("webhook second")
 
 
 @pytest.mark.parametrize("is_bound", [True, False])
