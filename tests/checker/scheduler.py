@@ -68,7 +68,7 @@ class Scheduler:
 
     def overload(self, chance: float) -> contextlib.AbstractContextManager[object]:
         """Let write queues reject new work at random inside the block, which real load would do at far more cost."""
-        admit, rng = WriteQueue.append, self._cluster.rng
+        admit, rng = WriteQueue.require_room, self._cluster.rng
 
         def admit_or_reject(queue: WriteQueue, request: Any) -> None:
             is_resubmitted = bool(request.marks)
@@ -76,7 +76,7 @@ class Scheduler:
                 raise CallFailed(overloaded("the write queue is full"))
             admit(queue, request)
 
-        return mock.patch.object(WriteQueue, "append", admit_or_reject) if chance else contextlib.nullcontext()
+        return mock.patch.object(WriteQueue, "require_room", admit_or_reject) if chance else contextlib.nullcontext()
 
     def arm(self, action: Action, call_number: int) -> Trap:
         """Begin to count calls. The returned trap springs at the call with this number."""

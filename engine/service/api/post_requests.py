@@ -303,9 +303,12 @@ class SinglePost:
         if reply is not None:
             try:
                 reply(response)
-            finally:
-                turns.end_post(self._sender, self._began_s, len(self.packed) // RECORD_BYTES)
-                turns.close_batch(self)
+            except Exception:  # A failure to respond to one caller must not affect the other posts of its turn.
+                LOG.exception(
+                    "the response to a post could not be sent, so its caller must retry: report this as a bug"
+                )
+            turns.end_post(self._sender, self._began_s, len(self.packed) // RECORD_BYTES)
+            turns.close_batch(self)
 
 
 def can_post_at_once(replica: Replica, write: Transfers) -> bool:

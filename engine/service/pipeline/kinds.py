@@ -1,8 +1,8 @@
 """The table of the kinds of writes, and the functions that create a write of each kind.
 
 The stages in `leader` know a kind only through its row. To add a kind, add a row to `KINDS` and a `wrap_*` function.
-A new `RecordKind` also needs a case in `engine.storage.apply`. Id claims are the simplest kind, so their functions are
-in this module.
+A new `RecordKind` also needs a case in `engine.storage.apply.record_applier`, and a format version behind the upgrade
+gate. Id claims are the simplest kind, so their functions are in this module.
 """
 
 import dataclasses
@@ -80,6 +80,7 @@ TRANSFERS: Final = WriteKind(
     respond=transfers.store_transfer_results,
     is_urgent=transfers.is_live,
     view_rows=lambda write: as_words(write.items),
+    fails_by_item=True,
     has_outcomes=lambda write: bool(transfers.view_results(write)["outcome"].any()),
 )
 MARKED: Final = dataclasses.replace(

@@ -38,7 +38,6 @@ import numpy as np
 
 from engine import short_path
 from engine.config import ClusterConfig
-from engine.core.apply.batch import NO_RESULTS
 from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.checks.validation import SingleTransferValidator
 from engine.core.formats.combined_record import TEXTS_BYTES_MAX, attach_texts, can_combine, join_runs
@@ -97,7 +96,7 @@ from engine.service.pipeline.write import (
     WriteQueue,
     add_to_scope,
 )
-from engine.storage.apply.state_machine import StateMachine
+from engine.storage.apply.state_machine import ALREADY_APPLIED, StateMachine
 from engine.storage.cold.records import ColdChange, encode_cold_record
 
 LOG: Final = logging.getLogger(__name__)
@@ -211,8 +210,8 @@ class Pipeline:
         """The packed records that wait for their texts' record, or for room in the log."""
         self._in_flight: dict[tuple[int, int], Proposal] = {}
         """The proposed records that have no results yet, by log index and term."""
-        self._queue_failure: tuple[Fault, ...] = ()
-        """A new tuple with the fault of the latest `fail_queued` call."""
+        self._failure_count, self._last_failure = 0, _MOVING
+        """The number of `fail_queued` calls, and the fault of the latest."""
         self._is_logging_due = self._is_replacing_placement = False
         self._had_one_caller = True
         """Whether the latest record of transfers held a single write."""
@@ -247,8 +246,10 @@ class Pipeline:
         write.admitted_bytes = write.queued_bytes + (count_text_bytes(write.texts.items()) if write.texts else 0)
         if not write.frees:
             self.map_budget.require_room(write.admitted_bytes)
+        self.queues[kind].require_room(write)
         if write.texts and (new_texts := self.texts.select_new(write.texts)):
-            self.queues[TEXTS].append(text_write := wrap_texts(new_texts))
+            self.queues[TEXTS].require_room(text_write := wrap_texts(new_texts))
+            self.queues[TEXTS].append(text_write)
             self.texts.track(text_write)
         self.queues[kind].append(write)
         write.first_seen_ns, write.on_release, self.admitted[write] = self._clock_ns(), self._release, None
@@ -266,10 +267,10 @@ class Pipeline:
         Raises `CallFailed` if it fails as a whole. Transfers that cannot be logged may be `missing` instead.
         """
         if self.can_admit(write):
-            await self._admit_and_wait(self._queue_failure, write)
+            await self._admit_and_wait(self._failure_count, write)
             return write
         await self.pause.wait_until_resumed(write)
-        submit_if_room = partial(self._submit_if_room, self._queue_failure)
+        submit_if_room = partial(self._submit_if_room, self._failure_count)
         if self._machine.store.cold.state.end.position:
             self._require_accepting(frees=True)
             await self.thawer.submit_after_thawing(write, submit_if_room)
@@ -288,9 +289,9 @@ class Pipeline:
             write.texts, write.frees = texts, frees
             await self.submit(write)
 
-    async def _submit_if_room(self, earlier_failure: tuple[Fault, ...], write: AnyWrite) -> None:
+    async def _submit_if_room(self, failure_count: int, write: AnyWrite) -> None:
         """Log the transfers that fit in the tables, and give the others a fault. Steps must fit as a whole."""
-        admit_and_wait = partial(self._admit_and_wait, earlier_failure)
+        admit_and_wait = partial(self._admit_and_wait, failure_count)
         if self.table_budget.has_room(write.row_count):
             return await admit_and_wait(write)
         try:
@@ -303,16 +304,16 @@ class Pipeline:
         self._require_accepting(frees=True)  # The write may belong to another leader, which has room.
         self._require_leadership()
         self._require_current_placement(write.caller, _MOVED)
-        if write.kind.has_outcomes is not None:
+        if write.kind.fails_by_item:
             is_held = mask_held_rows(needs, refusal.is_refused, is_known, is_shared=write.caller.is_shared)
             return await submit_other_rows(write, is_held, refusal.fault, admit_and_wait)
         # The fault names an item if a part may succeed. A retry in a run gets its outcome from an ordinary step.
         may_succeed_in_part = write.kind is RUNS or refusal.fits_alone.any()
         raise CallFailed(refusal.fault._replace(item=int(refusal.is_refused.argmax()) if may_succeed_in_part else None))
 
-    async def _admit_and_wait(self, earlier_failure: tuple[Fault, ...], write: AnyWrite) -> None:
-        if self._queue_failure is not earlier_failure:  # Its checks are as outdated as those of the queued writes.
-            raise CallFailed(*self._queue_failure)
+    async def _admit_and_wait(self, failure_count: int, write: AnyWrite) -> None:
+        if self._failure_count != failure_count:  # Its checks are as outdated as those of the queued writes.
+            raise CallFailed(self._last_failure)
         ended = self.loop.create_future()
         self.admit(write)
         write.on_end = lambda _: None if ended.done() else ended.set_result(None)
@@ -606,7 +607,7 @@ class Pipeline:
             return
         for queue, slices in proposal.contents:
             if queue.kind.respond is not None:
-                if results is NO_RESULTS:  # A snapshot has brought the record's effects without its results.
+                if results is ALREADY_APPLIED:
                     self._settle(proposal, OUTCOME_UNKNOWN)
                     return
                 queue.kind.respond(slices, results)
@@ -655,7 +656,7 @@ class Pipeline:
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail every write that is not yet proposed, on shutdown or loss of leadership."""
-        self._queue_failure = (fault,)
+        self._failure_count, self._last_failure = self._failure_count + 1, fault
         while self._ready:
             self._settle(self._ready.popleft(), fault)
         self.texts.forget()

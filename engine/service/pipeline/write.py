@@ -233,7 +233,7 @@ class Write(Generic[Items, Outcomes]):
         deadline_s: float,
         sizes: tuple[int, int, int],
     ) -> None:
-        """`sizes` counts the items, their rows and their bytes. No item is logged after `deadline_s`, in loop time."""
+        """`sizes` counts the items, their rows and their bytes. No item is packed after `deadline_s`, in loop time."""
         self.kind, self.items, self.results, self.caller, self.deadline_s = kind, items, results, caller, deadline_s
         self.count, self.row_count, self.queued_bytes = sizes
         self.missing: list[MissingRows] = []
@@ -242,13 +242,11 @@ class Write(Generic[Items, Outcomes]):
         """Return whether any item has been stored, or can still be stored. A transfer in doubt stores nothing."""
         if self.in_flight or not self.has_ended:
             return True
-        if self.kind.has_outcomes is None:
-            return self.record_count > 0
         return any(rows.fault.logged is not Logged.NO for rows in self.missing) or self.kind.has_outcomes(self)
 
     def fail(self, fault: Fault) -> None:
         """Give a fault to the items that are not in a log record yet. Most kinds then fail as a whole."""
-        if self.kind.has_outcomes is None:
+        if not self.kind.fails_by_item:
             self.end(OUTCOME_UNKNOWN if self.record_count and fault.logged is Logged.NO else fault)
         elif self.place is not None:
             self.missing.append(MissingRows(self.next_item, self.count - self.next_item, fault))
@@ -260,8 +258,9 @@ class Write(Generic[Items, Outcomes]):
         """Record that a slice has been applied, or that its record was lost or not accepted."""
         self.in_flight -= 1
         if fault is not None:
-            self.record_count -= fault.logged is Logged.NO
-            if self.kind.has_outcomes is None:
+            if fault.logged is Logged.NO:
+                self.record_count -= 1
+            if not self.kind.fails_by_item:
                 self.fail(fault)
             else:
                 self.missing.append(MissingRows(piece.first, piece.count, fault))
@@ -343,8 +342,10 @@ class WriteKind:
     is_urgent: Callable[[AnyWrite, LimitsConfig], bool] = lambda write, _: not write.is_new_work
     view_rows: Callable[[AnyWrite], Request] | None = None
     """Returns the items of a kind with rows. Only such writes need room in the tables, or cold history."""
-    has_outcomes: Callable[[AnyWrite], bool] | None = None
-    """Returns whether any item has an outcome, for a kind whose items fail separately (`Write.missing`)."""
+    fails_by_item: bool = False
+    """Whether failed items become `Write.missing`, even if all fail. Otherwise any fault ends the whole write."""
+    has_outcomes: Callable[[AnyWrite], bool] = lambda write: write.record_count > 0
+    """Returns whether an ended write may have stored anything."""
     list_remote_times: Callable[[AnyWrite], npt.ArrayLike] | None = None
     """Returns the timestamps of other groups, for a kind whose items are parts of cross-group transactions."""
     outlasts_deadline: bool = False
@@ -378,22 +379,29 @@ class WriteQueue:
         lanes = self.urgent, self.ordinary
         return max((self.loop.time() - next(iter(lane)).arrived_s for lane in lanes if lane), default=0.0)
 
-    def append(self, write: AnyWrite) -> None:
-        """Queue a write. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or has waited too long."""
-        lane, now_s = self.urgent if self.kind.is_urgent(write, self.limits) else self.ordinary, self.loop.time()
-        bytes_max, problem = self.bytes_max if write.is_new_work else CONTINUATION_BYTES_FACTOR * self.bytes_max, ""
-        age_ms_max = self.limits.queue_age_ms_max
-        if self.waiting_bytes and self.waiting_bytes + write.queued_bytes > bytes_max:
+    def require_room(self, write: AnyWrite) -> None:
+        """Raise `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too full or too slow for a write."""
+        if not self.waiting_bytes:
+            return
+        lane = self.urgent if self.kind.is_urgent(write, self.limits) else self.ordinary
+        age_ms = 1000 * (self.loop.time() - next(iter(lane)).arrived_s) if lane and write.is_new_work else 0
+        bytes_max = self.bytes_max if write.is_new_work else CONTINUATION_BYTES_FACTOR * self.bytes_max
+        if self.waiting_bytes + write.queued_bytes > bytes_max:
             problem = f"full: {self.waiting_bytes} bytes of {self.kind.noun} are waiting"
-        elif lane and write.is_new_work and 1000 * (age_s := now_s - next(iter(lane)).arrived_s) > age_ms_max:
-            problem = f"too slow: {self.kind.noun} have waited {int(1000 * age_s)} ms"
-        if problem:
-            self.refused_bytes += write.queued_bytes
-            raise CallFailed(overloaded(f"the write queue is {problem} to be logged; slow down"))
-        lane[write], write.place, write.arrived_s = None, (self, lane), now_s
+        elif age_ms > self.limits.queue_age_ms_max:
+            problem = f"too slow: {self.kind.noun} have waited {int(age_ms)} ms"
+        else:
+            return
+        self.refused_bytes += write.queued_bytes
+        raise CallFailed(overloaded(f"the write queue is {problem} to be logged; slow down"))
+
+    def append(self, write: AnyWrite) -> None:
+        """Queue a write, after `require_room`."""
+        lane = self.urgent if self.kind.is_urgent(write, self.limits) else self.ordinary
+        lane[write], write.place, write.arrived_s = None, (self, lane), self.loop.time()
         self.waiting_bytes += write.queued_bytes
         if self.urgent:
-            self.urgent_s = now_s
+            self.urgent_s = write.arrived_s
 
     def peek(self, *lanes: Lane) -> "AnyWrite | None":
         """Return the next write of these lanes, or of both, after failing the writes whose deadlines have passed."""

@@ -45,6 +45,8 @@ UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
 JOINED_RECORD_BYTES_MAX: Final = 128 << 10
 """Up to this size, copying a record's rows after the unreported rows costs less than reporting those separately."""
+ALREADY_APPLIED: Final = NO_RESULTS.copy()
+"""The result of a record that is not applied, because a snapshot has brought its effects. Compare it with `is`."""
 
 
 class StateMachine:
@@ -192,7 +194,7 @@ class StateMachine:
         `EngineStopped`.
         """
         if log_index <= self._writer.head.log_index:
-            return NO_RESULTS
+            return ALREADY_APPLIED
         self._require_not_failed()
         self._failed = True
         if len(record) > JOINED_RECORD_BYTES_MAX:

@@ -112,7 +112,7 @@ async def test_reads_use_the_connection_for_posts_unless_the_router_is_too_old(
     async with AsyncClient(cluster.node.address, timeout_s=CALL_S, **files) as client, asyncio.timeout(CALL_S):
         while not links:
             assert (await client.post(cluster.bank, cluster.payee, 1, ledger=1)).posted
-        while sum(len(link.stream_tasks) for link in links) < 2:
+        while sum(len(link.tasks) for link in links) < 2:
             assert (await client.balance(cluster.wallets[2], consistency=Consistency.STALE)).posted == 3
         assert len(links) == connection_count
 

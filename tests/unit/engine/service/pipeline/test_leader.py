@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 import numpy as np
 import pytest
 
-from engine.core.apply.batch import NO_RESULTS
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
 from engine.core.formats.log_record import IN_ORDER, PREVIOUS_VERSION, TENTATIVE
@@ -18,6 +17,7 @@ from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.pipeline.leader import APPLY_CHECK_RETRY_S, RECORD_WAIT_S_MAX, Pipeline
 from engine.service.pipeline.transfers import LIVE_CALL_MEMORY_S, Transfers, view_results, wrap_rows
 from engine.service.pipeline.write import Caller, Priority
+from engine.storage.apply.state_machine import ALREADY_APPLIED
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.reference_cycles import record_cyclic_garbage
@@ -368,7 +368,7 @@ async def test_record_that_a_snapshot_has_overtaken_gives_its_transfers_an_unkno
     bench = Bench()
     task = bench.post(rows(2))
     await bench.settle()
-    bench.pipeline.respond([RecordResults(bench.log.commit_next()[0], TERM, NO_RESULTS)])
+    bench.pipeline.respond([RecordResults(bench.log.commit_next()[0], TERM, ALREADY_APPLIED)])
     assert [(count, fault.logged) for _, count, fault in (await task).missing] == [(2, "unknown")]
 
 
@@ -529,7 +529,7 @@ async def test_unexpected_pipeline_error_stops_the_process(
 async def test_result_delivery_error_stops_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     monkeypatch.setattr(Pipeline, "_respond", lambda *_: 1 // 0)
-    bench.pipeline.respond([RecordResults(1, TERM, NO_RESULTS)])
+    bench.pipeline.respond([RecordResults(1, TERM, ALREADY_APPLIED)])
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
 
 

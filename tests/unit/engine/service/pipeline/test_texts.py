@@ -13,7 +13,7 @@ from engine.messages.texts import GroupTexts, Texts
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
 from engine.service.applying.inline_applier import RecordResults
-from engine.service.pipeline.kinds import TEXTS
+from engine.service.pipeline.kinds import TEXTS, TRANSFERS
 from engine.service.pipeline.write import Caller
 from postingengine.texts import reference_of
 from tests.support.service.pipeline_harness import PipelineBench
@@ -81,6 +81,17 @@ async def test_caller_waits_until_texts_that_are_already_in_flight_have_been_app
         await bench.settle()
     await waiting
     assert bench.pipeline.texts.are_applied(texts("a", "b"))
+
+
+async def test_texts_of_a_post_that_the_full_queue_rejects_are_not_logged():
+    bench = Bench()
+    bench.pipeline.queues[TRANSFERS].bytes_max = 128
+    bench.post(1, {})
+    bench.post(2, texts("a"))
+    with pytest.raises(CallFailed, match="queue is full"):
+        await bench.tasks[1]
+    await bench.settle()
+    assert bench.logged() == [1]
 
 
 async def test_transfers_are_not_logged_if_the_log_rejects_their_descriptions() -> None:
