@@ -96,7 +96,8 @@ def open_old_cluster() -> Iterator[OpenCluster]:
         cluster.start(*cluster.programs)
         for name in cluster.programs:
             cluster.until_serving(name)
-        wait_for_leaders(cluster)
+        if "\nstandby:" not in path.read_text():
+            wait_for_leaders(cluster)
         return cluster
 
     yield start
