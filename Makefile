@@ -1,4 +1,4 @@
-# Development commands. They need GNU make, a POSIX shell, and Python 3.11 to 3.14 with pip. Everything else is
+# Development commands. They need GNU make, a POSIX shell, and Python 3.14 with pip. Everything else is
 # installed into .venv, pinned with hashes. `make help` lists the targets.
 
 SHELL := /bin/sh
@@ -10,10 +10,10 @@ TESTED := beancount relay console pdf peers tracing
 OPTIONAL := $(TESTED) long site
 PACKAGES := engine router operations cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py deploy/release.py requirements/record_wheels.py
 
-# Use the first supported interpreter that has pip; ensurepip is not needed. The distribution's interpreter is preferred,
-# because it is built with profile-guided optimization.
-PYTHON ?= $(shell for name in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
-	$$name -c 'import sys, pip, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null \
+# .python-version names 3.14, because Beancount has no wheel for 3.15. Without that version, Python 3.15 runs every
+# target that needs no Beancount, such as `make up`. The interpreter needs pip, but not ensurepip.
+PYTHON ?= $(shell for name in python$$(cat .python-version) python3.15 python3; do \
+	$$name -c 'import sys, pip, venv; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
 	&& { echo $$name; break; }; done)
 PIP = $(PYTHON) -m pip --python $(BIN)/python --disable-pip-version-check --quiet
 # Pip writes no bytecode, because few of the installed modules are ever imported.
@@ -68,8 +68,10 @@ peers: ## install the dependencies of `make bench-peers`
 tracing: ## install the dependencies of tracing
 $(OPTIONAL): %: $(BUILD)/%.stamp
 
-$(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "No Python 3.11 to 3.14 with pip is on the PATH: install one, or name it with PYTHON=."; exit 1; }
+# A new .python-version replaces the interpreter, but keeps the old packages, because a running cluster still needs them.
+$(VENV)/pyvenv.cfg: .python-version
+	@test -n "$(PYTHON)" || { echo "No Python 3.14 or later with pip is on the PATH: install one, or name it with PYTHON=."; exit 1; }
+	rm -f $(BIN)/python*
 	$(PYTHON) -m venv --without-pip $(VENV)
 
 # Pip uses one processor, so two jobs each install a part of runtime.txt. `select_pins` prints the pins of the large
@@ -79,12 +81,12 @@ LARGE_PACKAGES := grpcio|llvmlite|numba|numpy
 select_pins = awk '/^[a-z]/ { is_large = /^($(LARGE_PACKAGES))==/ } is_large == $1' requirements/runtime.txt
 .INTERMEDIATE: $(BUILD)/large.pins $(BUILD)/small.pins
 
-$(BUILD)/large.pins: requirements/runtime.txt | $(BIN)/python
+$(BUILD)/large.pins: requirements/runtime.txt $(VENV)/pyvenv.cfg
 	@mkdir -p $(BUILD) && $(call select_pins,1) >$@
 	$(INSTALL) --no-deps -r $@
 	@$(BIN)/python -m compileall -qq $(PACKAGES) || true
 
-$(BUILD)/small.pins: requirements/build.txt requirements/runtime.txt | $(BIN)/python
+$(BUILD)/small.pins: requirements/build.txt requirements/runtime.txt $(VENV)/pyvenv.cfg
 	@mkdir -p $(BUILD) && $(call select_pins,0) >$@
 	$(INSTALL) -r requirements/build.txt
 	$(INSTALL) --no-deps --no-build-isolation --use-pep517 -r $@
@@ -142,15 +144,15 @@ s3-server: ## install the S3-compatible server for the tests of cold history, if
 	@test -x $(BUILD)/conda/bin/weed || $(call conda_create,conda,--file requirements/conda.txt) \
 		|| echo "micromamba cannot install requirements/conda.txt here, so the tests of S3 need SeaweedFS on the PATH."
 
-platform-tools: ## install Compose, Kubernetes, Python 3.14 and a Windows Python for the long tests, if micromamba can
+platform-tools: ## install Compose, Kubernetes, Python 3.15 and a Windows Python for the long tests, if micromamba can
 	@test -x $(BUILD)/platforms/linux/bin/kubectl || $(call conda_create,platforms/linux,--file requirements/conda-platforms.txt) \
 		|| echo "micromamba cannot install requirements/conda-platforms.txt here, so the tests that need it are skipped."
-	@test -e $(BUILD)/platforms/windows/python.exe || $(call conda_create,platforms/windows,--platform win-64 python=3.11) \
+	@test -e $(BUILD)/platforms/windows/python.exe || $(call conda_create,platforms/windows,--platform win-64 python=$$(cat .python-version)) \
 		|| echo "micromamba cannot install a Python for Windows here, so the test under Wine is skipped."
 
 requirements: $(BUILD)/long.stamp ## pin requirements/*.in with hashes, for every supported Python and platform
 	cd requirements && for name in build runtime dev $(OPTIONAL); do \
-		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
+		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.14 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate $$name.in --output-file $$name.txt || exit 1; done
 	$(BIN)/python requirements/record_wheels.py
 

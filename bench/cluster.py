@@ -118,7 +118,7 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
         stop(process)
 
 
-def stop(process: "subprocess.Popen[bytes]", by: signal.Signals = signal.SIGTERM) -> None:
+def stop(process: subprocess.Popen[bytes], by: signal.Signals = signal.SIGTERM) -> None:
     """Stop a server with the given signal. If it is still running after `STOP_S_MAX`, kill it and raise."""
     process.send_signal(by)
     try:
@@ -129,7 +129,7 @@ def stop(process: "subprocess.Popen[bytes]", by: signal.Signals = signal.SIGTERM
         raise
 
 
-def _wait_until_ready(process: "subprocess.Popen[bytes]", ready: Path, output: Path) -> dict[str, object]:
+def _wait_until_ready(process: subprocess.Popen[bytes], ready: Path, output: Path) -> dict[str, object]:
     deadline = time.monotonic() + READY_S_MAX
     while not ready.exists():
         if process.poll() is not None or time.monotonic() > deadline:

@@ -118,7 +118,9 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
         **_median_metrics(f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s", rates),
         f"in_flight_{SINGLES_IN_FLIGHT}_ratio": _ratio(rates),
         **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
-        "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
+        "idle_post_ms_more": round(
+            statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN], strict=True)), 2
+        ),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
         "differences": sum([await count_wrong_balances(side.cluster, side.load.expected) for side in sides.values()]),
     }
@@ -146,7 +148,7 @@ def _median_metrics(metric: str, rates_by_cluster: dict[str, list[float]]) -> di
 
 def _ratio(rates: dict[str, list[float]]) -> float:
     """Return the median over all rounds of the TLS rate divided by the plaintext rate."""
-    return round(statistics.median(map(float.__truediv__, rates[SECURE], rates[PLAIN])), 2)
+    return round(statistics.median(map(float.__truediv__, rates[SECURE], rates[PLAIN], strict=True)), 2)
 
 
 if __name__ == "__main__":

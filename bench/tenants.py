@@ -126,7 +126,9 @@ async def _run(cluster: BenchCluster, tenants: list[str], options: argparse.Name
                 print_progress(f"round {turn + 1}: {len(callers)} following")
                 for metric, value in (await _measure_round(cluster, load, callers, options.duration)).items():
                     figures[f"{metric}_{side}"].append(value)
-    ratios = map(float.__truediv__, figures["transfers_per_s_tenants"], figures["transfers_per_s_one_subscriber"])
+    ratios = map(
+        float.__truediv__, figures["transfers_per_s_tenants"], figures["transfers_per_s_one_subscriber"], strict=True
+    )
     medians = {metric: round(statistics.median(values), 3) for metric, values in sorted(figures.items())}
     return {"ratios": [round(ratio, 2) for ratio in ratios], **medians}
 

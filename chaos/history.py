@@ -324,7 +324,7 @@ class HistoryWriter:
         self._calls = 0
 
     @classmethod
-    def reopen(cls, path: Path) -> "tuple[HistoryWriter, History]":
+    def reopen(cls, path: Path) -> tuple[HistoryWriter, History]:
         """Reopen a history for appending, and return the writer and the parsed history.
 
         Raises `InvalidHistory` if the file is invalid or another process is still writing to it.
@@ -352,7 +352,7 @@ class HistoryWriter:
             os.close(self._file)
             raise InvalidHistory(f"{path} is still being written: wait until its run has ended") from None
 
-    def __enter__(self) -> "HistoryWriter":
+    def __enter__(self) -> HistoryWriter:
         """Return this writer for use in a `with` block."""
         return self
 
@@ -476,7 +476,7 @@ def read_history(path: Path) -> History:
                 _apply_response(calls[call], line)
             elif not call:
                 raise ValueError("a line of the chaos history does not say which call it belongs to")
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except AttributeError, KeyError, TypeError, ValueError:
             skipped_lines.append(_build_skipped_line(line_number, text))
         else:
             last_ns, highest_call = at_ns, max(highest_call, call)

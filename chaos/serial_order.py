@@ -19,14 +19,10 @@ import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Generic, TypeVar
-
-Operation = TypeVar("Operation")
-State = TypeVar("State")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Span(Generic[Operation]):
+class Span[Operation]:
     """An atomic operation, with the period in which it took effect. Spans that share an instant are concurrent."""
 
     operation: Operation
@@ -39,7 +35,7 @@ class Span(Generic[Operation]):
     """Whether the outcome is unknown, so that the order may omit the operation."""
     keys: frozenset[Hashable] | None = None
     """The parts of the state that the operation reads or writes, or None for the whole state."""
-    after: tuple["Span[Operation]", ...] = ()
+    after: tuple[Span[Operation], ...] = ()
     """Concurrent spans that must come first, such as earlier items of a batch. They must not start later."""
     rank: float | None = None
     """A guess of when the operation took effect, which defaults to `end`. It affects only the search's speed."""
@@ -55,7 +51,7 @@ class Conclusion(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class SearchResult(Generic[Operation, State]):
+class SearchResult[Operation, State]:
     """A valid order, or the longest valid start of an order."""
 
     conclusion: Conclusion
@@ -69,10 +65,10 @@ class SearchResult(Generic[Operation, State]):
 
 
 @dataclass(frozen=True, slots=True)
-class _Prefix(Generic[Operation, State]):
+class _Prefix[Operation, State]:
     """The start of an order, as a linked list from its last operation."""
 
-    previous: "_Prefix[Operation, State] | None"
+    previous: _Prefix[Operation, State] | None
     last: Span[Operation] | None
     """The span that this prefix adds, or None if the prefix is empty or omits an optional span."""
     state: State
@@ -86,7 +82,7 @@ class _Prefix(Generic[Operation, State]):
         return self.admitted_count, -sum(not span.is_optional for span in self.window)
 
 
-def find_serial_order(
+def find_serial_order[Operation, State](
     spans: Sequence[Span[Operation]],
     initial_state: State,
     apply: Callable[[State, Operation], State | None],
@@ -103,7 +99,7 @@ def find_serial_order(
     return _Search(spans, apply).run(initial_state, fingerprint, attempts_max)
 
 
-class _Search(Generic[Operation, State]):
+class _Search[Operation, State]:
     """One search. It keeps its own stack, because a history can be far longer than Python's recursion limit."""
 
     def __init__(self, spans: Sequence[Span[Operation]], apply: Callable[[State, Operation], State | None]) -> None:
@@ -176,11 +172,11 @@ class _Search(Generic[Operation, State]):
         return SearchResult(conclusion, order[::-1], prefix.state, [span.operation for span in blocked], self._attempts)
 
 
-def _get_priority(span: Span[Operation]) -> tuple[bool, float]:
+def _get_priority[Operation](span: Span[Operation]) -> tuple[bool, float]:
     return not span.is_read_only, span.end if span.rank is None else span.rank
 
 
-def _list_candidates(window: Sequence[Span[Operation]]) -> list[Span[Operation]]:
+def _list_candidates[Operation](window: Sequence[Span[Operation]]) -> list[Span[Operation]]:
     """Return the span that ends first and the spans connected to it, except those that must wait for another."""
     first, *others = sorted(window, key=lambda span: (span.end, span.is_optional))
     connected = [first]

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
@@ -31,7 +31,6 @@ from operations.options.common import (
 )
 from operations.options.tables import null_option, quotes_option, sheet_option
 
-Command = TypeVar("Command", bound=Callable[..., None])
 COLLECTED_ALLOCATIONS: Final = 20_000
 """The garbage collector's threshold. It exceeds the objects of a chunk of rows, so that those are never scanned."""
 _EXAMPLE_TIME: Final = datetime(2024, 11, 23, 15, 4, 5, tzinfo=UTC)
@@ -44,7 +43,7 @@ def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[P
     return paths
 
 
-def _files_option(name: str, contents: str) -> Callable[[Command], Command]:
+def _files_option[Command: Callable[..., None]](name: str, contents: str) -> Callable[[Command], Command]:
     return click.option(
         name,
         type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -66,7 +65,7 @@ def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str
         return text
     try:
         parsed = datetime.strptime(_EXAMPLE_TIME.strftime(text), text)
-    except (ValueError, re.error):
+    except ValueError, re.error:
         parsed = datetime.min
     has_wrong_hour = ("%p" in text and "%I" not in text) or ("%I" in text and "%p" not in text)
     if parsed.date() != _EXAMPLE_TIME.date() or has_wrong_hour:

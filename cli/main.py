@@ -258,7 +258,7 @@ def _run_command() -> int:
     except click.ClickException as usage_error:
         usage_error.show()
         return ExitCode.USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         click.echo(INTERRUPTED_MESSAGE, err=True)
         return ExitCode.FAILED
     except EngineStopped as error:

@@ -160,7 +160,7 @@ class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     """
 
 
-def _bind_to_loopback(section: "ReplicaConfig | RouterConfig") -> None:
+def _bind_to_loopback(section: ReplicaConfig | RouterConfig) -> None:
     if isinstance(section.metrics, int):
         msgspec.structs.force_setattr(section, "metrics", f"{LOOPBACK}:{section.metrics}")
 

@@ -34,7 +34,7 @@ def record_wheels() -> None:
     tags_by_pin = defaultdict[str, set[str]](set)
     for source in sorted(FOLDER.glob("*.in")):
         command = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--no-deps", "--universal"]
-        command += ["--python-version=3.11", "--format=pylock.toml", str(source.with_suffix(".txt"))]
+        command += ["--python-version=3.14", "--format=pylock.toml", str(source.with_suffix(".txt"))]
         for package in tomllib.loads(subprocess.check_output(command, text=True, timeout=RESOLVE_S_MAX))["packages"]:
             tags = {tag for wheel in package.get("wheels", ()) for tag in list_arm_tags(wheel["url"])}
             tags_by_pin[f"{package['name']}=={package['version']}"] |= tags

@@ -5,7 +5,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 import numpy as np
@@ -75,7 +75,6 @@ class Placement:
 
 PLACEMENT_REFRESH_S: Final = 5.0
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
@@ -210,7 +209,7 @@ class ClusterDirectory:
             if self._too_old_message and not self.loaded.is_set():
                 raise CallFailed(faults.unavailable(Reason.CALL_UNKNOWN, self._too_old_message))
 
-    async def run_with_placement(self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
+    async def run_with_placement[T](self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
         """Run `work`, and retry it under a refreshed placement if accounts have moved. Raises `CallFailed`."""
         await self.wait_until_loaded(deadline_s)
         return await retry_on_placement_change(work, lambda: self.placement.epoch, lambda _: self.refresh(), deadline_s)
@@ -328,7 +327,7 @@ class ClusterDirectory:
         task.add_done_callback(partial(self._adopt_late_response, client))
         return None
 
-    def _adopt_late_response(self, client: GroupClient, task: "asyncio.Task[Description | None]") -> None:
+    def _adopt_late_response(self, client: GroupClient, task: asyncio.Task[Description | None]) -> None:
         if not task.cancelled() and (description := task.result()) is not None:
             client.responsiveness.record_response(is_call=False)
             self._adopt(description)

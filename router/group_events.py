@@ -134,13 +134,13 @@ class GroupEventStream:
         message = f"group {self.group} did not report the position at which this subscription starts; try again shortly"
         return self._fault or faults.unavailable(Reason.GROUP_UNREACHABLE, message)
 
-    async def wait_for_cutovers(self, streams: Sequence["GroupEventStream"]) -> None:
+    async def wait_for_cutovers(self, streams: Sequence[GroupEventStream]) -> None:
         """Wait until `streams` have returned all events of this group's accounts from before those accounts moved."""
         while self._cutovers and any(map(self._must_wait_for, streams)):
             await asyncio.sleep(CUTOVER_POLL_S)
         self._cutovers = {}
 
-    def _must_wait_for(self, other: "GroupEventStream") -> bool:
+    def _must_wait_for(self, other: GroupEventStream) -> bool:
         if other.group not in self._cutovers or other.cursor is None or self.cursor is None:
             return False
         if other.cursor.time and not other.cursor.position:

@@ -151,7 +151,7 @@ def first_id(method: str, request: bytes) -> bytes:
         if method in POST_METHODS:
             return read_batch(request).words[0, :2].tobytes()
         message = _REQUEST_TYPES[method].FromString(request)
-    except (CallFailed, DecodeError):
+    except CallFailed, DecodeError:
         return b""
     for name in _ID_FIELDS:
         value = getattr(message, name, b"")

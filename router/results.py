@@ -23,7 +23,7 @@ from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsRespo
 from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_balances
 from engine.rpc.faults import CallFailed, parse_request
-from engine.rpc.read_batches.internal_reads import InternalContext, Response
+from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.read_batches.queue import LOOKUPS
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
@@ -150,7 +150,9 @@ class DerivedReads:
             lookups.update(zip(items, response.transfers, strict=True))
         return [lookups[item] for item in range(len(query.ids))]
 
-    async def read(self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /) -> Response:
+    async def read[Response: Message](
+        self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /
+    ) -> Response:
         """Serve a read for this router itself. Implements `ReadRpc`."""
         context = cast(ServerContext, InternalContext(deadline_s))
         return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), context))

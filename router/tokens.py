@@ -182,7 +182,7 @@ class TokenVerifier:
                 if claims.get("iss") != self._issuer:
                     raise jwt.InvalidIssuerError
                 return claims
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+            except jwt.InvalidSignatureError, jwt.InvalidAlgorithmError:
                 continue
             except jwt.PyJWTError as error:
                 last_error = error
@@ -213,7 +213,7 @@ def _parse_key(entry: dict[str, Any]) -> _SigningKey | None:
     """Parse one JWKS entry, or return None if the key is invalid or of an unsupported type."""
     try:
         key = jwt.PyJWK.from_dict(entry)
-    except (jwt.PyJWTError, ValueError, TypeError, KeyError):
+    except jwt.PyJWTError, ValueError, TypeError, KeyError:
         return None
     algorithms = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
     return _SigningKey(key.key_id, key.key, algorithms) if algorithms[0] in ALGORITHMS else None

@@ -9,7 +9,7 @@ import grpc
 from google.protobuf.message import Message
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.connection import Response, build_size_limit_error, format_status
+from operations.common.connection import build_size_limit_error, format_status
 from postingengine import Fault
 from postingengine.certificates import Shown
 from postingengine.faults import MESSAGE_TOO_LARGE, decode_status
@@ -34,7 +34,7 @@ async def connect(address: str, identity: Shown | None = None) -> AsyncIterator[
         await endpoints.close()
 
 
-async def call_engine(
+async def call_engine[Response: Message](
     endpoints: Endpoints,
     path: str,
     request: Message,

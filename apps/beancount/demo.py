@@ -59,7 +59,7 @@ class DemoCluster:
         self.credentials = load_operator_credentials(self.config)
         self._up = UpProcess(folder)
 
-    def __enter__(self) -> "DemoCluster":
+    def __enter__(self) -> DemoCluster:
         """Start the cluster and wait until it serves requests."""
         self._up.__enter__()
         return self

@@ -38,7 +38,7 @@ class AccountListQuery(NamedTuple):
     """The engine's token for the page to show."""
 
     @classmethod
-    def from_parameters(cls, parameters: Mapping[str, str]) -> "AccountListQuery":
+    def from_parameters(cls, parameters: Mapping[str, str]) -> AccountListQuery:
         """Return the query of a URL, without validating it."""
         return cls(*(parameters.get(name, "").strip() for name in cls._fields))
 

@@ -25,7 +25,7 @@ class Period(NamedTuple):
     description: str = ""
     """A sentence without a period that says how the dates were read."""
 
-    def end_at(self, to_ns: int) -> "Period":
+    def end_at(self, to_ns: int) -> Period:
         """Return the part of the period before `to_ns`, or the entire period for 0."""
         return self._replace(to_ns=min(to_ns, self.to_ns or to_ns)) if to_ns else self
 
@@ -41,7 +41,7 @@ class PeriodQuery(NamedTuple):
     """The name of the calendar. The default is the business calendar, unless it cannot separate value dates."""
 
     @classmethod
-    def from_parameters(cls, parameters: Mapping[str, str]) -> "PeriodQuery":
+    def from_parameters(cls, parameters: Mapping[str, str]) -> PeriodQuery:
         """Return the dates of a URL, without validating them."""
         return cls(*(parameters.get(name, "") for name in cls._fields))
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -170,9 +170,6 @@ NAME_LOOKUP_TIMEOUT_S: Final = 0.4
 CONCURRENT_REQUESTS_MAX: Final = 32
 """Maximum number of concurrent cluster requests, across all visitors."""
 
-ResponseT = TypeVar("ResponseT", bound=Message)
-PageT = TypeVar("PageT", ListTransfersResponse, ListAccountsResponse)
-
 
 class SearchQuery(NamedTuple):
     """The possible interpretations of a search box's text: an id, references, an account name and metadata."""
@@ -186,12 +183,12 @@ class SearchQuery(NamedTuple):
     """The search text interpreted as pairs of metadata, or empty if it is not of the form `key=value`."""
 
     @classmethod
-    def from_pairs(cls, pairs: Iterable[str]) -> "SearchQuery":
+    def from_pairs(cls, pairs: Iterable[str]) -> SearchQuery:
         """Build a search for metadata and annotations alone from texts of the form `key=value`. Raises ValueError."""
         return cls(b"", (), "", parse_pairs(pairs))
 
     @classmethod
-    def parse(cls, query: str) -> "SearchQuery":
+    def parse(cls, query: str) -> SearchQuery:
         """Parse search text as an id, as a reference, as an account name and as pairs of metadata.
 
         Raises ValueError if it can be none of them.
@@ -627,7 +624,7 @@ class _ConcurrentCalls:
         self.skips_denied = False
         """Whether a read that the visitor's grants for owners do not cover has an empty result, as a search needs."""
 
-    def __call__(self, rpc: str, request: Message, fallback: ResponseT) -> Callable[..., ResponseT]:
+    def __call__[ResponseT: Message](self, rpc: str, request: Message, fallback: ResponseT) -> Callable[..., ResponseT]:
         """Start an RPC, and return a function that waits for the response with an optional timeout in seconds.
 
         That function returns `fallback` if it times out or a group is unavailable.
@@ -765,7 +762,7 @@ def _list_transfers(calls: _ConcurrentCalls, request: ListTransfersRequest) -> l
     return transfers
 
 
-def _read_pages(
+def _read_pages[PageT: (ListTransfersResponse, ListAccountsResponse)](
     calls: _ConcurrentCalls, rpc: str, request: ListTransfersRequest | ListAccountsRequest, fallback: PageT
 ) -> Iterator[PageT]:
     """Yield a bounded number of pages of a search. Afterwards, `request` has the token of the first unread page."""
@@ -785,7 +782,7 @@ def _find_by_reference(
     """Return the newest transfers and the accounts that have any of the references."""
     pending_calls = []
     for reference in references:
-        fields = reference._asdict() | {
+        fields: dict[str, Any] = reference._asdict() | {
             "page_size": SEARCH_RESULTS_MAX,
             "consistency": consistency,
             "return_partial_success": calls.is_partial,
@@ -815,7 +812,7 @@ class AuditReport(NamedTuple):
     pairs: list[GroupPairBalance]
     reused: list[ReusedIdPair]
 
-    def restrict_to_ledgers(self, ledgers: Collection[int]) -> "AuditReport":
+    def restrict_to_ledgers(self, ledgers: Collection[int]) -> AuditReport:
         """Return a copy of the report that is restricted to the given ledgers."""
         audits = []
         for audit in self.audits:

@@ -67,7 +67,7 @@ class ReportQuery(NamedTuple):
     """A key of the accounts' metadata, whose values replace the lines that `by` selects."""
 
     @classmethod
-    def from_parameters(cls, page: ReportPage, parameters: Mapping[str, str]) -> "ReportQuery":
+    def from_parameters(cls, page: ReportPage, parameters: Mapping[str, str]) -> ReportQuery:
         """Return the query of a URL, without validating it."""
         query = cls(*(parameters.get(name, "") for name in cls._fields))
         if page is FINANCIAL_STATEMENTS:

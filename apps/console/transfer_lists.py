@@ -43,7 +43,7 @@ class TransferListQuery(NamedTuple):
     """The engine's token for the page to show."""
 
     @classmethod
-    def from_parameters(cls, parameters: Mapping[str, str]) -> "TransferListQuery":
+    def from_parameters(cls, parameters: Mapping[str, str]) -> TransferListQuery:
         """Return the query of a URL, without validating it."""
         return cls(*(parameters.get(name, "").strip() for name in cls._fields))._replace(
             pair=parameters.get("pair", "")

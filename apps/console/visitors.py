@@ -8,7 +8,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import Message
 
@@ -35,7 +35,6 @@ GRANT_SETTING_PREFIX: Final = "roles of "
 POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
 _POLICIES: Final = frozenset(map(str, Policy))
 
-M = TypeVar("M", bound=Message)
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -82,7 +81,9 @@ class Visitor(NamedTuple):
             return rights.covers_owner(account.owner, account.ledger)
         return (ledgers := self.ledgers(Role.READ)) is None or account.ledger in ledgers
 
-    def read(self, rpc: str, request: Message, call: Callable[[Message], M], server: Server | None = None) -> M:
+    def read[M: Message](
+        self, rpc: str, request: Message, call: Callable[[Message], M], server: Server | None = None
+    ) -> M:
         """Make a PostingService read through `call`, confined to the accounts that the visitor may read.
 
         Without a `server` that can look up owners, grants for owners allow nothing. Raises `EngineStopped` if the read
@@ -103,7 +104,9 @@ class Visitor(NamedTuple):
         except CallFailed as error:
             raise EngineStopped(ExitCode.REFUSED, str(error)) from error
 
-    def _read_for_owners(self, rpc: str, request: Message, call: Callable[[Message], M], server: Server) -> M | None:
+    def _read_for_owners[M: Message](
+        self, rpc: str, request: Message, call: Callable[[Message], M], server: Server
+    ) -> M | None:
         """Do the work of `read` by a router's rules, or return None if no grant for an owner applies."""
         rule = OWNER_RULES.get(POSTING_METHOD_PREFIX + rpc)
         if self.access is None or self.owner_rights is None or rule is None:

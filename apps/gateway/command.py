@@ -157,9 +157,9 @@ def _reject_other_clusters(routers: Sequence[str], cluster_id: str, deadline_s: 
 
 
 async def _serve(
-    engine: "EngineAddress",
+    engine: EngineAddress,
     listen: str,
-    certificate: "ServerCertificate | None",
+    certificate: ServerCertificate | None,
     host_names: tuple[str, ...],
     tokens_max: int,
 ) -> None:

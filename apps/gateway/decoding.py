@@ -9,7 +9,7 @@ import codecs
 import json
 import re
 from functools import cache
-from typing import Any, Final, TypeVar, get_origin
+from typing import Any, Final, get_origin
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -18,8 +18,6 @@ from starlette.requests import ClientDisconnect
 
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import QUOTED_CHARACTERS_MAX, ProblemError, invalid_field, quote_value, request_error
-
-InputType = TypeVar("InputType", bound=msgspec.Struct)
 
 BODY_BYTES_MAX: Final = 1 << 20
 QUERY_PARAMETERS_MAX: Final = 1024
@@ -39,7 +37,7 @@ _NULL_ADVICE: Final = {
 """What to send in place of null, by the ending of the field's name."""
 
 
-async def read_body(request: IncomingRequest, body_type: type[InputType]) -> InputType:
+async def read_body[InputType: msgspec.Struct](request: IncomingRequest, body_type: type[InputType]) -> InputType:
     """Read and decode the body. An empty body counts as `{}`. Raises `ProblemError`."""
     if int(request.header(b"content-length") or 0) > BODY_BYTES_MAX:
         raise _body_too_large()
@@ -60,7 +58,7 @@ async def read_body(request: IncomingRequest, body_type: type[InputType]) -> Inp
     return decode_body(bytes(body) or b"{}", body_type)
 
 
-def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
+def decode_body[InputType: msgspec.Struct](body: bytes, body_type: type[InputType]) -> InputType:
     """Decode a JSON document. Raises `ProblemError`."""
     body = body.removeprefix(codecs.BOM_UTF8)  # Windows tools such as PowerShell write a byte-order mark.
     try:
@@ -73,7 +71,7 @@ def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
     return decoded
 
 
-def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
+def decode_query[InputType: msgspec.Struct](query_string: bytes, query_type: type[InputType]) -> InputType:
     """Decode a query string, in which a list is a repeated parameter. Raises `ProblemError`."""
     try:
         pairs = parse_qsl(query_string.decode(), True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
@@ -138,7 +136,7 @@ def _explain_metadata_value(error: msgspec.ValidationError, body: bytes) -> Prob
         for name, index in re.findall(r"([a-z_]+)|(\d+)", path):
             value = _RAW_MEMBERS.decode(value)[name] if name else _RAW_ITEMS.decode(value)[int(index)]
         key = next(key for key, raw in _RAW_MEMBERS.decode(value).items() if not bytes(raw).startswith(b'"'))
-    except (ValueError, LookupError, StopIteration, RecursionError):  # The rest of the body is invalid too.
+    except ValueError, LookupError, StopIteration, RecursionError:  # The rest of the body is invalid too.
         return None
     return invalid_field(path, f'must have only strings as values, such as "17"; the key {quote_value(key)} does not')
 

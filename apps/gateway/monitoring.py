@@ -79,8 +79,8 @@ class Readiness:
         credentials = self._load_credentials()
         checks = [asyncio.create_task(check_health(address, credentials, "")) for address in self._addresses]
         try:
-            for check in asyncio.as_completed(checks):
-                if await check:
+            async for check in asyncio.as_completed(checks):
+                if check.result():
                     return True
             return False
         finally:

@@ -2,14 +2,11 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TypeVar
 
 from postingengine import Page
 
-Item = TypeVar("Item")
 
-
-async def read_first_page(pages: AsyncGenerator[Page[Item], None]) -> Page[Item]:
+async def read_first_page[Item](pages: AsyncGenerator[Page[Item]]) -> Page[Item]:
     """Return the first page of one of the client's iterators, or an empty last page if there is none."""
     async with aclosing(pages):
         return await anext(pages, Page[Item]())

@@ -38,7 +38,7 @@ class LimitedProtocol(HttpToolsProtocol):
                 f"the gateway has reached its limit of {CONNECTIONS_MAX} connections: retry shortly",
             )
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse the next bytes of a request."""
         self._unset_keepalive_if_required()
         self._receiving_since_s = self._receiving_since_s or time.monotonic()
@@ -87,7 +87,7 @@ class LimitedProtocol(HttpToolsProtocol):
         """Make uvicorn skip every request that offers an upgrade, so that `_decline_upgrade` can parse it again."""
         return True
 
-    def _decline_upgrade(self, remaining: bytes) -> bytes:
+    def _decline_upgrade(self, remaining: bytes | memoryview) -> bytes:
         """Return the bytes to parse instead of a request that offers another protocol.
 
         Java's HttpClient and `curl --http2` offer HTTP/2 on plain connections. The parser stops before the body of such

@@ -173,7 +173,7 @@ class SessionPool:
             self._evict(key)
         await asyncio.gather(*self._closing)
 
-    def _start_verification(self, key: _SessionKey) -> "asyncio.Task[None]":
+    def _start_verification(self, key: _SessionKey) -> asyncio.Task[None]:
         if len(self._verifications) >= UNVERIFIED_SESSIONS_MAX:
             raise request_error(429, "TOO_MANY_TOKENS", "the gateway is checking too many new tokens: retry shortly")
         verification = self._verifications[key] = asyncio.create_task(self._verify(key))
@@ -226,7 +226,7 @@ def _parse_token(authorization: str | None) -> str:
     return bearer[1]
 
 
-async def _join_task(task: "asyncio.Task[None]") -> None:
-    """Await a shared task without cancelling it. In Python 3.14, `asyncio.shield` could log its expected faults."""
+async def _join_task(task: asyncio.Task[None]) -> None:
+    """Await a shared task without cancelling it. `asyncio.shield` could log its expected faults."""
     await asyncio.wait((task,))
     task.result()

@@ -107,7 +107,7 @@ class JobResults(NamedTuple):
         """Count the job's transfers that ended in the given payment state."""
         return int((self.states == state).sum())
 
-    def as_sole_run(self) -> "JobResults":
+    def as_sole_run(self) -> JobResults:
         """Return a copy of the results in which transfers reported as already posted count as paid by this run.
 
         Use this only if the job has never been run by another process or at another time.

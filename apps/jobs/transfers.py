@@ -6,7 +6,7 @@ Their ids are derived from the job and the account, so a second run replays them
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import date
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +39,6 @@ IdArray: TypeAlias = npt.NDArray[np.uint64]
 AmountArray: TypeAlias = npt.NDArray[np.uint64]
 """An array of amounts in minor units, each as a low and a high word. Shape (n, 2)."""
 
-T = TypeVar("T")
 
 IDS_PER_READ_MAX: Final = 8190
 """Most transfers or accounts that are read in one request."""
@@ -185,7 +184,7 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
     return rows
 
 
-async def read_all(read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
+async def read_all[T](read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
     """Call a client's bulk read in as many batches as the ids need, and return the results in order."""
     return [
         result

@@ -94,7 +94,7 @@ def format_input_summary(payments: int, total: str, payer: bytes) -> str:
 
 async def find_unfinished_payrolls(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
-) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
+) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults]]:
     """Yield the payer's other unfinished payrolls that have made or still owe some of the payments in `lines`."""
     open_payrolls = (payroll for payroll, has_ended in await _list_other_payrolls(client, job) if not has_ended)
     async for other_payroll, record in _load_related_results(client, open_payrolls, payer, lines):
@@ -158,7 +158,7 @@ async def find_follow_up_payroll(
 
 async def _load_related_results(
     client: AsyncClient, others: Iterable[StartedPayroll], payer: bytes, lines: Sequence[Payment]
-) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
+) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults]]:
     """Yield each of the payer's other payrolls that has a transfer to any payee in `lines`, with its results."""
     accounts = as_ids(account for account, _ in lines)
     for payroll in others:

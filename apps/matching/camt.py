@@ -87,7 +87,7 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
     """
     try:
         _require_no_dtd(data)
-    except (LookupError, ValueError):  # The encoding is unknown, or multi-byte, which expat does not support.
+    except LookupError, ValueError:  # The encoding is unknown, or multi-byte, which expat does not support.
         data = _transcode_to_utf8(data)
         _require_no_dtd(data)
     parser: XMLPullParser[Any] = XMLPullParser(("end",))

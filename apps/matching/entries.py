@@ -69,7 +69,7 @@ class EntryPage(NamedTuple):
     last_ns: int
     """The engine's timestamp of the last entry."""
 
-    def drop_known(self, known_ids: Collection[object]) -> "EntryPage":
+    def drop_known(self, known_ids: Collection[object]) -> EntryPage:
         """Return the page without repeated entries and without those whose id is in `known_ids`."""
         first_index_by_id = dict[bytes, int]()
         for index, id in enumerate(self.ids):

@@ -144,7 +144,7 @@ class ColumnMapping(NamedTuple):
     heading: Sequence[str] = ()
     """The lines above this file's header row."""
 
-    def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
+    def resolve_titles(self, titles: Collection[str]) -> ColumnMapping:
         """Return a copy of the column mapping that uses the column titles found in this file's header.
 
         A field may have several alternative titles, and the first that appears in `titles` is chosen. `titles` must be

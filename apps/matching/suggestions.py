@@ -168,7 +168,7 @@ class SumSearch:
         )
         return next((match for match in matches if len(match) == 1), ())
 
-    def build_day_totals(self) -> "SumSearch":
+    def build_day_totals(self) -> SumSearch:
         """Return a new `SumSearch` whose candidates are each day's total incoming and total outgoing amount, because a
         payout may be such a total minus a fee.
         """
@@ -178,7 +178,7 @@ class SumSearch:
             day_totals += (_merge_terms(subset, subset[0].day) for subset in days if len(subset) > 1)
         return SumSearch(day_totals)
 
-    def build_close_sums(self, amount: int, day: int) -> "SumSearch":
+    def build_close_sums(self, amount: int, day: int) -> SumSearch:
         """Return a new `SumSearch` whose candidates are sums that come within 10% of `amount`, because a bulk payment
         may be such a sum plus a charge.
 
@@ -211,7 +211,7 @@ class SumSearch:
             self._days, day + SUGGESTION_WINDOW_DAYS
         )
 
-    def _get_window(self, start: int, end: int) -> "_DateWindow":
+    def _get_window(self, start: int, end: int) -> _DateWindow:
         if (start, end) not in self._windows:
             self._windows[start, end] = _DateWindow(self._parts[start:end])
         return self._windows[start, end]
@@ -336,7 +336,7 @@ class ExhaustiveSumSearch:
         return (term.amount for term in islice(self.parts, start, None))
 
     @cached_property
-    def _halves(self) -> "_MeetInTheMiddle":
+    def _halves(self) -> _MeetInTheMiddle:
         return _MeetInTheMiddle(self._searched_terms, min(len(self._searched_terms) // 2, FIRST_HALF_MAX))
 
 
@@ -394,7 +394,7 @@ class _DateWindow:
         return subsets_by_sum
 
     @cached_property
-    def _pairing(self) -> "_PairSearch | None":
+    def _pairing(self) -> _PairSearch | None:
         return _PairSearch(self._term_by_amount) if comb(len(self._parts), 2) > CACHED_SUMS_MAX else None
 
     @cached_property

@@ -10,15 +10,12 @@ import json
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from apps.relay.runner import Sink, SinkUnavailable, print_relay_status
 from operations.common.envelope import SOURCE_PREFIX
 from postingengine import Event, EventBatch
 from postingengine.events import Place
-
-Log = TypeVar("Log")
-"""Identifies a sequence of numbered messages, such as a Kafka partition or a NATS stream."""
 
 SCAN_PAGE_MESSAGES: Final = 256
 """Number of messages read at a time from each Kafka partition or NATS stream, when scanning for events that are already
@@ -33,8 +30,10 @@ permission and publishes without checking for duplicates.
 """
 
 
-class BrokerSink(Sink, Generic[Log]):
+class BrokerSink[Log](Sink):
     """Base class for relay destinations that are message brokers.
+
+    `Log` identifies a sequence of numbered messages, such as a Kafka partition or a NATS stream.
 
     It publishes each event once, provided that the broker still has its latest messages and allows reading them.
     """
@@ -119,7 +118,7 @@ def _digest_redelivered(bodies: list[bytes], places: Mapping[int, Place], source
             place = places.get(message["data"]["group"], Place(0, 0))
             if message["source"] in sources and int(message["data"]["position"]) >= place.position:
                 yield _hash_message(body)
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             continue  # The message came from another producer.
 
 

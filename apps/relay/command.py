@@ -26,7 +26,7 @@ from operations.common.extras import import_extra
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.signals import stop_on_sigterm
 from operations.common.values import NS_PER_S, format_timestamp, id_text
-from operations.options.common import TIME, Command, with_router
+from operations.options.common import TIME, with_router
 from operations.options.events import NOW, EventFilterOptions, build_event_filter, rebind_option, with_event_filter
 from operations.options.owners import event_owners_option
 from postingengine import AccountFlag, Client, Fault
@@ -50,7 +50,7 @@ refusals_option = click.option(
 )
 
 
-def schema_option(help_text: str) -> Callable[[Command], Command]:
+def schema_option[Command: Callable[..., Any]](help_text: str) -> Callable[[Command], Command]:
     """Build the `--schema` option, which names a PostgreSQL schema."""
     return click.option("--schema", default="posting_engine", show_default=True, callback=_require_name, help=help_text)
 
@@ -67,7 +67,7 @@ DIFFERENCES_SHOWN_MAX: Final = 20
 ADDRESS_IN_USAGE_ERROR: Final = re.compile(r"password\s*=.*|[^\s(']*(?:@|://)\S*")
 
 
-def address_argument(name: str) -> Callable[[Command], Command]:
+def address_argument[Command: Callable[..., Any]](name: str) -> Callable[[Command], Command]:
     """Return the click argument for the address of a relay's target system, which may contain a secret."""
     return click.argument(name, envvar="POSTING_ENGINE_RELAY_URL", callback=_hide_address)
 
@@ -302,7 +302,7 @@ secret_option = click.option(
 )
 
 
-def subscription_option(default: str) -> Callable[[Command], Command]:
+def subscription_option[Command: Callable[..., Any]](default: str) -> Callable[[Command], Command]:
     """Build the `--subscription` option, which names a cursor that the engine stores."""
     return click.option(
         "--subscription",
@@ -426,7 +426,7 @@ def retry(url: str, state: Path, secret: Path) -> None:
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
-def _require_same_receiver(database: sqlite3.Connection, state: Path, receiver: "WebhookEndpoint") -> None:
+def _require_same_receiver(database: sqlite3.Connection, state: Path, receiver: WebhookEndpoint) -> None:
     """Raise `EngineStopped` unless the dead letters of a state file are meant for `receiver`."""
     if stored := read_binding(database):
         is_other = CursorBinding(receiver.target, {}).has_other_target(stored)
@@ -658,7 +658,7 @@ def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, has_
     return str(description.cluster_id)
 
 
-def _build_webhook_receiver(url: str, secret: Path) -> "WebhookEndpoint":
+def _build_webhook_receiver(url: str, secret: Path) -> WebhookEndpoint:
     from apps.relay.webhook import WebhookEndpoint, load_or_create_secret
 
     signing_secret, is_new = load_or_create_secret(secret)

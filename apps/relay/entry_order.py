@@ -63,7 +63,7 @@ class EntryReorderer:
     It uses one connection, and postpones the work if it is slow.
     """
 
-    def __init__(self, connection: "psycopg.Connection[Any]") -> None:
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
         """Check whether an earlier run of the relay left entries to reorder."""
         self._connection = connection
         self._has_backlog = self._has_late_entries()
@@ -94,7 +94,7 @@ class EntryReorderer:
         return self._connection.execute("SELECT FROM late_entries LIMIT 1").fetchone() is not None
 
 
-def renumber_entries(connection: "psycopg.Connection[Any]", late: Mapping[bytes, int]) -> None:
+def renumber_entries(connection: psycopg.Connection[Any], late: Mapping[bytes, int]) -> None:
     """Recompute entry numbers and running balances for each account in `late`, from the given booking time on."""
     accounts, since_ns = _to_query_arrays(late)
     # The query planner cannot tell how few rows are affected, and would scan the whole of a large table.
@@ -105,7 +105,7 @@ def renumber_entries(connection: "psycopg.Connection[Any]", late: Mapping[bytes,
     connection.execute(RESTORE_NUMBER_SIGNS_SQL, [accounts])
 
 
-def backfill_booking_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
+def backfill_booking_times(connection: psycopg.Connection[Any], client: Client) -> None:
     """Add booking times to entries that an earlier version numbered in arrival order, and reorder those entries.
 
     The times come from reading the engine's events again. Does nothing if there are no such entries. Raises `Fault`.

@@ -48,7 +48,7 @@ def read_history(client: Client, accounts: Sequence[bytes], cursor: str, *, refu
                 raise SinkUnavailable(str(error)) from error
 
 
-def omit_stored(connection: "psycopg.Connection[Any]", events: list[Event]) -> list[Event]:
+def omit_stored(connection: psycopg.Connection[Any], events: list[Event]) -> list[Event]:
     """Return the events without the transfers and refusals that already have a row."""
     refusals = [event for event in events if is_refusal(event)]
     ids = [event.id for event in events if event.kind in TRANSFER_KINDS]

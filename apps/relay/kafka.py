@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
@@ -22,8 +22,6 @@ from operations.common.envelope import CONTENT_TYPE
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS
 from postingengine import Event, EventBatch, EventKind
 from postingengine.ids import NO_ID
-
-Value = TypeVar("Value")
 
 ACK_TIMEOUT_S: Final = 20.0
 """The batch is retried if Kafka acknowledges no event for this long."""
@@ -260,7 +258,7 @@ class KafkaSink(BrokerSink[int]):
             self._last_broker_error = error.str().partition(" (after")[0]
 
 
-def _request_with_retries(request: Callable[..., Value]) -> Value:
+def _request_with_retries[Value](request: Callable[..., Value]) -> Value:
     """Retry a request with growing timeouts until a broker responds. Raises `KafkaException` at the deadline."""
     deadline_s, timeout_s = monotonic() + BROKER_TIMEOUT_S, POLL_TIMEOUT_S
     while True:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import nats
 from nats.aio.client import Client as Connection
@@ -25,8 +25,6 @@ from engine.redaction import redact_address
 from operations.common.envelope import CONTENT_TYPE, format_event_id
 from operations.common.extras import import_extra
 from postingengine import Event, EventBatch, EventKind
-
-Value = TypeVar("Value")
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 NO_RECONNECT_OPTIONS: Final = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
@@ -118,7 +116,7 @@ class NatsSink(BrokerSink[str]):
             await connection.jetstream(timeout=STREAM_LOOKUP_TIMEOUT_S).find_stream_name_by_subject(
                 f"{self._subject}.*.*"
             )
-        except (NotFoundError, ServiceUnavailableError):
+        except NotFoundError, ServiceUnavailableError:
             return False
         except NatsError:
             return True
@@ -148,7 +146,7 @@ class NatsSink(BrokerSink[str]):
         """Read the relay's messages in the given sequence ranges, by stream."""
         return {stream: self._run_scan(self._fetch_messages(stream, numbers)) for stream, numbers in ranges.items()}
 
-    def _run_scan(self, scan: Coroutine[Any, Any, Value]) -> Value:
+    def _run_scan[Value](self, scan: Coroutine[Any, Any, Value]) -> Value:
         try:
             return cast(asyncio.Runner, self._runner).run(scan)
         except (NatsError, OSError) as error:

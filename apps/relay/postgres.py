@@ -299,7 +299,7 @@ class TableChanges:
             self._add_entry(event, credited_account, debited_account, "CREDIT", row[TIME_COLUMNS_SLICE])
         self.transfers.append([*row, event.event_id, None])
 
-    def add_missing(self, loaded: "TableChanges") -> None:
+    def add_missing(self, loaded: TableChanges) -> None:
         """Add the accounts and reservations from `loaded` that are not in memory yet."""
         self.accounts = loaded.accounts | self.accounts
         self.remaining = loaded.remaining | self.remaining
@@ -453,7 +453,7 @@ class PostgresSink(Sink):
                 self._move_cursor(connection, self._cursor)
                 self._reorderer.reorder(self._write_events(connection, omit_stored(connection, events)))
 
-    def _move_cursor(self, connection: "psycopg.Connection[Any]", cursor: str | None) -> None:
+    def _move_cursor(self, connection: psycopg.Connection[Any], cursor: str | None) -> None:
         """Store a cursor. Raises `SinkUnavailable` if another relay has moved it."""
         advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
         if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
@@ -462,7 +462,7 @@ class PostgresSink(Sink):
             raise SinkUnavailable(f"{message}: check that only relays write to this schema")
 
     @contextmanager
-    def _locked_transaction(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
+    def _locked_transaction(self, lock: str = "pg_advisory_xact_lock") -> Iterator[psycopg.Connection[Any]]:
         """Yield the connection inside a transaction that holds the relay's lock.
 
         The transaction leaves no session state behind, because a pooler may pass the connection to another client.
@@ -546,7 +546,7 @@ class PostgresSink(Sink):
             with suppress(psycopg.Error):
                 connection.close()
 
-    def _require_lock(self, lock_result: "psycopg.Cursor[Any]") -> None:
+    def _require_lock(self, lock_result: psycopg.Cursor[Any]) -> None:
         if (lock_result.fetchone() or (False,))[-1] is False:
             raise self._build_standby_error()
 
@@ -573,7 +573,7 @@ class PostgresSink(Sink):
             cursor.execute(INSERT_CLOSED_DAYS_SQL, [[day.date for day in days], [day.cut for day in days]])
         self._ledgers = ledgers.keys() | {0}
 
-    def _write_events(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
+    def _write_events(self, connection: psycopg.Connection[Any], events: list[Event]) -> Mapping[bytes, int]:
         """Write the transfer, entry, refusal and account rows for `events` to PostgreSQL.
 
         Return the accounts with out-of-order entries, each with the earliest such booking time.
@@ -630,7 +630,7 @@ def parse_connection_url(url: str) -> dict[str, Any]:
     return {**CONNECTION_DEFAULTS, **{name: value for name, value in parameters.items() if value is not None}}
 
 
-def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
+def connect(target: Mapping[str, Any]) -> psycopg.Connection[Any]:
     """Open an autocommit connection to PostgreSQL. Raises `SinkUnavailable`."""
     try:
         # Prepared statements are off, because they would remain on a pooled connection.
@@ -657,7 +657,7 @@ def is_connection_lost(error: psycopg.Error) -> bool:
     )
 
 
-def load_referenced_rows(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> TableChanges:
+def load_referenced_rows(connection: psycopg.Connection[Any], events: Iterable[Event]) -> TableChanges:
     """Load the stored rows of the accounts and reservations that `events` refer to."""
     account_ids: set[bytes] = set()
     reservation_ids: set[bytes] = set()
@@ -679,7 +679,7 @@ def load_referenced_rows(connection: "psycopg.Connection[Any]", events: Iterable
         return rows
 
 
-def load_accounts(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, AccountRow]:
+def load_accounts(connection: psycopg.Connection[Any], ids: Iterable[bytes]) -> dict[bytes, AccountRow]:
     """Load the stored accounts with the given ids. Ids without a row are omitted."""
     with connection.cursor(binary=True) as cursor:
         columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNT_COLUMNS, *LOOKED_UP_COLUMNS)))
@@ -712,7 +712,7 @@ def _parse_account_row(
 
 
 def _copy_rows(
-    connection: "psycopg.Connection[Any]", table: str, columns: Mapping[str, str], rows: Iterable[Any]
+    connection: psycopg.Connection[Any], table: str, columns: Mapping[str, str], rows: Iterable[Any]
 ) -> None:
     column_list = sql.SQL(", ").join(map(sql.Identifier, columns))
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT BINARY)").format(sql.Identifier(table), column_list)
@@ -722,7 +722,7 @@ def _copy_rows(
             copy.write_row(row)
 
 
-def _upsert_accounts(connection: "psycopg.Connection[Any]", accounts: Mapping[bytes, AccountRow]) -> None:
+def _upsert_accounts(connection: psycopg.Connection[Any], accounts: Mapping[bytes, AccountRow]) -> None:
     """Insert or update the rows of the given accounts."""
     columns = list(ACCOUNT_COLUMNS)
     values = [

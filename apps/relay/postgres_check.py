@@ -155,7 +155,7 @@ class IdLoader(Loader):
 
 def compare_rows(
     client: Client,
-    connection: "psycopg.Connection[Any]",
+    connection: psycopg.Connection[Any],
     places: Mapping[int, Place],
     since_ns: int = 0,
     timeout_s: float = math.inf,
@@ -238,7 +238,7 @@ class _PendingRedactions:
 
 
 def _find_transfer_mismatches(
-    connection: "psycopg.Connection[Any]", events: Iterable[Event], pending_redactions: _PendingRedactions
+    connection: psycopg.Connection[Any], events: Iterable[Event], pending_redactions: _PendingRedactions
 ) -> Iterable[RowMismatch]:
     """Yield the mismatches between transfer or expiry events and their rows in `transfers`."""
     ids = {event.id for event in events}
@@ -269,7 +269,7 @@ def _find_transfer_mismatches(
 
 
 def _find_creation_mismatches(
-    connection: "psycopg.Connection[Any]", creation_events: list[Event]
+    connection: psycopg.Connection[Any], creation_events: list[Event]
 ) -> Iterable[RowMismatch]:
     """Compare account creation events with the accounts in PostgreSQL, and yield the mismatches in fields that never
     change.
@@ -410,9 +410,7 @@ class _CopyComparison:
     It brings the stored rows up to date in memory by applying the events that are not relayed yet.
     """
 
-    def __init__(
-        self, client: Client, connection: "psycopg.Connection[Any]", cursor: str, owners: Sequence[str]
-    ) -> None:
+    def __init__(self, client: Client, connection: psycopg.Connection[Any], cursor: str, owners: Sequence[str]) -> None:
         self._client, self._connection, self._cursor, self._owners = client, connection, cursor, owners
         self._rows = TableChanges({}, {})
         self._account_count = 0

@@ -346,7 +346,7 @@ COLUMNS_BY_TABLE: Final = {
 """The columns that the relay writes, with their types, by table. The relay ignores columns that users add."""
 
 
-def migrate_schema(connection: "psycopg.Connection[Any]", schema: str) -> None:
+def migrate_schema(connection: psycopg.Connection[Any], schema: str) -> None:
     """Create the tables or migrate them to the current version, then validate their columns.
 
     Call this inside a transaction that has the schema first in its search path. Raises `SinkUnavailable`.
@@ -364,7 +364,7 @@ def migrate_schema(connection: "psycopg.Connection[Any]", schema: str) -> None:
     _validate_columns(connection, schema)
 
 
-def _read_schema_version(connection: "psycopg.Connection[Any]", schema: str) -> int:
+def _read_schema_version(connection: psycopg.Connection[Any], schema: str) -> int:
     tables = _read_column_types(connection, schema)
     if "relay" not in tables:
         conflicts = sorted(tables.keys() & COLUMNS_BY_TABLE.keys())
@@ -381,7 +381,7 @@ def _read_schema_version(connection: "psycopg.Connection[Any]", schema: str) -> 
     return int(rows[0][0])
 
 
-def _validate_columns(connection: "psycopg.Connection[Any]", schema: str) -> None:
+def _validate_columns(connection: psycopg.Connection[Any], schema: str) -> None:
     """Raise `SinkUnavailable` if a column that the relay writes is missing or has a different type."""
     tables = _read_column_types(connection, schema)
     for table, columns in COLUMNS_BY_TABLE.items():
@@ -393,7 +393,7 @@ def _validate_columns(connection: "psycopg.Connection[Any]", schema: str) -> Non
                 raise SinkUnavailable(f"{message}: restore the column, or drop the schema to rebuild all tables")
 
 
-def _read_column_types(connection: "psycopg.Connection[Any]", schema: str) -> dict[str, dict[str, str]]:
+def _read_column_types(connection: psycopg.Connection[Any], schema: str) -> dict[str, dict[str, str]]:
     """Return the type of each column in the schema, by table and column name."""
     rows = connection.execute(
         """

@@ -138,7 +138,7 @@ def parse_retry_after(retry_after: str, now: datetime) -> float:
             delay_s = float(retry_after)
         else:
             delay_s = (parsedate_to_datetime(retry_after) - now).total_seconds() if retry_after else 0.0
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0.0
     return min(max(delay_s, 0.0), RETRY_AFTER_S_MAX)
 

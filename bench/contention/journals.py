@@ -20,13 +20,13 @@ class JournalRows(NamedTuple):
     local: int = 0
     crossing: int = 0
 
-    def __add__(self, other: object) -> "JournalRows":
+    def __add__(self, other: object) -> JournalRows:
         """Add the counts field by field."""
         if not isinstance(other, JournalRows):
             return NotImplemented
         return JournalRows(self.local + other.local, self.crossing + other.crossing)
 
-    def __sub__(self, before: "JournalRows") -> "JournalRows":
+    def __sub__(self, before: JournalRows) -> JournalRows:
         """Return the increase since an earlier reading."""
         return JournalRows(self.local - before.local, self.crossing - before.crossing)
 

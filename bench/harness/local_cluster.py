@@ -21,7 +21,7 @@ class LeaderWork(NamedTuple):
     requests: float
     records: float
 
-    def subtract(self, earlier: "LeaderWork") -> "LeaderWork":
+    def subtract(self, earlier: LeaderWork) -> LeaderWork:
         """Return the work since an earlier reading."""
         return LeaderWork(self.requests - earlier.requests, self.records - earlier.records)
 

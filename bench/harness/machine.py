@@ -20,11 +20,11 @@ class CpuTicks(NamedTuple):
     """Ticks in which this virtual machine was runnable but the host ran something else."""
     idle: int = 0
 
-    def busy_share_since(self, before: "CpuTicks") -> float:
+    def busy_share_since(self, before: CpuTicks) -> float:
         """Return the share of CPU time since `before` in which the processors were not idle, from 0 to 1."""
         return round(1 - (self.idle - before.idle) / max(self.ticks - before.ticks, 1), 3)
 
-    def stolen_share_since(self, before: "CpuTicks") -> float:
+    def stolen_share_since(self, before: CpuTicks) -> float:
         """Return the share of CPU time that the host took since `before`, from 0 to 1."""
         return round((self.stolen - before.stolen) / max(self.ticks - before.ticks, 1), 3)
 

@@ -6,12 +6,10 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from bench.harness.load_process import Failure
 from engine.exit_codes import EngineStopped, ExitCode
-
-Job = TypeVar("Job")
 
 SILENCE_S_MAX: Final = 120.0
 """Longest time, in addition to the time of its work, for which a load process may send nothing."""
@@ -60,7 +58,9 @@ def wait_for_messages(processes: Sequence[LoadProcess], work_s: float) -> list[L
 
 
 @contextlib.contextmanager
-def start_load_processes(run: Callable[[Job, Connection], None], jobs: Sequence[Job]) -> Iterator[list[LoadProcess]]:
+def start_load_processes[Job](
+    run: Callable[[Job, Connection], None], jobs: Sequence[Job]
+) -> Iterator[list[LoadProcess]]:
     """Call `run` in one new process per job. On exit, kill the processes that still run.
 
     `run` must not be defined in the main module, because the processes import it by name.
@@ -82,7 +82,7 @@ def start_load_processes(run: Callable[[Job, Connection], None], jobs: Sequence[
         yield [LoadProcess(connection) for connection in connections]
 
 
-def _stop_launcher(launcher: "subprocess.Popen[bytes]") -> None:
+def _stop_launcher(launcher: subprocess.Popen[bytes]) -> None:
     launcher.terminate()
     try:
         launcher.wait(STOP_S_MAX)

@@ -9,9 +9,7 @@ import math
 import selectors
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Final, NamedTuple, TypeVar
-
-Call = TypeVar("Call")
+from typing import Final, NamedTuple
 
 STOP_POLL_S: Final = 0.5
 
@@ -48,7 +46,7 @@ class Scheduler:
         """End the load now. Calls in flight still finish. A signal handler may call this method."""
         self._end_s = min(self._end_s, self._clock())
 
-    async def run(
+    async def run[Call](
         self,
         calls: Iterable[Call],
         send: Callable[[Call, Start], Awaitable[object]],
@@ -69,7 +67,7 @@ class Scheduler:
             raise errors.exceptions[0] from None
         return None
 
-    async def _call_repeatedly(
+    async def _call_repeatedly[Call](
         self, caller: int, calls: Iterator[Call], send: Callable[[Call, Start], Awaitable[object]]
     ) -> None:
         for call in calls:
@@ -77,7 +75,7 @@ class Scheduler:
                 return
             await send(call, Start(caller, now_s, now_s, now_s))
 
-    async def _dispatch(
+    async def _dispatch[Call](
         self,
         calls: Iterable[tuple[float, Call]],
         send: Callable[[Call, Start], Awaitable[object]],

@@ -13,7 +13,7 @@ from bench.harness.batches import Outcomes, extract_outcomes
 from bench.harness.histograms import Histogram, build_histogram
 from bench.harness.plan import DURATION_S_MAX
 from bench.harness.schedule import Schedule
-from bench.harness.scheduler import Call, Scheduler, Start
+from bench.harness.scheduler import Scheduler, Start
 from engine.core.formats.records import Words
 from postingengine import AsyncClient
 
@@ -32,7 +32,7 @@ class Pace(NamedTuple):
     offset: float = 0.0
     """See `Schedule.offset`."""
 
-    def divide(self, process: int, processes: int) -> "Pace":
+    def divide(self, process: int, processes: int) -> Pace:
         """Return the pace of one of several processes that take turns."""
         return Pace(self.seconds, self.steps_per_s / processes, process / processes)
 
@@ -65,7 +65,7 @@ class LoadResult(NamedTuple):
         return build_histogram(latency_s for _, latency_s in self.timings)
 
 
-async def send_steps(
+async def send_steps[Call](
     posters: Sequence[Callable[[Call], Awaitable[object]]],
     steps: Iterable[Sequence[Call]],
     pace: Pace = FULL_SPEED,

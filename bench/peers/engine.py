@@ -211,7 +211,7 @@ class RunningEngine:
         self.peer: Peer = callers(address, certificates)
 
     @contextmanager
-    def running(self, folder: Path) -> Iterator["RunningEngine"]:
+    def running(self, folder: Path) -> Iterator[RunningEngine]:
         """Yield this object without starting or stopping anything."""
         yield self
 

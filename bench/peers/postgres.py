@@ -181,13 +181,13 @@ class PostgresPeer:
             cursor = await connection.execute(query, [_encode_uuids(ids)], binary=True)
             return np.array(await cursor.fetchall(), np.int64).ravel()
 
-    async def _connect(self) -> "psycopg.AsyncConnection[Any]":
+    async def _connect(self) -> psycopg.AsyncConnection[Any]:
         connection = await psycopg.AsyncConnection.connect(self.conninfo, autocommit=True)
         _register_dumpers(connection)
         return connection
 
 
-def _register_dumpers(connection: "psycopg.BaseConnection[Any]") -> None:
+def _register_dumpers(connection: psycopg.BaseConnection[Any]) -> None:
     for value_type, dumper in DUMPERS.items():
         connection.adapters.register_dumper(value_type, dumper)
 
@@ -320,6 +320,6 @@ def _open_ledger(port: int) -> None:
             time.sleep(0.05)
 
 
-def _count_synchronous_standbys(connection: "psycopg.Connection[Any]") -> int:
+def _count_synchronous_standbys(connection: psycopg.Connection[Any]) -> int:
     row = connection.execute("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").fetchone()
     return int(row[0]) if row else 0

@@ -68,7 +68,7 @@ class PostgresConnector(NamedTuple):
     is_blocking: bool = False
     connections: int = POOL_CONNECTIONS
 
-    def open_blocking_connection(self) -> "psycopg.Connection[Any]":
+    def open_blocking_connection(self) -> psycopg.Connection[Any]:
         """Return a new connection, which the caller must close."""
         return psycopg.connect(self.conninfo, autocommit=True, options=SESSION_OPTIONS)
 
@@ -199,7 +199,7 @@ class _PostgresLedger:
         """Return the first column of a query's rows, or no rows if the request was refused."""
         try:
             return [row[0] for row in await self._fetch(query, *values)]
-        except (asyncpg.CheckViolationError, psycopg.errors.CheckViolation):
+        except asyncpg.CheckViolationError, psycopg.errors.CheckViolation:
             return []
         except (asyncpg.PostgresError, asyncpg.InterfaceError, psycopg.Error, OSError) as error:
             raise RequestFailed(type(error).__name__) from error

@@ -66,7 +66,7 @@ class _Structure(ctypes.Structure):
     """A ctypes structure that passes a whole batch through the client as if it were a single item."""
 
     @classmethod
-    def from_param(cls, packed: bytes) -> "_Structure":
+    def from_param(cls, packed: bytes) -> _Structure:
         """Copy a packed batch into the structure."""
         return cls.from_buffer_copy(packed)
 
@@ -149,7 +149,7 @@ def _id_as_int(id_words: npt.NDArray[np.uint64]) -> int:
     return int.from_bytes(id_words.tobytes(), "little")
 
 
-def _create_poster(client: "tb.ClientAsync") -> Poster:
+def _create_poster(client: tb.ClientAsync) -> Poster:
     async def post(call: Call) -> None:
         if isinstance(call, tb.Transfer):
             return _require_posted(await client.create_transfers([call]))
@@ -170,7 +170,7 @@ def require_created(packed: bytes) -> None:
         raise NotPosted(f"statuses {np.unique(statuses).tolist()}")
 
 
-def _require_posted(results: Sequence["tb.CreateTransferResult"]) -> None:
+def _require_posted(results: Sequence[tb.CreateTransferResult]) -> None:
     if [result.status for result in results] != [tb.CreateTransferStatus.CREATED]:
         raise NotPosted(str(results))
 

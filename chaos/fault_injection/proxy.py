@@ -41,7 +41,7 @@ class _ConnectionEnd(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, other_end: "_ConnectionEnd | None" = None, get_delay_s: Callable[[], float] = float) -> None:
+    def __init__(self, other_end: _ConnectionEnd | None = None, get_delay_s: Callable[[], float] = float) -> None:
         self._loop, self.other_end, self._get_delay_s = asyncio.get_running_loop(), other_end, get_delay_s
         self._held, self._held_bytes = deque[tuple[float, bytes]](), 0
         """The data that is in flight, with its time of arrival at the proxy. Empty data closes the connection."""

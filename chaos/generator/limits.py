@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from chaos.generator.operations import Leg, Opening, parse_metadata
 
@@ -21,10 +21,7 @@ AMOUNT_LIMITS: Final = ((1 << 64) - 1, 1 << 126, (1 << 127) - 1)
 """Amounts near the end of a machine word, half of an account's range, and all of that range."""
 
 
-Item = TypeVar("Item", Leg, Opening)
-
-
-class FieldLimit(NamedTuple, Generic[Item]):
+class FieldLimit[Item: (Leg, Opening)](NamedTuple):
     """The limit on one field of a transfer or an account."""
 
     size_max: int
@@ -32,7 +29,7 @@ class FieldLimit(NamedTuple, Generic[Item]):
     measure: Callable[[Item], int]
 
 
-def _build_text_limits(_: type[Item]) -> dict[str, FieldLimit[Item]]:
+def _build_text_limits[Item: (Leg, Opening)](_: type[Item]) -> dict[str, FieldLimit[Item]]:
     return {
         "description": FieldLimit(
             256,

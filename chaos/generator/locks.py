@@ -2,17 +2,15 @@
 
 import random
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from chaos.generator.operations import Away, Back, Batch, Lock
 
 LOCK_CHANCE: Final = 0.15
 """The probability of a change after a request. The first request is always followed by one."""
 
-Step = TypeVar("Step")
 
-
-def add_locks(history: Iterable[Step], rng: random.Random, start: Step | None = None) -> Iterator[Step | Lock]:
+def add_locks[Step](history: Iterable[Step], rng: random.Random, start: Step | None = None) -> Iterator[Step | Lock]:
     """Yield a history with changes of the lock, except before the operation `start` and during an outage."""
     is_blocked, chance = start is not None, 1.0
     for operation in history:

@@ -6,7 +6,7 @@ from contextlib import aclosing
 from datetime import UTC, datetime
 from functools import partial
 from itertools import cycle
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from chaos.generator.operations import parse_metadata
 from chaos.history import (
@@ -51,7 +51,6 @@ from postingengine import Event as Happened
 from postingengine.events import Place
 from postingengine.faults import fault_of
 
-ReadResult = TypeVar("ReadResult")
 Send = Callable[[], Awaitable[list[Result]]]
 """Sends one payment, and returns its results or raises its `Fault`."""
 
@@ -302,7 +301,7 @@ class CallRecorder:
         """Return whether the event stream has passed the last acknowledged payment in every group."""
         return all(group in places and places[group].position > end for group, end in self.highest_positions.items())
 
-    async def _read(
+    async def _read[ReadResult](
         self,
         do: str,
         by: str,

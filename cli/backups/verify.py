@@ -100,7 +100,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
     click.echo(_format_log_summary(log))
 
 
-def _format_log_summary(log: "LogReport | None") -> str:
+def _format_log_summary(log: LogReport | None) -> str:
     if log is None:
         return "the folder belongs to a standby, which has no log"
     if log.last_index < log.first_index:
@@ -124,7 +124,7 @@ def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
         click.echo(report.format_summary())
 
 
-def _parse_head(text: str) -> "AuditedHead":
+def _parse_head(text: str) -> AuditedHead:
     from engine.storage.verify.report import AuditedHead
 
     index, _, digest = text.partition(":")
@@ -137,7 +137,7 @@ def _parse_head(text: str) -> "AuditedHead":
     return AuditedHead(int(index), value)
 
 
-def _report_to_json(report: "VerificationReport") -> dict[str, object]:
+def _report_to_json(report: VerificationReport) -> dict[str, object]:
     return {
         "log_index": report.head.log_index,
         "next_position": report.head.next_position,

@@ -141,7 +141,7 @@ class SupervisedProcess:
         self._predecessor_pid = after
         self._task = asyncio.create_task(self._keep_running(fell, started), name=self.name)
 
-    async def wait_for_successor(self, successor: "SupervisedProcess", deadline_s: float) -> bool:
+    async def wait_for_successor(self, successor: SupervisedProcess, deadline_s: float) -> bool:
         """Wait until the replacement process `successor` serves and has shut this process down, and return whether that
         happened.
 
@@ -205,7 +205,7 @@ class SupervisedProcess:
         repair_task = asyncio.ensure_future(self._wait_for_repair(self, code))
         return await self._wait_unless_stopped(repair_task) and repair_task.result() and not self._stopping.is_set()
 
-    async def _wait_unless_stopped(self, work: "asyncio.Future[Any]") -> bool:
+    async def _wait_unless_stopped(self, work: asyncio.Future[Any]) -> bool:
         """Wait for `work` and return True, or cancel it and return False if the process is told to stop first."""
         stop_task = asyncio.create_task(self._stopping.wait())
         try:

@@ -164,7 +164,7 @@ def _run_probe(probe: RepairProbe, locator: ReplicaLocator) -> object:
     try:
         config = load_config(locator.config_path)
         return probe(locator.config_path, config, replica_config(config, locator.group, locator.replica))
-    except (OSError, EngineStopped):
+    except OSError, EngineStopped:
         return None
 
 
@@ -218,7 +218,7 @@ def detect_lost_data(logs: Path, config: ClusterConfig, group: int | None = None
 def _read_bootstrapped_groups(logs: Path, config: ClusterConfig) -> set[int]:
     try:
         record = msgspec.json.decode((logs.parent / BOOTSTRAPPED_GROUPS_FILE).read_bytes(), type=BootstrappedGroups)
-    except (OSError, msgspec.DecodeError):  # An older version ran, or the file could not be written.
+    except OSError, msgspec.DecodeError:  # An older version ran, or the file could not be written.
         return set()
     return set(record.groups) if record.cluster_id == config.cluster_id else set()
 

@@ -300,7 +300,7 @@ def _require_no_omitted_members(config: ClusterConfig, logs: Path) -> None:
         address = json.loads((logs / PROCESSES_FILE).read_text())["router"]
         with Server(address, DESCRIBE_S_MAX, load_operator_credentials(config)) as server:
             description = server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
-    except (OSError, ValueError, EngineStopped):
+    except OSError, ValueError, EngineStopped:
         return  # The new file may be the fix for a cluster that does not respond.
     if problems := "; ".join(find_omitted_members(config, description)):
         raise EngineStopped(ExitCode.REFUSED, f"{problems}; the running cluster is unchanged")

@@ -179,7 +179,7 @@ def _follow_events(
     names: _AccountNameCache | None,
     *,
     rebinds: bool,
-) -> Generator[Event, None, None]:
+) -> Generator[Event]:
     """Yield live events, up to `limit`.
 
     Mark each event as processed after the caller has printed it, including the final event.

@@ -136,7 +136,7 @@ class _Submission(NamedTuple):
         date `effective_at_ns` unless that is 0.
         """
         chain_id = self.given_id or self._generate_id(as_id(payer), build_legs)
-        fields = self.fields | ({"effective_at": effective_at_ns} if effective_at_ns else {})
+        fields: dict[str, Any] = self.fields | ({"effective_at": effective_at_ns} if effective_at_ns else {})
         legs = [replace(leg, flags=Flag(leg.flags | flags), **fields) for leg in build_legs(chain_id)]
         legs = key_legs(legs) if self.has_keyed_legs else legs
         if self.given_id is None and not (self.as_json and as_id(legs[0].id) == chain_id):

@@ -182,7 +182,7 @@ def certs(
     click.echo("\n".join(_describe_result(paths, advice, problems, path if section is None else None)))
 
 
-def _check_without_authority_key(folder: Path, cluster_id: str, specs: "list[CertificateSpec]") -> str:
+def _check_without_authority_key(folder: Path, cluster_id: str, specs: list[CertificateSpec]) -> str:
     """Describe the certificates that need reissuing but could not be signed because the authority's key (ca.key) is
     missing. Returns "" if there are none.
 

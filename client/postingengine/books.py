@@ -103,7 +103,7 @@ def encode_chart_code(entry: ChartCode) -> chart_pb2.ChartCode:
         return chart_pb2.ChartCode(
             code=entry.code, name=entry.name, type=entry.type, normal=entry.normal, parent=entry.parent
         )
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         message = f"the chart must hold ChartCode objects with codes from 0 to 65535; got {entry!r:.200}"
         raise invalid(message, "chart") from None
 

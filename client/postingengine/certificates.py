@@ -109,7 +109,7 @@ class Shown:
 
 
 def chosen(
-    credentials: "grpc.ChannelCredentials | Shown | None", ca: Pem | None, cert: Pem | None, key: Pem | None
+    credentials: grpc.ChannelCredentials | Shown | None, ca: Pem | None, cert: Pem | None, key: Pem | None
 ) -> Shown | None:
     """Combine a client's TLS arguments into one object, or return None if there are none.
 

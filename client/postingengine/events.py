@@ -60,7 +60,7 @@ class EventKind(IntEnum):
     """The transfer `followed` was redacted. It is delivered only if `kinds` names it, once from each group."""
 
     @classmethod
-    def _missing_(cls, value: object) -> "EventKind | None":
+    def _missing_(cls, value: object) -> EventKind | None:
         """Create a member `EVENT_KIND_<number>` for a kind that a newer engine added."""
         if not isinstance(value, int) or not 0 <= value <= 0xFF:
             return None
@@ -306,7 +306,7 @@ class EventBatch:
         return cursor_of(self.places)
 
     @property
-    def positions(self) -> "array[int]":
+    def positions(self) -> array[int]:
         """The journal position of each event."""
         return _unpack_numbers("Q", self._answer.positions)
 
@@ -320,7 +320,7 @@ class EventBatch:
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self._answer.owner_sides, strict=False)
         return {fields[1 + bit] for fields, sides in records for bit in (0, 1) if not sides >> bit & 1}
 
-    def parts(self, size: int) -> "Iterator[EventBatch]":
+    def parts(self, size: int) -> Iterator[EventBatch]:
         """Split the batch into batches of at most `size` events, so that the first events can be delivered before the
         balances for all events have been read.
         """
@@ -480,7 +480,7 @@ def places_of(cursor: str) -> dict[int, Place]:
     return {group: Place(position, time) for group, position, time in entries}
 
 
-def _unpack_numbers(typecode: str, packed: bytes) -> "array[int]":
+def _unpack_numbers(typecode: str, packed: bytes) -> array[int]:
     numbers = array(typecode, packed)
     if byteorder == "big":
         numbers.byteswap()

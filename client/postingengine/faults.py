@@ -8,7 +8,7 @@ An invalid request raises the same exception class whether the client or the eng
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
@@ -17,10 +17,6 @@ from google.rpc.status_pb2 import Status
 
 from postingengine.certificates import refused_by_grpc
 from postingengine.shared import IdBytes
-
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
 
 DOMAIN: Final = "postingengine"
 DETAILS_KEY: Final = "grpc-status-details-bin"
@@ -63,7 +59,7 @@ class Fault(Exception):
     """
 
     def __init__(
-        self, told: "ErrorStatus", *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()
+        self, told: ErrorStatus, *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()
     ) -> None:
         super().__init__(told.message)
         self.told = told
@@ -119,7 +115,7 @@ class Fault(Exception):
 
 
 def _made_again(
-    kind: type[Fault], told: "ErrorStatus", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]
+    kind: type[Fault], told: ErrorStatus, outcome_unknown: bool, attempts: int, ids: Iterable[bytes]
 ) -> Fault:
     return kind(told, outcome_unknown=outcome_unknown, attempts=attempts, ids=ids)
 
@@ -243,7 +239,7 @@ def wrong_type(words: str, field: str = "") -> WrongType:
     return WrongType(status, outcome_unknown=False, attempts=0)
 
 
-def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
+def each[A, B, C](make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
     """Encode each item of a batch by calling `make` with the item and its amount in minor units.
 
     If `make` raises `InvalidItem`, add the item's index to that error.

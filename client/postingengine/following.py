@@ -141,7 +141,7 @@ class EventStreams:
         for subscription in tuple(self._subscriptions):
             await subscription.__aexit__(None, None, None)
 
-    async def batches(self, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
+    async def batches(self, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch]:
         """Yield event batches, as described in `AsyncClient.event_batches`."""
         ledgers = [*_filter_items(wanted, "ledgers")]
         if any(isinstance(ledger, str) for ledger in ledgers):
@@ -169,7 +169,7 @@ class EventStreams:
 
     async def _subscription_batches(
         self, name: str, begin: Begin, wanted: Wanted, *, was_answered: bool
-    ) -> AsyncGenerator[EventBatch, None]:
+    ) -> AsyncGenerator[EventBatch]:
         """Acquire a named subscription and yield its batches.
 
         Raise `Fault` (`TAKEN`) if another instance takes over.
@@ -286,7 +286,7 @@ class EventStreams:
 
     async def _batches(
         self, request: SubscribeRequest, wait_s: float, *, was_answered: bool = False
-    ) -> AsyncGenerator[EventBatch, None]:
+    ) -> AsyncGenerator[EventBatch]:
         """Yield event batches from a server, reconnecting after failures.
 
         `wait_s` limits how long to keep reconnecting. It also applies to the first connection if `was_answered` is set,
@@ -373,7 +373,7 @@ def _split_for_balances(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatc
 
 async def _stream_responses(
     endpoint: Endpoint, request: SubscribeRequest, start_timeout_s: float
-) -> AsyncGenerator[tuple[SubscribeResponse, bytes], None]:
+) -> AsyncGenerator[tuple[SubscribeResponse, bytes]]:
     """Yield a server's decoded responses. Raise `AttemptFailed` if the stream fails or goes quiet.
 
     `start_timeout_s` is the timeout for each of the first two responses.
@@ -383,7 +383,6 @@ async def _stream_responses(
     credentials_version = endpoint.version
     try:
         for timeout_s in timeouts_s:
-            # In Python 3.11, `asyncio.wait_for` would ignore a cancellation that arrives together with a response.
             async with asyncio.timeout(timeout_s):
                 data = await call.read()
             if not isinstance(data, bytes):  # This is gRPC's end-of-stream marker.

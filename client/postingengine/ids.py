@@ -124,7 +124,7 @@ class NameId(uuid.UUID):
         _set_safety(self, _SAFETY_UNKNOWN)
         _set_name(self, name)
 
-    def __reduce__(self) -> tuple[type["NameId"], tuple[bytes, str]]:
+    def __reduce__(self) -> tuple[type[NameId], tuple[bytes, str]]:
         """Support copying and pickling with the name preserved."""
         return NameId, (self.bytes, self.name)
 

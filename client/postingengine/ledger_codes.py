@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from postingengine.accounts import Ledger
 from postingengine.amounts import Amount, LedgerName, minor_units
@@ -21,9 +21,6 @@ direct post can succeed while no router responds.
 """
 _REFRESH_OUTDATED_S: Final = CODES_AGE_S_MAX
 """An unfinished refresh of this age is replaced, because the event loop has been paused since it was sent."""
-
-
-Index = TypeVar("Index")
 
 
 def by_name(ledgers: Iterable[Ledger]) -> Ledgers:
@@ -53,7 +50,7 @@ def no_ledger(ledger: LedgerName, known: Ledgers) -> InvalidItem:
     return invalid(f"the cluster has no ledger {ledger}; it has {codes}", "ledger", "LEDGER_UNKNOWN")
 
 
-class LedgerCache(Generic[Index]):
+class LedgerCache[Index]:
     """A cluster's ledgers, indexed as their user needs them, and the age of their codes."""
 
     def __init__(self, empty: Index) -> None:
@@ -149,6 +146,6 @@ class LedgerCodes(LedgerCache[Ledgers]):
                 await self._read_ledgers(asyncio.get_running_loop().time() + CODES_REFRESH_S_MAX)
         self._stored_s = self._refresh_started_s
 
-    def _wake_callers(self, task: "asyncio.Task[None]") -> None:
+    def _wake_callers(self, task: asyncio.Task[None]) -> None:
         if task is self._refresh_task:
             self._refreshed.set()

@@ -38,7 +38,7 @@ class Metadata(dict[str, str]):
         """Hash the pairs, regardless of their order."""
         return hash(frozenset(self.items()))
 
-    def __reduce__(self) -> tuple[type["Metadata"], tuple[dict[str, str]]]:
+    def __reduce__(self) -> tuple[type[Metadata], tuple[dict[str, str]]]:
         """Support copying and pickling."""
         return Metadata, (dict(self),)
 

@@ -7,7 +7,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
@@ -37,8 +37,6 @@ from postingengine.transfers import (
     pack_transfer,
     require_chain_end,
 )
-
-RequestItem = TypeVar("RequestItem", Account, AccountUpdate)
 
 
 class Posting(ABC):
@@ -528,7 +526,7 @@ class Posting(ABC):
             raise
         return listed_transfers, minor_amounts, ledgers
 
-    async def _resolve_items(
+    async def _resolve_items[RequestItem: (Account, AccountUpdate)](
         self, items: Iterable[RequestItem], deadline_s: float
     ) -> tuple[list[RequestItem], list[int]]:
         """Return accounts or account updates with ledger numbers, and their overdraft limits in minor units."""

@@ -242,7 +242,7 @@ class Queries(ABC):
         consistency: Freshness = Consistency.LINEARIZABLE,
         cursor: str = "",
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Page[Entry], None]:
+    ) -> AsyncGenerator[Page[Entry]]:
         """Iterate over the entries of `statement` one page at a time. A page has 1 to `page_entries` entries.
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
@@ -312,7 +312,7 @@ class Queries(ABC):
 
     async def transfer_pages(
         self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[Search]
-    ) -> AsyncGenerator[TransferPage, None]:
+    ) -> AsyncGenerator[TransferPage]:
         """Iterate over the results of `find_transfers` one page at a time. Each page has `read_at`, and may be empty.
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
@@ -360,7 +360,7 @@ class Queries(ABC):
 
     async def account_pages(
         self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[AccountSearch]
-    ) -> AsyncGenerator[Page[AccountState], None]:
+    ) -> AsyncGenerator[Page[AccountState]]:
         """Iterate over the results of `find_accounts` one page at a time. A page may be empty.
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
@@ -402,7 +402,7 @@ class Queries(ABC):
         consistency: Freshness = Consistency.LINEARIZABLE,
         cursor: str = "",
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Page[AccountRevision], None]:
+    ) -> AsyncGenerator[Page[AccountRevision]]:
         """Iterate over the results of `account_history` one page at a time.
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
@@ -430,7 +430,7 @@ class Queries(ABC):
 
     def hold_pages(
         self, account: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
-    ) -> AsyncGenerator[TransferPage, None]:
+    ) -> AsyncGenerator[TransferPage]:
         """Iterate over the results of `holds` one page at a time. A page may be empty."""
         return self.transfer_pages(timeout_s=timeout_s, account=account, open_holds=True, consistency=consistency)
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
@@ -30,8 +30,6 @@ from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1 import types_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.finding_pb2 import ListAccountsResponse
-
-ResponseType = TypeVar("ResponseType", bound=Message)
 
 PAGE_ENTRIES: Final = 1000
 CONCURRENT_READS_MAX: Final = 128
@@ -82,7 +80,7 @@ _LINEARIZABLE: Final = types_pb2.Consistency(linearizable=types_pb2.Consistency.
 _STALE: Final = types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
 
 
-def _deny_turn(turn: "asyncio.Future[bool]") -> None:
+def _deny_turn(turn: asyncio.Future[bool]) -> None:
     if not turn.done():
         turn.set_result(False)
 
@@ -160,10 +158,12 @@ class Reader(ABC):
         self.known_ledgers: Ledgers = {}
 
     @abstractmethod
-    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
+    async def read[ResponseType: Message](
+        self, path: str, request: Message, kind: type[ResponseType], deadline_s: float
+    ) -> ResponseType:
         """Call a read RPC. It fails if any item of the response has an error other than NOT_FOUND."""
 
-    async def pages(
+    async def pages[ResponseType: Message](
         self, path: str, request: Any, kind: type[ResponseType], deadline_of: Callable[[], float], cursor: str = ""
     ) -> AsyncIterator[ResponseType]:
         """Yield the pages of a list call, starting at `cursor` if it is not empty. Each page gets a new deadline."""
@@ -251,7 +251,9 @@ class ClientReader(Reader):
         self.codes.store(self.known_ledgers)
         return by_number
 
-    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
+    async def read[ResponseType: Message](
+        self, path: str, request: Message, kind: type[ResponseType], deadline_s: float
+    ) -> ResponseType:
         """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
 
         Raise `Fault` for other per-item errors, except NOT_FOUND.
@@ -270,7 +272,7 @@ class ClientReader(Reader):
         shedder.finish(ticket)
         return response
 
-    async def _read_with_retries(
+    async def _read_with_retries[ResponseType: Message](
         self, path: str, request: Message, kind: type[ResponseType], attempts: Attempts
     ) -> ResponseType:
         rounds, window, serialized_request = 0, self.windows[path], request.SerializeToString()

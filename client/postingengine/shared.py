@@ -5,11 +5,7 @@ fields.
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
-
-Arguments = ParamSpec("Arguments")
-Client = TypeVar("Client")
-Value = TypeVar("Value")
+from typing import Any, Concatenate, Final, Self
 
 ID_BYTES: Final = 16
 
@@ -54,15 +50,15 @@ class IdBytes(bytes):
         return f"IdBytes({str(self)!r})"
 
 
-def flatten_pages(
+def flatten_pages[Client, **Arguments, Value](
     pages: Callable[Concatenate[Client, Arguments], AsyncIterator[Iterable[Value]]], name: str, docstring: str
-) -> Callable[Concatenate[Client, Arguments], AsyncGenerator[Value, None]]:
+) -> Callable[Concatenate[Client, Arguments], AsyncGenerator[Value]]:
     """Build a method that yields individual items from a method that yields pages, with the given name and
     docstring.
     """
 
     @wraps(pages)
-    async def items(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncGenerator[Value, None]:
+    async def items(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncGenerator[Value]:
         async for page in pages(self, *args, **kwargs):
             for item in page:
                 yield item

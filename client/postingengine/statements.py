@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import IntEnum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from postingengine.accounts import ReadPoint
 from postingengine.amounts import whole_units
@@ -13,8 +13,6 @@ from postingengine.metadata import NO_METADATA, Metadata
 from postingengine.shared import Extended
 from postingengine.transfers import Kind, Transfer
 from postingengine.v1.outcomes import Outcome
-
-T = TypeVar("T")
 
 
 class Basis(IntEnum):
@@ -144,7 +142,7 @@ class PostedBalance(Extended, _PostedBalance):
 
     def __new__(
         cls, debits_posted: int, credits_posted: int, posted: int, read_at: ReadPoint, scale: int = 0
-    ) -> "PostedBalance":
+    ) -> PostedBalance:
         """Create the balance. `scale` is not a tuple field, because programs unpack the tuple."""
         balance = super().__new__(cls, debits_posted, credits_posted, posted, read_at)
         balance.scale = scale
@@ -183,7 +181,7 @@ class _StoredTransfer(NamedTuple):
     """Minor units reversed so far, or None if the coordinator group did not respond."""
 
 
-class Listed(list[T]):
+class Listed[T](list[T]):
     """A list of read results, with `read_at` saying how far each group's log had been applied when it was read."""
 
     def __init__(self, found: Iterable[T], read_at: tuple[ReadPoint, ...]) -> None:
@@ -195,7 +193,7 @@ class Listed(list[T]):
         """
 
 
-class Page(list[T]):
+class Page[T](list[T]):
     """One page of a search or statement: a list that also says where the next page begins."""
 
     next_cursor: str = ""
@@ -217,7 +215,7 @@ class StoredTransfer(Extended, _StoredTransfer):
     """For a reservation, the minor units committed so far, or None if unknown."""
     coordinator: int = 0
     """The group whose log decides the transfer's outcome."""
-    duplicates: tuple["StoredTransfer", ...] = ()
+    duplicates: tuple[StoredTransfer, ...] = ()
     """Other transfers that took effect under the same id in unrelated groups, which is a bug in the caller."""
     given_back: int = 0
     """For a finished reservation, the minor units that were released instead of committed."""
@@ -255,9 +253,9 @@ class StoredTransfer(Extended, _StoredTransfer):
         remaining: int = 0,
         committed: int | None = 0,
         coordinator: int = 0,
-        duplicates: tuple["StoredTransfer", ...] = (),
+        duplicates: tuple[StoredTransfer, ...] = (),
         given_back: int = 0,
-    ) -> "StoredTransfer":
+    ) -> StoredTransfer:
         """Create the transfer.
 
         The arguments after `reversed` are not tuple fields, because programs unpack the tuple.

@@ -78,7 +78,7 @@ class Subscription:
         """For each group, the journal position that the engine has stored for this subscription."""
         self._renewal_task: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> "Subscription":
+    async def __aenter__(self) -> Subscription:
         """Wait for the lease and start renewing it. Raise `Fault` if it cannot be acquired."""
         self.places = await self._call_until_granted(_TAKE, {})
         self._renewal_task = asyncio.create_task(self._renew_periodically())

@@ -14,7 +14,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
+from typing import Any, Concatenate, Final, Unpack
 
 import grpc
 from google.protobuf.message import Message
@@ -32,7 +32,7 @@ from postingengine.ids import ID_BYTES, Id, IdBytes
 from postingengine.ledger_codes import CODES_REFRESH_S_MAX, LedgerCache, Ledgers, by_name, measured, no_ledger
 from postingengine.posting import Posting
 from postingengine.queries import Queries
-from postingengine.reading import Reader, ResponseType, find_item_error
+from postingengine.reading import Reader, find_item_error
 from postingengine.results import Result, results_of_chain
 from postingengine.sending import forking, greenlets
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
@@ -42,9 +42,6 @@ from postingengine.sending.retry import SHORT_ATTEMPT_S
 from postingengine.sending.routes import Routes
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
-
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 
 STOP_S_MAX: Final = 30.0
 CLOSE_GRACE_S: Final = 1.0
@@ -62,7 +59,7 @@ _CLOSED_DURING_CALL: Final = ErrorStatus(
 PLACEMENT_AGE_S_MAX: Final = 30.0
 
 
-def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
+def run_without_loop[Value](coroutine: Coroutine[Any, Any, Value]) -> Value:
     """Run a coroutine that blocks wherever it would await, so that blocking callers can share asynchronous code."""
     try:
         coroutine.send(None)
@@ -72,43 +69,43 @@ def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
     raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")
 
 
-def _run_in_caller_thread(
-    method: Callable[Concatenate["_BlockingCalls", Arguments], Coroutine[Any, Any, Value]],
-) -> "Callable[Concatenate[Client, Arguments], Value]":
+def _run_in_caller_thread[**Arguments, Value](
+    method: Callable[Concatenate[_BlockingCalls, Arguments], Coroutine[Any, Any, Value]],
+) -> Callable[Concatenate[Client, Arguments], Value]:
     """Wrap a `Posting` or `Queries` method as a `Client` method that runs in the calling thread."""
 
     @wraps(method)
-    def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+    def call(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         return run_without_loop(method(_BlockingCalls(self), *args, **kwargs))
 
     return call
 
 
-def _run_on_loop(
+def _run_on_loop[**Arguments, Value](
     method: Callable[Concatenate[AsyncClient, Arguments], Coroutine[Any, Any, Value]],
     *,
     timeout_is_per_request: bool = False,
-) -> "Callable[Concatenate[Client, Arguments], Value]":
+) -> Callable[Concatenate[Client, Arguments], Value]:
     """Wrap an `AsyncClient` method as a `Client` method that runs on the background event loop.
 
     Set `timeout_is_per_request` for a method that makes many requests, and may therefore take longer than `timeout_s`.
     """
 
     @wraps(method)
-    def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+    def call(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         limit_s = TIMEOUT_S_MAX if timeout_is_per_request else self._limit_s(kwargs)
         return self._call(method(self._client, *args, **kwargs), limit_s)
 
     return call
 
 
-def _iterate_pages(
+def _iterate_pages[**Arguments, Value](
     method: Callable[Concatenate[Queries, Arguments], AsyncIterator[Value]],
-) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
+) -> Callable[Concatenate[Client, Arguments], Generator[Value]]:
     """Wrap an async iterator of `Queries` as a blocking generator of `Client`."""
 
     @wraps(method)
-    def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
+    def call(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value]:
         iterator = method(_BlockingCalls(self), *args, **kwargs)
         while (item := run_without_loop(_next(iterator))) is not None:
             yield item
@@ -116,30 +113,30 @@ def _iterate_pages(
     return call
 
 
-def _iterate_items(
+def _iterate_items[**Arguments, Value](
     pages: Callable[Concatenate[Queries, Arguments], AsyncIterator[Iterable[Value]]],
     method: Callable[Concatenate[Queries, Arguments], AsyncIterator[Value]],
-) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
+) -> Callable[Concatenate[Client, Arguments], Generator[Value]]:
     """Wrap a paged iterator as a blocking generator of items."""
     by_page = _iterate_pages(pages)
 
     @wraps(method)
-    def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
+    def call(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value]:
         for page in by_page(self, *args, **kwargs):
             yield from page
 
     return call
 
 
-async def _next(iterator: AsyncIterator[Value]) -> Value | None:
+async def _next[Value](iterator: AsyncIterator[Value]) -> Value | None:
     return await anext(iterator, None)
 
 
-async def _next_batch(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
+async def _next_batch(batches: AsyncGenerator[EventBatch]) -> EventBatch:
     return await anext(batches)
 
 
-async def _close_iterator(batches: AsyncGenerator[EventBatch, None]) -> None:
+async def _close_iterator(batches: AsyncGenerator[EventBatch]) -> None:
     """Close an event iterator.
 
     First wait for any cancelled read of its next batch, which may still be releasing the subscription.
@@ -251,7 +248,7 @@ class Client:
                 self._running_loop = loop
         return self._running_loop
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         """Return the client."""
         return self
 
@@ -393,7 +390,7 @@ class Client:
     unlock_period = _run_on_loop(AsyncClient.unlock_period)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
-    def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
+    def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event]:
         """Iterate over ledger events as they happen. See `AsyncClient.events`."""
         with closing(self.event_batches(begin, **wanted)) as batches:
             for batch in batches:
@@ -404,7 +401,7 @@ class Client:
                     yield event
                     batch.worked_on(event)
 
-    def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch, None, None]:
+    def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch]:
         """Iterate over ledger events in packed batches. See `AsyncClient.event_batches`."""
         client, batches = self._client, self._client.event_batches(begin, **wanted)
         try:
@@ -424,7 +421,7 @@ class Client:
 
     events.__doc__, event_batches.__doc__ = AsyncClient.events.__doc__, AsyncClient.event_batches.__doc__
 
-    def _wait_for_batch(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
+    def _wait_for_batch(self, batches: AsyncGenerator[EventBatch]) -> EventBatch:
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False)
         future = self._start_on_loop(_next_batch(batches))
@@ -535,7 +532,7 @@ class Client:
         timeout_s = arguments.get("timeout_s")
         return self._timeout_s if timeout_s is None else limit_of(timeout_s)
 
-    def _call(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
+    def _call[Value](self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         """Run a coroutine on the background thread and wait for its result. The coroutine enforces its own deadline."""
         if self._is_closed:
             coroutine.close()
@@ -544,7 +541,7 @@ class Client:
             self._loop.call_soon_threadsafe(self._client.saw, dict(direct_log_indexes))
         return self._run(coroutine, limit_s)
 
-    def _run(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
+    def _run[Value](self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         try:
             return self._start_on_loop(coroutine).result(limit_s + STOP_S_MAX)
         except TimeoutError:
@@ -552,7 +549,7 @@ class Client:
         except CancelledError:
             raise Unavailable(_CLOSED_DURING_CALL, outcome_unknown=True) from None
 
-    def _start_on_loop(self, coroutine: Coroutine[Any, Any, Value]) -> Future[Value]:
+    def _start_on_loop[Value](self, coroutine: Coroutine[Any, Any, Value]) -> Future[Value]:
         """Start a coroutine on the background thread, and register it so that `close` can cancel it."""
         loop = self._loop
         with self._loop_lock:
@@ -618,7 +615,9 @@ class _BlockingReader(Reader):
         self.known_ledgers = self._client._codes.ledgers
         return {number: ledger for number, ledger in self.known_ledgers.items() if isinstance(number, int)}
 
-    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
+    async def read[ResponseType: Message](
+        self, path: str, request: Message, kind: type[ResponseType], deadline_s: float
+    ) -> ResponseType:
         direct, result = self._client._direct, None
         if direct.try_acquire():
             try:
@@ -645,7 +644,7 @@ class _BlockingReader(Reader):
                     direct.release()
         return response
 
-    async def _read_on_loop(
+    async def _read_on_loop[ResponseType: Message](
         self, path: str, request: Message, kind: type[ResponseType], timeout_s: float
     ) -> ResponseType:
         client = self._client._client

@@ -98,7 +98,7 @@ class Engine:
         self.node_process_ids: tuple[int, ...] = ()
         """Process ids of the nodes at startup. A node that you kill is restarted with a new id."""
 
-    def __enter__(self) -> "Engine":
+    def __enter__(self) -> Engine:
         """Start the engine and return it."""
         self.start()
         return self
@@ -306,7 +306,7 @@ def _has_overdue_reservation(admin: AdminServiceStub, now_ns: int) -> bool:
         request.page_token = page.next_page_token
 
 
-def _stop(process: "subprocess.Popen[bytes]") -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
     """Stop the process with SIGTERM, and kill it if it does not exit in time."""
     process.send_signal(signal.SIGTERM)
     try:

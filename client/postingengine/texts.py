@@ -86,7 +86,7 @@ def checked(text: str, field: str, bytes_max: int) -> str:
 class TextReference(IdBytes):
     """The 16-byte hash of a reference that was given as text, with the original string in `text`."""
 
-    def __new__(cls, reference: bytes, text: str) -> "TextReference":
+    def __new__(cls, reference: bytes, text: str) -> TextReference:
         """Combine a reference's 16-byte hash with its original string, both taken from a response."""
         instance = super().__new__(cls, reference)
         instance.text = text
@@ -107,7 +107,7 @@ class Record(bytes):
     request.
     """
 
-    def __new__(cls, record: bytes, texts: bytes) -> "Record":
+    def __new__(cls, record: bytes, texts: bytes) -> Record:
         """Attach serialized descriptions and text references to packed transfer records."""
         instance = super().__new__(cls, record)
         instance.texts = texts

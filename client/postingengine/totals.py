@@ -109,7 +109,7 @@ class Total:
     """Sum of the balances of the accounts with more credits than debits."""
 
     @classmethod
-    def add_up(cls, ledger: Ledger, accounts: Sequence[AccountTotal]) -> "Total":
+    def add_up(cls, ledger: Ledger, accounts: Sequence[AccountTotal]) -> Total:
         """Add up accounts of one ledger, for example to group `Totals.accounts` in your own way."""
         balances = [account.balance for account in accounts]
         return cls(

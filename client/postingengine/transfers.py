@@ -132,22 +132,22 @@ class Transfer:
     metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
     """Your own searchable pairs of strings, such as `{"order": "17"}`: up to 20 pairs and 1024 bytes in all."""
 
-    def commit(self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, id: Id | None = None) -> "Transfer":
+    def commit(self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, id: Id | None = None) -> Transfer:
         """Build a COMMIT of this reservation for `amount`, by default all that remains. Nothing is posted yet.
 
         With `keep_rest`, the remaining amount stays reserved. `id` is the commit's own id, and defaults to a new one.
         """
         return self._build_dependent(Kind.COMMIT, amount, id, Flag.KEEP_REST if keep_rest else Flag.NONE)
 
-    def release(self, *, id: Id | None = None) -> "Transfer":
+    def release(self, *, id: Id | None = None) -> Transfer:
         """Build a RELEASE of the remaining amount of this reservation. Nothing is posted yet."""
         return self._build_dependent(Kind.RELEASE, 0, id)
 
-    def adjust(self, new_amount: Amount, *, expires_after_s: int = 0, id: Id | None = None) -> "Transfer":
+    def adjust(self, new_amount: Amount, *, expires_after_s: int = 0, id: Id | None = None) -> Transfer:
         """Build an ADJUST that sets the total of this reservation, and optionally its expiry. Nothing is posted yet."""
         return replace(self._build_dependent(Kind.ADJUST, new_amount, id), expires_after_s=expires_after_s)
 
-    def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> "Transfer":
+    def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> Transfer:
         """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.
 
         The default is this transfer's stated amount, which is refused after a partial reversal. For a balancing or
@@ -158,10 +158,10 @@ class Transfer:
             amount = AMOUNT_ALL if is_balancing else self.amount
         return self._build_dependent(Kind.REVERSE, amount, id)
 
-    def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":
+    def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> Transfer:
         return follower(kind, self.id, self.debit, self.credit, amount, self.ledger, id, 0, NO_ID, "", flags)
 
-    def linked(self) -> "Transfer":
+    def linked(self) -> Transfer:
         """Return a copy with the LINKED flag, which chains it to the next transfer of a batch."""
         return replace(self, flags=self.flags | Flag.LINKED)
 

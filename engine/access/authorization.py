@@ -13,7 +13,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -176,7 +176,7 @@ class AccessControl:
         grants = self._get_grants(name)
         return any(ALL_LEDGERS in grants.get(role, _NO_LEDGERS) for role in accepted_roles)
 
-    def get_scope(self, name: str, requirement: "RoleRequirement") -> "LedgerScope | None":
+    def get_scope(self, name: str, requirement: RoleRequirement) -> LedgerScope | None:
         """Return the checks for one call, or None if the caller needs none because it has the role in every ledger."""
         return None if self.is_unrestricted(name, requirement.accepted_roles) else LedgerScope(self, name, requirement)
 
@@ -387,7 +387,7 @@ class LedgerScope:
     unchanged, and the call's first denial is only counted.
     """
 
-    def __init__(self, access: AccessControl, name: str, requirement: "RoleRequirement") -> None:
+    def __init__(self, access: AccessControl, name: str, requirement: RoleRequirement) -> None:
         self._access, self._name, self._requirement = access, name, requirement
         self._ledgers = access.granted_ledgers(name, requirement.accepted_roles)
         self._is_enforced, self._is_allowed = access.policy is Policy.ENFORCED, True
@@ -481,7 +481,6 @@ def _mask_denied_ledgers(
 # Most requests name their ledgers. A read by id requires the role in the ledgers of the returned items. Transfers are
 # checked where their batch is parsed (`AccessControl.denied_transfers`), so that no batch is parsed twice.
 
-M = TypeVar("M", bound=Message)
 LedgerExtractor = Callable[[bytes], Iterable[int]]
 """A function that extracts the ledgers from a serialized message."""
 ResponseFilter = Callable[[bytes, Collection[int]], bytes]
@@ -507,7 +506,7 @@ class RoleRequirement(NamedTuple):
     is_for_operators: Callable[[bytes], bool] | None = None
     """Selects the requests that need the role `operate` in all ledgers instead."""
 
-    def for_request(self, request: bytes) -> "RoleRequirement":
+    def for_request(self, request: bytes) -> RoleRequirement:
         """Return the requirement that applies to one request."""
         return _OPERATE if self.is_for_operators is not None and self.is_for_operators(request) else self
 
@@ -517,7 +516,7 @@ def require_all_ledgers(_: bytes) -> Iterable[int]:
     return (ALL_LEDGERS,)
 
 
-def _parse_or_empty(message_type: type[M], data: bytes) -> M:
+def _parse_or_empty[M: Message](message_type: type[M], data: bytes) -> M:
     """Parse a message. A malformed message is returned as empty, because the RPC's handler rejects it later."""
     try:
         return message_type.FromString(data)
@@ -576,7 +575,9 @@ def _make_account_lookup(message_type: Any) -> Callable[[bytes], bytes]:
     return ask
 
 
-def _make_filter(response_type: type[M], apply_filter: Callable[[M, Collection[int]], None]) -> ResponseFilter:
+def _make_filter[M: Message](
+    response_type: type[M], apply_filter: Callable[[M, Collection[int]], None]
+) -> ResponseFilter:
     def filter_response(data: bytes, ledgers: Collection[int]) -> bytes:
         response = response_type.FromString(data)
         apply_filter(response, ledgers)

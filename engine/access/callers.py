@@ -238,7 +238,7 @@ def get_caller_identity(context: object) -> CallerIdentity | None:
     return context.identity if isinstance(context, _AuthenticatedContext) else None
 
 
-def _is_restricted(context: object) -> "TypeGuard[_AuthenticatedContext]":
+def _is_restricted(context: object) -> TypeGuard[_AuthenticatedContext]:
     """Return whether roles and limits apply to a call, because its caller is authenticated and is not a server."""
     return isinstance(context, _AuthenticatedContext) and not context.identity.is_member
 
@@ -414,7 +414,7 @@ class _SecuredMethod:
     def __init__(
         self,
         path: str,
-        handler: "grpc.RpcMethodHandler[bytes, bytes]",
+        handler: grpc.RpcMethodHandler[bytes, bytes],
         get_accounts: Any,
         authenticator: CallerAuthenticator,
         rules: CallerRules,
@@ -429,7 +429,7 @@ class _SecuredMethod:
         self._authenticator, self._rules = authenticator, rules
         self._serve_for_caller = _CALLER_SPECIFIC.get(path)
 
-    def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    def handler(self) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return a gRPC handler that checks the caller before it runs the method."""
         if self._handler.unary_unary is not None:
             return grpc.unary_unary_rpc_method_handler(self._call)

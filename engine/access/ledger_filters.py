@@ -7,7 +7,6 @@ State hashes are removed, because a caller could use them to test guesses about 
 """
 
 from collections.abc import Callable, Collection
-from typing import TypeVar
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from google.protobuf.message import Message
@@ -17,8 +16,6 @@ from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResp
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersResponse
 from postingengine.v1.totals_pb2 import GetTotalsResponse
-
-M = TypeVar("M", bound=Message)
 
 
 def filter_account_page(page: ListAccountsResponse, ledgers: Collection[int]) -> None:
@@ -73,7 +70,7 @@ def filter_open_page(page: ListOpenResponse, ledgers: Collection[int]) -> None:
     retain(page.chains, lambda transaction: all(leg.ledger in ledgers for leg in transaction.legs))
 
 
-def retain(items: "RepeatedCompositeFieldContainer[M]", is_visible: Callable[[M], bool]) -> None:
+def retain[M: Message](items: RepeatedCompositeFieldContainer[M], is_visible: Callable[[M], bool]) -> None:
     """Delete the items of a repeated field that are not visible."""
     for index in reversed(range(len(items))):
         if not is_visible(items[index]):

@@ -47,7 +47,7 @@ from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import Outcome
 from engine.core.roles import ALL_LEDGERS, Policy, Role
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Logged, fault_from_status, with_item_index
-from engine.rpc.read_batches.internal_reads import Response, read_when_admitted
+from engine.rpc.read_batches.internal_reads import read_when_admitted
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import Transfer
 
@@ -90,7 +90,7 @@ class OwnerScope:
         self.is_enforced = access.policy is Policy.ENFORCED
         self._denial: Fault | None = None
 
-    def with_role(self, role: Role) -> "OwnerScope":
+    def with_role(self, role: Role) -> OwnerScope:
         """Return the scope of the same call in another role."""
         return OwnerScope(self._access, self._directory, self.name, role, self._deadline_s)
 
@@ -133,7 +133,7 @@ class OwnerScope:
         """Read transfers without any check. Raises `CallFailed`."""
         return (await self.read("GetTransfers", request, GetTransfersResponse)).transfers
 
-    async def read(self, rpc: str, request: Message, response_type: type[Response]) -> Response:
+    async def read[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
         """Serve a read without any check. Raises `CallFailed`."""
         return await read_when_admitted(self._directory.read, rpc, request, response_type, self._deadline_s)
 

@@ -4,7 +4,7 @@ import asyncio
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from typing import Any, ClassVar, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Self, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +39,6 @@ STEP_LOAD: Final = 8
 ALL_FIRST: Final = peer.ClaimIdsResponse()
 
 Buffers: TypeAlias = list[bytes | memoryview]
-Response = TypeVar("Response")
 _ASK: Final = Step.ASK
 MARK_FIELDS: Final[dict[object, str]] = {IDS_CLAIMED: "ids_claimed", SEARCHES_ORIGINALS: "searches_originals"}
 """The field of `RequestPart` that carries each mark of a call."""
@@ -131,7 +130,7 @@ class StepItem(Item):
         origin: Origin,
         command: StepCommand,
         time_ns: int,
-        on_reply: "Callable[[StepItem, StepReply | Fault], None]",
+        on_reply: Callable[[StepItem, StepReply | Fault], None],
         *,
         is_open: bool,
     ) -> None:
@@ -167,7 +166,7 @@ class StepItem(Item):
         return read_replies(answers, [item.command.transaction for item in items], group)
 
 
-class AwaitedItem(Item, Generic[Response]):
+class AwaitedItem[Response](Item):
     """An item whose response or fault is the result of a future."""
 
     def __init__(self, origin: Origin, row_count: int, load: int, *, is_open: bool = False) -> None:
@@ -254,7 +253,7 @@ class RunsItem(AwaitedItem[RunResults]):
         return list(split_results(decode_results(answers, sum(counts)), counts))
 
 
-class _EntriesItem(AwaitedItem[Response | None]):
+class _EntriesItem[Response](AwaitedItem[Response | None]):
     """An item whose request is a list of fixed-size entries, and has no rows."""
 
     has_own_request = False

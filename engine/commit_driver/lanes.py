@@ -103,7 +103,7 @@ class _Queue:
 class Lane:
     """All work that one process has for one group. Use it only on the event loop."""
 
-    def __init__(self, lanes: "Lanes", client: GroupClient, cluster_id: str, failpoints: StepFailpoints) -> None:
+    def __init__(self, lanes: Lanes, client: GroupClient, cluster_id: str, failpoints: StepFailpoints) -> None:
         self.group, self._lanes, self._loop = client.group, lanes, asyncio.get_running_loop()
         self.client = client
         self.sender = GroupSender(client, cluster_id, failpoints, self._end_items)

@@ -130,7 +130,7 @@ class GroupSender:
             if not combined_parts:
                 task.add_done_callback(lambda _: None if task.cancelled() else on_end())
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine until it ends or the sender is closed."""
         self._tasks.add(task := self._loop.create_task(work))
         task.add_done_callback(self._tasks.discard)

@@ -117,7 +117,7 @@ class TransactionDriver:
     revise_decision: ReviseDecision | None = None
     """Returns the step to send in place of a DECIDE. It raises `CallFailed`."""
     on_end: OnEnd | None = None
-    _round_ended: "asyncio.Future[None] | None" = None
+    _round_ended: asyncio.Future[None] | None = None
     _fences: dict[int, TransactionState] | None = None
     _errors: tuple[Exception, ...] = ()
     _asked_groups: tuple[int, ...] = ()

@@ -48,7 +48,7 @@ amounts (`engine.core.cross_group.kernel.in_doubt`) from these.
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -126,7 +126,6 @@ CHUNK_ROWS: Final = 4096
 """The number of rows in one chunk (512 KiB) of an in-memory table. Changes are tracked and checkpointed per chunk."""
 _CACHE_LINE_BYTES: Final = 64
 _STALE_DEADLINES_MIN: Final = 1024
-_Word = TypeVar("_Word", bound=np.generic)
 _find_local_accounts: Final = skip_type_checks(find_local_accounts)
 
 
@@ -280,7 +279,7 @@ def _grow_rows(rows: Words, capacity: int) -> Words:
     return grown_rows
 
 
-def _grow_array(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
+def _grow_array[Word: np.generic](words: npt.NDArray[Word], count: int) -> npt.NDArray[Word]:
     grown_array = np.zeros(count, words.dtype)
     grown_array[: len(words)] = words
     return grown_array
@@ -370,7 +369,7 @@ class LedgerState:
         cutover_positions: tuple[int, ...] = (),
         velocity_rows: Words = _NO_ROWS,
         control_rows: Words = _NO_ROWS,
-    ) -> "LedgerState":
+    ) -> LedgerState:
         """Rebuild the ledger state from a checkpoint. No chunk is dirty afterwards.
 
         `account_chunks` yields the account rows in order, in chunks of any length. Free rows in `reservation_rows` and

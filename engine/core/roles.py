@@ -5,7 +5,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from enum import StrEnum
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -100,7 +100,6 @@ class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=
     """Whether money may only move into the owner's accounts."""
 
 
-_G = TypeVar("_G", Grant, OwnerGrant)
 _get_name: Final = attrgetter("name")
 
 
@@ -132,19 +131,19 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(*LEVEL_11_ROLES).grant_count < self.grant_count
         )
 
-    def without_role(self, *roles: Role) -> "Roles":
+    def without_role(self, *roles: Role) -> Roles:
         """Return a copy without the grants of these roles."""
         grants = tuple(grant for grant in self.grants if grant.role not in roles)
         owner_grants = tuple(grant for grant in self.owner_grants if grant.role not in roles)
         return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
-    def select_callers(self, names: Iterable[str]) -> "Roles":
+    def select_callers(self, names: Iterable[str]) -> Roles:
         """Return a copy with only the grants of some callers, without reading the other grants."""
         ordered = sorted(set(names))
         grants, owner_grants = _select_callers(self.grants, ordered), _select_callers(self.owner_grants, ordered)
         return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
-    def with_owner_grants(self, grants: Iterable[OwnerGrant]) -> "Roles":
+    def with_owner_grants(self, grants: Iterable[OwnerGrant]) -> Roles:
         """Return a copy that has these grants for owners in place of its own."""
         return msgspec.structs.replace(self, for_owners=tuple(sorted(grants)) or UNSET)
 
@@ -178,7 +177,7 @@ class ChangeGrants(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
         return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
 
-def _select_callers(grants: tuple[_G, ...], names: Iterable[str]) -> tuple[_G, ...]:
+def _select_callers[G: (Grant, OwnerGrant)](grants: tuple[G, ...], names: Iterable[str]) -> tuple[G, ...]:
     return tuple(
         grant
         for name in names
@@ -186,7 +185,9 @@ def _select_callers(grants: tuple[_G, ...], names: Iterable[str]) -> tuple[_G, .
     )
 
 
-def _update_sorted(grants: tuple[_G, ...], removed: tuple[_G, ...], added: tuple[_G, ...]) -> tuple[_G, ...]:
+def _update_sorted[G: (Grant, OwnerGrant)](
+    grants: tuple[G, ...], removed: tuple[G, ...], added: tuple[G, ...]
+) -> tuple[G, ...]:
     if not (removed or added):
         return grants
     updated = list(grants)

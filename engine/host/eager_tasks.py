@@ -8,9 +8,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _ThreadState(threading.local):
@@ -33,7 +31,7 @@ async def enter_task() -> None:
         await asyncio.sleep(0)
 
 
-class Wakeup(Generic[T]):
+class Wakeup[T]:
     """A value that one coroutine awaits. An eager coroutine resumes inside the call of `set`."""
 
     __slots__ = ("_value", "resume")
@@ -57,7 +55,7 @@ class Wakeup(Generic[T]):
                 yield from self._create_future()
         return self._value[0]
 
-    def _create_future(self) -> "asyncio.Future[None]":
+    def _create_future(self) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.resume = lambda: None if future.done() else future.set_result(None)
         return future
@@ -106,6 +104,6 @@ class EagerTask(Coroutine[Any, Any, None]):
         """Close the coroutine."""
         self._work.close()
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         """Raise TypeError, because only the task may drive the coroutine."""
         raise TypeError("an eager task cannot be awaited: report this as a bug")

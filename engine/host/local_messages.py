@@ -15,7 +15,7 @@ def open_socket_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets for `send_message` and `receive_message`."""
     try:
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
 
 

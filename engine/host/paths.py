@@ -1,8 +1,8 @@
 """Tests of paths that distinguish a missing file from a file that cannot be examined.
 
-Since Python 3.14, `Path.exists`, `Path.is_dir` and `Path.is_file` return False after any error, and `Path.glob` has
-always skipped unreadable folders. A wrong owner or a failing disk would then look like lost data, or like a first
-start. The functions here raise `OSError` unless the path is known to be missing.
+`Path.exists`, `Path.is_dir` and `Path.is_file` return False after any error, and `Path.glob` skips unreadable folders.
+A wrong owner or a failing disk would then look like lost data, or like a first start. The functions here raise
+`OSError` unless the path is known to be missing.
 """
 
 import stat
@@ -35,5 +35,5 @@ def list_matching(folder: Path, pattern: str) -> list[Path]:
 def _read_mode(path: Path) -> int | None:
     try:
         return path.stat().st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

@@ -6,7 +6,7 @@ The settings in the table of `postingengine.account_settings` are read, validate
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from google.protobuf.message import Message
 
@@ -59,8 +59,6 @@ ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
 A name that cannot be used maps to the fault that rejects it.
 """
 _Settings: TypeAlias = dict[str, str | int]
-Command = TypeVar("Command", Account, AccountUpdate)
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class AccountCommands(NamedTuple):
@@ -74,7 +72,7 @@ class AccountCommands(NamedTuple):
     tagged: Sequence[AccountSettings]
     """For each command, the settings that its row and its texts cannot hold."""
 
-    def with_faults(self, faults: Iterable[Fault]) -> "AccountCommands":
+    def with_faults(self, faults: Iterable[Fault]) -> AccountCommands:
         """Return the commands with further faults. A command that already has a fault keeps it."""
         by_item = {fault.item or 0: fault for fault in (*faults, *self.faults)}
         return self._replace(faults=[by_item[item] for item in sorted(by_item)])
@@ -105,7 +103,7 @@ def decode_command_settings(command: Event, block_reasons: BlockReasons, tagged:
     return {**tagged, **reasons, **decode_amounts(command, tagged)}
 
 
-def write_settings(message: MessageT, settings: AccountSettings) -> MessageT:
+def write_settings[MessageT: Message](message: MessageT, settings: AccountSettings) -> MessageT:
     """Copy to a message each setting for which it has a field, and return the message."""
     for name, value in settings.items():
         if name in _SETTINGS_BY_NAME and name.partition(".")[0] in message.DESCRIPTOR.fields_by_name:
@@ -125,7 +123,7 @@ def build_control_changes(command: Event, settings: AccountSettings) -> account_
     )
 
 
-def _encode_commands(
+def _encode_commands[Command: (Account, AccountUpdate)](
     commands: Sequence[Command], zones: ZoneNumbers, encode_row: Callable[[Command, _Settings, Texts], bytes]
 ) -> AccountCommands:
     texts, tagged = Texts(), list[AccountSettings]()

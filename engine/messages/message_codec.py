@@ -5,7 +5,7 @@ checks.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -22,8 +22,6 @@ from postingengine.v1.types_pb2 import Int128
 ID_BYTES: Final = 16
 CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
-
-Item = TypeVar("Item")
 
 
 class UnencodableField(Exception):
@@ -58,7 +56,7 @@ def id_or_empty(identity: bytes) -> bytes:
     return b"" if identity == NO_ID else identity
 
 
-def items_to_rows(
+def items_to_rows[Item](
     items: Sequence[Item], encode_item: Callable[[Item], bytes], fallback_flags: Callable[[Item], int]
 ) -> tuple[Words, list[Fault]]:
     """Encode `n` items as rows of shape (n, 16). An item that raises `UnencodableField` gets a fault."""

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 
 class HasDeadline(Protocol):
@@ -13,10 +13,7 @@ class HasDeadline(Protocol):
     """The event loop time at which the submission expires."""
 
 
-Submission = TypeVar("Submission", bound=HasDeadline)
-
-
-class DeadlineWatch(Generic[Submission]):
+class DeadlineWatch[Submission: HasDeadline]:
     """Calls `expire` for each watched submission at its deadline. Use it only on the event loop.
 
     A timer per submission would cost too much. The one timer is set for the earliest deadline, and stays set after that

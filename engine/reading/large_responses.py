@@ -2,15 +2,13 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 MESSAGES_PER_YIELD: Final = 64
 """Number of response messages after which a large read lets other work use the event loop."""
 
-T = TypeVar("T")
 
-
-async def append_with_yields(append: Callable[[T], object], messages: Iterable[T]) -> None:
+async def append_with_yields[T](append: Callable[[T], object], messages: Iterable[T]) -> None:
     """Append lazily built messages to a response, and yield to the event loop after every `MESSAGES_PER_YIELD`.
 
     Building a large response in one piece would delay payments and heartbeats for about an election timeout.

@@ -119,7 +119,7 @@ class _ReadStream:
             return False
         try:
             frame, reads_all_ledgers = decode_requests(message), check_reader(self._context)
-        except (ValueError, CallFailed):
+        except ValueError, CallFailed:
             return False
         self._start_reads(frame, reads_all_ledgers)
         return True

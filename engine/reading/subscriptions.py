@@ -36,7 +36,7 @@ class Subscriptions:
         """The open subscriptions of each limited caller, and under None those of all other callers."""
         self._is_ending = False
 
-    def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    def handler(self) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return the gRPC handler for Subscribe."""
 
         async def call(data: bytes, context: Context) -> None:

@@ -27,7 +27,7 @@ from engine.reading.read_checks import find_owners_fault
 from engine.reading.total_lines import build_totals, list_account_sums, list_group_sums
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.read_batches.internal_reads import ReadRpc, Response, read_when_admitted
+from engine.rpc.read_batches.internal_reads import ReadRpc, read_when_admitted
 from postingengine import wire
 from postingengine.faults import Fault as ClientFault
 from postingengine.ids import as_id, new_id
@@ -74,7 +74,9 @@ class _ServerReader(Reader):
         super().__init__(dict)
         self._read = read
 
-    async def read(self, path: str, request: Message, kind: type[Response], deadline_s: float) -> Response:
+    async def read[Response: Message](
+        self, path: str, request: Message, kind: type[Response], deadline_s: float
+    ) -> Response:
         """Serve a read. An item that could not be read fails it, because the totals would be incomplete."""
         response = await read_when_admitted(self._read, path.rpartition("/")[2], request, kind, deadline_s)
         for status in item_faults(response):

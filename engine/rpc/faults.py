@@ -8,7 +8,7 @@ with the same ids.
 
 from enum import StrEnum
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import grpc
 from google.protobuf.any_pb2 import Any
@@ -27,7 +27,6 @@ PUSHBACK_NO_LEADER_MS: Final = 50
 PUSHBACK_COLD_HISTORY_MS: Final = 500
 PUSHBACK_GROUP_FULL_MS: Final = 500
 MILLISECOND_NS: Final = 1_000_000
-M = TypeVar("M", bound=Message)
 
 
 class Reason(StrEnum):
@@ -242,7 +241,7 @@ def unreadable(kind: str) -> Fault:
     return invalid(Reason.BATCH_UNREADABLE, f"the request is not a {kind}, or contains text that is not UTF-8")
 
 
-def parse_request(request_type: type[M], request: bytes) -> M:
+def parse_request[M: Message](request_type: type[M], request: bytes) -> M:
     """Parse a serialized request. Raises `CallFailed` if it is not a valid message of that type."""
     try:
         return request_type.FromString(request)
@@ -420,7 +419,7 @@ def trailing_metadata(fault: Fault) -> tuple[tuple[str, str | bytes], ...]:
     return (details, (PUSHBACK_KEY, str(fault.retry_after_ms)))
 
 
-async def abort(context: "grpc.aio.ServicerContext[bytes, bytes]", fault: Fault) -> None:
+async def abort(context: grpc.aio.ServicerContext[bytes, bytes], fault: Fault) -> None:
     """Fail a gRPC call with `fault`. This function always raises."""
     await context.abort(CODES[fault.code], fault.message, trailing_metadata(fault))
 

@@ -57,14 +57,14 @@ class CallContinuation:
         """Cancel the task. `reply` receives a fault."""
         self._task.cancel()
 
-    def _respond(self, task: "asyncio.Task[bytes]") -> None:
+    def _respond(self, task: asyncio.Task[bytes]) -> None:
         self._timer.cancel()
         reply = self._reply
         del self._reply  # It refers to the call, which refers to this object.
         reply(_read_response(task))
 
 
-def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
+def _read_response(task: asyncio.Task[bytes]) -> bytes | Fault:
     if task.cancelled():
         return TIMED_OUT
     return task.result() if (error := task.exception()) is None else convert_to_fault(error)

@@ -36,7 +36,7 @@ class Activity:
             self._timer.cancel()
             self._wake(True)
 
-    def wait(self) -> "asyncio.Future[bool]":
+    def wait(self) -> asyncio.Future[bool]:
         """Wait up to `IDLE_SLEEP_S_MAX` for the next record or role change, and return whether it came."""
         loop = asyncio.get_running_loop()
         if self._timer is None:

@@ -13,14 +13,14 @@ running.
 """
 
 
-def start_background_task(work: Coroutine[None, None, None], description: str) -> "asyncio.Task[None]":
+def start_background_task(work: Coroutine[None, None, None], description: str) -> asyncio.Task[None]:
     """Start a background task that logs its failure. `description` says what the task does."""
     task = asyncio.create_task(work, name=description)
     task.add_done_callback(_log_task_failure)
     return task
 
 
-async def cancel_and_wait(task: "asyncio.Task[None] | None") -> None:
+async def cancel_and_wait(task: asyncio.Task[None] | None) -> None:
     """Cancel a task and wait for it to exit. Its errors are ignored so that shutdown can continue."""
     if task is not None:
         task.cancel()
@@ -56,7 +56,7 @@ class PerGroupTasks:
         return sum(self._tasks.pop(group).result() for group in finished_groups) > 0
 
 
-def _log_task_failure(task: "asyncio.Task[None]") -> None:
+def _log_task_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         message = 'the background task "%s" failed and will not run until this replica restarts; report this'
         LOG.error(message, task.get_name(), exc_info=error)

@@ -16,7 +16,7 @@ def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:
     """Yield each resource of a replica. Call this on the event loop, after updating the budget's account counter."""
     state, budget = replica.machine.ledger_state, replica.pipeline.table_budget
     if not state.is_source_copy:  # A new group's tables still describe its source group.
-        yield from map(Capacity, TableRows._fields, budget.used, budget.limits)
+        yield from map(Capacity, TableRows._fields, budget.used, budget.limits, strict=True)
     yield Capacity("time_zones", len(state.zones), ZONES_MAX)
     shared_count = len(list_shared_cursors(state.cursors))
     yield Capacity("named_subscriptions", shared_count, SUBSCRIPTIONS_MAX)

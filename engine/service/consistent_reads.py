@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import ceil
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from engine.host.eager_tasks import Wakeup, enter_task, is_eager
 from engine.host.shared_tasks import join_shared_task, start_shared_task
@@ -18,7 +18,6 @@ from engine.service.replica_identity import GroupAddresses
 from engine.storage.apply.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
-T = TypeVar("T")
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the read finished; retry with a longer deadline"
 
 
@@ -40,7 +39,7 @@ class ConsistentReader:
         self._advance_task: asyncio.Task[None] | None = None
         self._read_since_s: float | None = None
 
-    async def read(
+    async def read[T](
         self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
     ) -> T:
         """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`.
@@ -62,7 +61,7 @@ class ConsistentReader:
         except TimeoutError:
             raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
-    async def _read(self, level: str | None, consistency: Consistency, job: Callable[[], T], is_short: bool) -> T:
+    async def _read[T](self, level: str | None, consistency: Consistency, job: Callable[[], T], is_short: bool) -> T:
         if level in ("at_least", "stale"):
             since_s = self.last_current_s(consistency) if level == "stale" else None
             return await self._applier.run(partial(self._with_age, since_s, job), is_short=is_short)
@@ -119,13 +118,13 @@ class ConsistentReader:
                 unavailable(Reason.NOT_LEADER, "this replica stopped leading; retry on the group's new leader")
             )
 
-    async def run_after_expiry(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+    async def run_after_expiry[T](self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees
         with the next write.
         """
         read_time_ns = self._clock.stamp_ns()
 
-        def run() -> "tuple[bool, T | None]":  # Without quotes, every read would build this type.
+        def run() -> tuple[bool, T | None]:  # Without quotes, every read would build this type.
             due_ns = self._machine.ledger_state.next_deadline_ns()
             is_due = due_ns is not None and due_ns <= read_time_ns
             return is_due, None if is_due else self._with_age(None, job)
@@ -136,7 +135,7 @@ class ConsistentReader:
                 return cast("T", result)
             await self.advance_time(read_time_ns)  # pass the time explicitly, because the clock may have been set back
 
-    def _with_age(self, since_s: float | None, job: Callable[[], T]) -> T:
+    def _with_age[T](self, since_s: float | None, job: Callable[[], T]) -> T:
         """Run a read job on the apply thread, after recording when this replica was last up to date, so that
         `read_point` can report the staleness.
         """

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -19,8 +19,6 @@ from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cross_group.original_lookup import NEEDS_PROBE, ORIGINAL, look_up_originals
 
-T = TypeVar("T")
-
 INLINE_ROWS_MAX: Final = 256
 """The largest lookup that may run on the event loop."""
 UNKNOWN_FLAGS: Final = 0xFFFF_FFFF
@@ -34,7 +32,7 @@ def is_probably_stored(replica: Replica, row: Words) -> bool:
     )
 
 
-async def run_lookup(
+async def run_lookup[T](
     replica: Replica, job: Callable[[], T], row_count: int, caller: Caller, deadline_s: float, *, is_linearizable: bool
 ) -> T:
     """Run a job that reads about `row_count` rows. Raises `CallFailed`, or `MustWait` if it needs cold storage."""
@@ -49,7 +47,7 @@ async def run_lookup(
         raise CallFailed(_DEADLINE_PASSED) from None
 
 
-def _run_without_fetching(job: Callable[[], T]) -> T:
+def _run_without_fetching[T](job: Callable[[], T]) -> T:
     try:
         with limit_fetching({}):
             return job()

@@ -185,7 +185,7 @@ class Maintenance:
         )
         return next((ReplicaHealth(grade, sentence) for grade, sentence in problems if sentence), ReplicaHealth())
 
-    def _on_exit(self, task: "asyncio.Task[None]") -> None:
+    def _on_exit(self, task: asyncio.Task[None]) -> None:
         """End the process if the maintenance task failed, because the replica would otherwise never expire
         reservations.
         """

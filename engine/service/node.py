@@ -119,7 +119,7 @@ from postingengine.wire import leader_greeting_number
 class DirectPostListener:
     """Accepts clients' direct binary-transport connections, if cluster.yml gives this replica a `callers` address."""
 
-    def __init__(self, replica: Replica, handler: Handler, read_handler: "Handler | None" = None) -> None:
+    def __init__(self, replica: Replica, handler: Handler, read_handler: Handler | None = None) -> None:
         """Set up the listener with the gRPC handlers of the streams of posts and reads, which authenticate callers."""
         self._replica, replica_identity = replica, replica.identity
         self._connections = ClientTransportServer(

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
@@ -35,9 +35,6 @@ from engine.storage.map_size import MAPS_PER_REPLICA
 from engine.upgrade_gate.levels import FORMAT_LEVEL
 from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
-
-T = TypeVar("T")
-W = TypeVar("W", bound=Write[Any, Any])
 
 _NO_SETTINGS_MESSAGE: Final = "this group is starting for the first time, and has no settings yet; retry shortly"
 _COPYING_MESSAGE: Final = (
@@ -156,7 +153,7 @@ class ReplicaCore:
         if self.machine.ledger_state.is_source_copy and self.leads_log:
             await self.cross_group_pause.wait_for_accounts(deadline_s)
 
-    async def read(
+    async def read[T](
         self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
     ) -> T:
         """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
@@ -186,7 +183,7 @@ class ReplicaCore:
             raise CallFailed(self.not_leader_fault())
         await self.pipeline.log_texts(texts, deadline_s, frees=frees)
 
-    async def submit(self, write: W) -> W:
+    async def submit[W: Write[Any, Any]](self, write: W) -> W:
         """Run `Pipeline.submit`, unless the group has no settings or no accounts yet. Raises `CallFailed`."""
         self.settings()
         return await self.pipeline.submit(write)

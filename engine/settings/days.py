@@ -188,7 +188,7 @@ def _load_zone(name: str) -> tzinfo:
         return UTC  # UTC must work even without a time zone database.
     try:
         return ZoneInfo(name if 0 < len(name) <= ZONE_CHARACTERS_MAX else "")
-    except (ValueError, OSError, KeyError):  # ZoneInfoNotFoundError is a KeyError
+    except ValueError, OSError, KeyError:  # ZoneInfoNotFoundError is a KeyError
         message = (
             f"time zone {name[:40]!r} is unknown on this server: use a name such as Europe/Berlin, or update tzdata"
         )

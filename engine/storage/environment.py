@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import lmdb
 import msgspec
@@ -98,7 +98,7 @@ def data_file_bytes(folder: Path) -> int:
     """Return the size of an environment's data file, which counts against its map size; 0 if there is no file."""
     try:
         return (folder / DATA_FILE).stat().st_size
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0
 
 
@@ -179,7 +179,7 @@ def _build_disk_full_error(folder: Path) -> EngineStopped:
     return EngineStopped(ExitCode.DISK_FULL, f"no space is left for {folder}: free disk space and start again")
 
 
-def open_optional_database(environment: lmdb.Environment, name: bytes) -> "_Database | None":
+def open_optional_database(environment: lmdb.Environment, name: bytes) -> _Database | None:
     """Open a database that earlier releases did not create. Return None if it is missing from a read-only store."""
     with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
         return environment.open_db(name, create=not environment.flags()["readonly"])
@@ -203,10 +203,7 @@ def delete_keys_before(cursor: lmdb.Cursor, key: bytes) -> None:
         cursor.delete()
 
 
-Value = TypeVar("Value")
-
-
-class RecordPayloadStore(Generic[Value]):
+class RecordPayloadStore[Value]:
     """Base class for stores of extra data in log records, such as transfer descriptions and account metadata.
 
     The data has its own key-value database, which is written in the transaction that appends the records' journal
@@ -259,7 +256,6 @@ class RecordPayloadStore(Generic[Value]):
 
 # Small values are stored after a digest and large values before a checksum, so that reads detect damage.
 
-Manifest = TypeVar("Manifest", bound=msgspec.Struct)
 
 DIGEST_BYTES: Final = 16
 CHECKSUM_BYTES: Final = 8
@@ -271,7 +267,7 @@ def seal(manifest: msgspec.Struct) -> bytes:
     return _digest(data) + data
 
 
-def unseal(sealed_value: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
+def unseal[Manifest: msgspec.Struct](sealed_value: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
     """Verify the leading digest of a stored value and decode the msgpack struct after it.
 
     Raises `DerivedDataDamaged`.

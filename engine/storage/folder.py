@@ -65,7 +65,7 @@ class DataFolder:
         """Release the lock, so that another process can open the folder."""
         self._lock_file.close()
 
-    def __enter__(self) -> "DataFolder":
+    def __enter__(self) -> DataFolder:
         """Return this folder, which is already open."""
         return self
 

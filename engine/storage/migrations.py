@@ -56,7 +56,7 @@ def _rewind_reused_id_search(path: Path) -> None:
     """Move each cursor back to the journal range that release 0.3.0 had passed but not yet looked up."""
     try:
         report = ReadReusedIdsResponse.FromString(path.read_bytes())
-    except (FileNotFoundError, DecodeError):
+    except FileNotFoundError, DecodeError:
         return
     if not (report.suspected or report.announced):
         return

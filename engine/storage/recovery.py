@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,6 @@ from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.migrations import migrate_store, migrate_views
 from engine.storage.store import RESIDENT_BYTES_MAX, Store
 
-T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
 STARTUP_CHECK_BYTES: Final = 16 << 20
@@ -257,7 +256,7 @@ def _read_verified_head(store: Store) -> JournalHead:
     return expected_head
 
 
-def _load_or_rebuild(store: Store, read: Callable[[], T], delete: Callable[[], None]) -> T:
+def _load_or_rebuild[T](store: Store, read: Callable[[], T], delete: Callable[[], None]) -> T:
     """Load data that is derived from the journal. If it is damaged, delete it and load again, which rebuilds it."""
     try:
         return read()

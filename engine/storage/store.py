@@ -328,7 +328,7 @@ class Store:
             self._is_closed = True
         self.environment.close()  # This waits for a snapshot copy in progress.
 
-    def __enter__(self) -> "Store":
+    def __enter__(self) -> Store:
         """Return this store, which is already open."""
         return self
 

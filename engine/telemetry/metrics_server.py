@@ -73,7 +73,7 @@ class MetricsServer:
             async with asyncio.timeout(REQUEST_S_MAX):
                 writer.write(await self._build_response(await reader.readuntil(b"\r\n\r\n")))
                 await writer.drain()
-        except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             logger.debug("a metrics request was incomplete")
         finally:
             self._connections -= 1

@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from engine.redaction import redact_address, redact_address_parts
 from engine.rpc.faults import CODES, INTERNAL_ERROR, CallFailed, Fault
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 
 LOG: Final = logging.getLogger(__name__)
-T = TypeVar("T")
 
 ENDPOINT: Final = "OTEL_EXPORTER_OTLP_ENDPOINT"
 TRACES_ENDPOINT: Final = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
@@ -64,7 +63,7 @@ TraceEndCallback = Callable[[str, float, str], None]
 class Span:
     """One operation of a traced request. Times are in nanoseconds since 1970."""
 
-    def __init__(self, tracing: "Tracing", span: "OtelSpan") -> None:
+    def __init__(self, tracing: Tracing, span: OtelSpan) -> None:
         self._tracing, self._span = tracing, span
         span_context = span.get_span_context()
         self.trace_id = f"{span_context.trace_id:032x}"
@@ -97,7 +96,7 @@ class Tracing:
 
     def __init__(
         self,
-        provider: "TracerProvider",
+        provider: TracerProvider,
         share: float,
         give_up: Callable[[], None] = lambda: None,
         *,
@@ -191,7 +190,7 @@ class Tracing:
             for callback in self.on_end:
                 callback(path.rpartition("/")[2], time.perf_counter() - started_s, span.trace_id)
 
-    async def send_traced(
+    async def send_traced[T](
         self, path: str, metadata: Metadata, attributes: Attributes, send: Callable[[Metadata], Awaitable[T]]
     ) -> T:
         """Send an outgoing request inside a client span, and pass that span to the receiver as its parent."""
@@ -332,7 +331,7 @@ def _ratio_threshold(share: float) -> int:
     return round(share * (1 << _RATIO_BITS))
 
 
-def _ids_within_ratio(share: float) -> "IdGenerator":
+def _ids_within_ratio(share: float) -> IdGenerator:
     """Return a generator of trace ids that OpenTelemetry's ratio sampler accepts at the sampling fraction `share`.
 
     A router samples a request before its trace has an id. With an arbitrary id, the replicas would drop their spans of

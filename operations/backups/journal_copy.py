@@ -364,7 +364,7 @@ class JournalCopier:
 
     def _prefetch_page(
         self, address: str, group: int, offset: JournalCopyCursor, until_index: int
-    ) -> "asyncio.Future[_JournalPage]":
+    ) -> asyncio.Future[_JournalPage]:
         """Start fetching the journal page after `offset` from a replica."""
         request = ReadJournalRequest(
             cluster_id=self._cluster_id,

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import grpc
 from google.rpc.status_pb2 import Status
@@ -182,7 +182,7 @@ async def _scrape(
                 timeout_s = SCRAPE_RETRY_TIMEOUT_S if address in unresponsive else SCRAPE_TIMEOUT_S
                 async with asyncio.timeout(timeout_s):
                     return await _scrape_address(address, tls)
-            except (OSError, ValueError, TimeoutError):
+            except OSError, ValueError, TimeoutError:
                 return None
 
     results = zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True)
@@ -202,7 +202,7 @@ async def _scrape_address(address: str, tls: ssl.SSLContext | None) -> ScrapedMe
     return ScrapedMetrics(time.monotonic(), body.decode())
 
 
-async def _dial(request: "_MetricsRequest", address: str, tls: ssl.SSLContext | None) -> None:
+async def _dial(request: _MetricsRequest, address: str, tls: ssl.SSLContext | None) -> None:
     """Connect to the first of the host's IP addresses that accepts the connection. Raises `OSError`."""
     host, port = split_address(address)
     *other_ips, last_ip = await _resolve_host(host, port)
@@ -271,8 +271,6 @@ It allows one second of waiting for an unresponsive replica, plus time to combin
 POLL_TIMEOUT_S: Final = 2.0
 REQUEST_THREADS: Final = 8
 """Number of request threads, including spare threads for abandoned requests that are still waiting."""
-
-Value = TypeVar("Value")
 
 
 class RouterEndpoints(NamedTuple):
@@ -541,11 +539,11 @@ def _mark_all_unresponsive(description: DescribeClusterResponse) -> DescribeClus
     return result
 
 
-def _result_or_none(future: "Future[Value] | None", deadline_s: float) -> Value | None:
+def _result_or_none[Value](future: Future[Value] | None, deadline_s: float) -> Value | None:
     """Return a future's result, or None if the request was not made, failed or missed `deadline_s`."""
     if future is None:
         return None
     try:
         return future.result(max(0.0, deadline_s - time.monotonic()))
-    except (EngineStopped, TimeoutError):
+    except EngineStopped, TimeoutError:
         return None

@@ -41,7 +41,7 @@ class ChartOfAccounts(NamedTuple):
     entries: Mapping[int, ChartEntry] = {}
 
     @classmethod
-    def from_settings(cls, settings: BookSettings) -> "ChartOfAccounts":
+    def from_settings(cls, settings: BookSettings) -> ChartOfAccounts:
         """Return the chart that a cluster has."""
         fields = {
             entry.code: {"name": entry.name, "normal": entry.normal, "type": entry.type, "parent": entry.parent}

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import click
 import grpc
@@ -21,8 +21,6 @@ from operations.common.connection import (
     NO_RESPONSE_CODES,
     PAGE_SIZE_MAX,
     STALE,
-    Request,
-    Response,
     Server,
     check_routers,
     format_unreachable_group,
@@ -49,7 +47,6 @@ from postingengine.v1.types_pb2 import Ledger
 
 # Open reservations and transactions. Each participating group lists its own part, so the parts are merged by id.
 
-Entry = TypeVar("Entry", OpenChain, OpenReservation)
 
 DECISIONS: Final = {
     ChainState.CHAIN_STATE_UNSPECIFIED: "not known",
@@ -124,7 +121,7 @@ def merge_transactions(entries: Iterable[OpenChain]) -> list[MergedTransaction]:
     return [MergedTransaction(item_entries) for item_entries in _group_by_id(entries)]
 
 
-def take_oldest(limit: int, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
+def take_oldest[Entry: (OpenChain, OpenReservation)](limit: int, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
     """Return every group's entries for the oldest `limit` reservations or transactions, and whether more exist."""
     entries_per_item = _group_by_id(entries)
     return [entry for item_entries in entries_per_item[:limit] for entry in item_entries], len(entries_per_item) > limit
@@ -146,7 +143,7 @@ def is_past_deadline(reservation: OpenReservation) -> bool:
     return 0 < reservation.deadline <= reservation.timestamp + reservation.age_ns
 
 
-def _group_by_id(entries: Iterable[Entry]) -> list[list[Entry]]:
+def _group_by_id[Entry: (OpenChain, OpenReservation)](entries: Iterable[Entry]) -> list[list[Entry]]:
     entries_by_id: dict[bytes, list[Entry]] = {}
     for entry in sorted(entries, key=lambda entry: entry.timestamp):
         entries_by_id.setdefault(entry.id, []).append(entry)
@@ -195,7 +192,7 @@ class ClusterReader:
         self.routers = routers or {}
         self.missing: list[UnreachableGroup] = []
 
-    def wait_for_slow_groups(self) -> "ClusterReader":
+    def wait_for_slow_groups(self) -> ClusterReader:
         """Spend part of a long deadline waiting for unresponsive groups, and return this reader.
 
         If a slow group responds in that time, the server adapts its timeout and waits for the group in later requests.
@@ -405,7 +402,9 @@ class AllGroupsServer(Server):
 
     _is_checked = False
 
-    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response:
         """Call an RPC method, checking first that the server knows every group. Raises `EngineStopped`."""
         if not self._is_checked:
             self._is_checked = True
@@ -448,7 +447,9 @@ class ReadOnlyServer(Server):
         """The queried account ids (an empty id means a search of all groups), and the groups that responded."""
         self._is_split = dict[bytes, bool]()
 
-    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response:
         """Call an RPC method, using a stale read if a group is unavailable. Raises `EngineStopped`."""
         if not self._missing:
             try:
@@ -519,8 +520,8 @@ class ReadOnlyServer(Server):
             self.call(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
         return b"" in self._queried_accounts or any(self._is_split.values())
 
-    def _call_once(
-        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, timeout_s: float
+    def _call_once[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         if self._missing or getattr(request, "return_partial_success", False):
             return super()._call_once(method, request, timeout_s)
@@ -534,7 +535,7 @@ class ReadOnlyServer(Server):
             raise _GroupUnavailable
         return pending_call.result()
 
-    def _find_unavailable_groups(self, pending: "grpc.Future[Any]", timeout_s: float) -> tuple[UnreachableGroup, ...]:
+    def _find_unavailable_groups(self, pending: grpc.Future[Any], timeout_s: float) -> tuple[UnreachableGroup, ...]:
         """Return the groups that have lost their majority, checking while the `pending` request is in progress.
 
         Returns nothing if the check fails or is abandoned, or if every group has lost its majority.
@@ -598,7 +599,7 @@ def groups_without_majority(description: DescribeClusterResponse) -> set[int]:
     }
 
 
-def _with_stale_consistency(request: Request) -> Request:
+def _with_stale_consistency[Request: Message](request: Request) -> Request:
     """Return a copy of the request that allows a stale read.
 
     Returns the request itself if it already allows one or has no `consistency` field.

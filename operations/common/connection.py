@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 import click
 import grpc
@@ -120,10 +120,6 @@ def diagnose_tls_problem(address: str, credentials: grpc.ChannelCredentials | No
             return f"{address} {problem}"
     return ""
 
-
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
-T = TypeVar("T")
 
 LEADER_CONNECT_TIMEOUT_S: Final = 2.0
 """Minimum timeout for connecting to a leader that a follower named.
@@ -250,7 +246,9 @@ class Server:
         records = (result.state.account for result in self.call(self.posting.ListAccounts, request).accounts)
         return [account.id for account in records if account.name == name][:3]
 
-    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
         self.verify_cluster()
         response = self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
@@ -291,7 +289,7 @@ class Server:
         request = DescribeClusterRequest(return_partial_success=True)
         return str(self.admin.DescribeCluster(request, timeout=deadline_s - time.monotonic()).cluster_id)
 
-    def _retry(self, attempt: Callable[[float], T]) -> T:
+    def _retry[T](self, attempt: Callable[[float], T]) -> T:
         """Repeat `attempt`, which takes a timeout in seconds, until it succeeds. Raises `EngineStopped`."""
         deadline_s, status, failures = time.monotonic() + self.deadline_s, Status(), 0
         while True:
@@ -315,16 +313,16 @@ class Server:
                 raise failure from cause
             time.sleep(pause_s)
 
-    def _call_once(
-        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, timeout_s: float
+    def _call_once[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Make one attempt at a call. Raises `grpc.RpcError`."""
         # Never wait for a crashed leader.
         return method(request, timeout=timeout_s, wait_for_ready=self._leader is None)
 
-    def _route_to_leader(
-        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]"
-    ) -> "grpc.UnaryUnaryMultiCallable[Request, Response]":
+    def _route_to_leader[Request: Message, Response: Message](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response]
+    ) -> grpc.UnaryUnaryMultiCallable[Request, Response]:
         """Return the same RPC method on the connection to the leader, if a follower has redirected requests there.
 
         Otherwise return `method` itself.
@@ -534,14 +532,14 @@ def require_state_filters(request: ListAccountsRequest, page: ListAccountsRespon
         raise EngineStopped(ExitCode.REFUSED, STATE_FILTERS_IGNORED.message)
 
 
-def limit_entries(limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:
+def limit_entries[T](limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield the first `limit` entries, each with a flag that is True if the list is truncated after that entry."""
     remaining_entries = iter(entries)
     for entry_count, entry in enumerate(itertools.islice(remaining_entries, limit), 1):
         yield entry, entry_count == limit and any(True for _ in remaining_entries)
 
 
-def take_first(limit: int, entries: Iterable[T]) -> tuple[list[T], bool]:
+def take_first[T](limit: int, entries: Iterable[T]) -> tuple[list[T], bool]:
     """Return the first `limit` entries, and whether more follow."""
     flagged_entries = list(limit_entries(limit, entries))
     return [entry for entry, _ in flagged_entries], any(is_cut_off for _, is_cut_off in flagged_entries)
@@ -551,7 +549,7 @@ PRINT_CHUNK_ENTRIES: Final = 1000
 """Number of entries of a long list that are held in memory and printed together."""
 
 
-class LimitedListing(Generic[T]):
+class LimitedListing[T]:
     """Streams the first `limit` entries of a list, so that a command can print them while it reads."""
 
     def __init__(self, limit: int, entries: Iterable[T]) -> None:

@@ -100,7 +100,7 @@ def speaks_tls(address: str) -> bool:
             context.wrap_socket(tcp_socket, do_handshake_on_connect=True),
         ):
             return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

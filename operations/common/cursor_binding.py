@@ -21,7 +21,7 @@ class CursorBinding(NamedTuple):
     """Whether the consumer takes over a cursor that belongs to another target or filter."""
 
     @classmethod
-    def resolve(cls, client: Client, target: str, event_filter: Wanted, *, rebinds: bool) -> "CursorBinding":
+    def resolve(cls, client: Client, target: str, event_filter: Wanted, *, rebinds: bool) -> CursorBinding:
         """Return the binding with the owners that the engine applies by default for this caller. Raises `Fault`."""
         if not (event_filter.get("owners") or event_filter.get("accounts")):
             event_filter = event_filter | Wanted(owners=client.granted_owners())

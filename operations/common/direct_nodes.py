@@ -50,7 +50,7 @@ class DirectNodeClient:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="survey", daemon=True)
 
-    def __enter__(self) -> "DirectNodeClient":
+    def __enter__(self) -> DirectNodeClient:
         """Start the event loop and open the channels, without sending any request."""
         self._thread.start()
         self._run(self._open())

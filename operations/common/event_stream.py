@@ -228,7 +228,7 @@ def find_cursors(client: Client, cluster: ClusterReader, time_ns: int | None, fi
 
 def events_until_now(
     client: Client, cluster: ClusterReader, begin: Begin, filters: Wanted, unavailable: list[UnreachableGroup]
-) -> Generator[Event, None, None]:
+) -> Generator[Event]:
     """Yield events in time order, up to the current end of each group's journal.
 
     Unavailable groups are appended to `unavailable` before the first event is yielded. Raises `EngineStopped` if a

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from rich.cells import cell_len
@@ -23,13 +23,12 @@ if TYPE_CHECKING:  # Rich is imported on first use, because servers and JSON out
     from rich.console import Console
     from rich.progress import Progress
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 LINE_CHARACTERS_MAX: Final = 100_000
 """Line width used to measure a table, large enough that nothing wraps."""
 
 
-def json_option(command: Command) -> Command:
+def json_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the `--json` flag to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON for programs, not a table.")(command)
 
@@ -140,10 +139,10 @@ def _print_lines(
         padding = " " * (width - cell_len(cell))
         return padding + cell if name in numbers else cell + padding
 
-    click.echo("".join("  ".join(map(padded, columns, widths, row)) + "\n" for row in rows), nl=False)
+    click.echo("".join("  ".join(map(padded, columns, widths, row, strict=True)) + "\n" for row in rows), nl=False)
 
 
-def _print_vertically(console: "Console", columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_vertically(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print each non-empty cell on its own line, labelled with its column name."""
     width = max(map(len, columns))
     for row_index, row in enumerate(rows):
@@ -159,7 +158,7 @@ def _print_vertically(console: "Console", columns: Sequence[str], rows: Sequence
 PROGRESS_LINE_INTERVAL_S: Final = 10.0
 
 
-def progress_bar(label: str, unit: str = "transfers") -> "Progress":
+def progress_bar(label: str, unit: str = "transfers") -> Progress:
     """Return a progress bar on standard error that counts `unit`. The bar is shown only on a terminal."""
     from rich.console import Console
     from rich.progress import (

@@ -20,7 +20,7 @@ def get_operator_name() -> str:
     """Return `user@host` for the current process, to record in the settings history."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # A container's user id may have no name.
+    except KeyError, OSError:  # A container's user id may have no name.
         user = "somebody"
     return f"{user}@{socket.gethostname()}".encode()[:CHANGED_BY_BYTES_MAX].decode(errors="ignore")
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import grpc
 
@@ -14,8 +14,6 @@ from operations.common.cluster_reader import ReadOnlyServer, build_cluster_reade
 from operations.common.connection import Server
 from operations.common.credentials import select_credentials
 from postingengine.certificates import Shown
-
-ServerType = TypeVar("ServerType", bound=Server)
 
 
 class ClusterTarget(NamedTuple):
@@ -53,7 +51,7 @@ class ClusterTarget(NamedTuple):
             yield connection
             connection.require_complete_results()
 
-    def _open(self, kind: type[ServerType], without_group: ExitCode) -> ServerType:
+    def _open[ServerType: Server](self, kind: type[ServerType], without_group: ExitCode) -> ServerType:
         if self.server:
             return kind(self.server, self.deadline, self.load_identity(), without_group=without_group)
         config = load_folder_config(self.folder)

@@ -5,7 +5,7 @@ import io
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import grpc
 
@@ -18,7 +18,6 @@ from postingengine import Fault, IdBytes, Total, TotalLine, Totals
 from postingengine.total_lines import Grouping, find_level
 from postingengine.totals import TOO_MANY_ACCOUNTS
 
-Key = TypeVar("Key")
 ReportGrouping: TypeAlias = Grouping | Literal["metadata"]
 """The accounts that share a line. "metadata" stands for those with the same value of a metadata key."""
 
@@ -116,7 +115,7 @@ def _list_parts(totals: Totals, grouping: ReportGrouping, prefix: str) -> Iterat
         yield TotalLine(Total.add_up(ledgers[account.ledger], [account]), account.code, name, IdBytes(id) or None)
 
 
-def _group(parts: Iterable[TotalLine], key: Callable[[TotalLine], Key]) -> dict[Key, list[TotalLine]]:
+def _group[Key](parts: Iterable[TotalLine], key: Callable[[TotalLine], Key]) -> dict[Key, list[TotalLine]]:
     groups = defaultdict[Key, list[TotalLine]](list)
     for part in parts:
         groups[key(part)].append(part)

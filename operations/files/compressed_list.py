@@ -3,13 +3,12 @@
 import pickle
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 LINES_PER_CHUNK: Final = 1000
-T = TypeVar("T", bound=tuple[Any, ...])
 
 
-class CompressedList(Sequence[T]):
+class CompressedList[T: tuple[Any, ...]](Sequence[T]):
     """An append-only list of named tuples of one type, compressed in chunks to about a tenth of the memory."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:

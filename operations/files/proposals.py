@@ -115,7 +115,7 @@ class Proposal:
         """Whether the file leaves no choice for any field."""
 
     @classmethod
-    def for_header(cls, section: str, header: HeaderRow) -> "Proposal":
+    def for_header(cls, section: str, header: HeaderRow) -> Proposal:
         """Start a proposal for a CSV file."""
         return cls(section, {title: header.list_samples(index) for index, title in enumerate(header.cells)})
 

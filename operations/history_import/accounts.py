@@ -105,7 +105,7 @@ class AccountChanges:
     def add(self, encoded: EncodedRows, file_fields: Collection[str], first_number: int) -> None:
         """Record accounts of this run. A field that is not among the `file_fields` keeps its earlier value."""
         rows = encoded.rows.view(f"V{RECORD_BYTES}").ravel().tolist()
-        creations = map(_Creation, rows, encoded.row_texts, encoded.names, encoded.owners, encoded.states)
+        creations = map(_Creation, rows, encoded.row_texts, encoded.names, encoded.owners, encoded.states, strict=True)
         for number, creation in enumerate(creations, first_number):
             if (id := creation.row[:ID_BYTES]) not in self._creations:
                 if creation.name:

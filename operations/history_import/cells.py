@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import repeat
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,6 @@ _DAMAGED_NUMBER: Final = re.compile(r"[0-9]+[.,]0+|[0-9]([.,][0-9]+)?[eE]\+[0-9]
 _TOTAL_ID: Final = re.compile(rf"{SUBTOTAL_LABEL.pattern}(?:$|[\s(])", re.IGNORECASE)
 _AMOUNT_DIGITS_MAX: Final = 38
 _INT64_DIGITS: Final = 18
-T = TypeVar("T")
 
 
 def is_decimal_id(text: str) -> bool:
@@ -125,7 +124,7 @@ class AmountColumn:
             raise MatchingError(str(error)) from error
 
 
-def choose_values(choices: Mapping[str, T], cells: Column, field: str) -> list[T]:
+def choose_values[T](choices: Mapping[str, T], cells: Column, field: str) -> list[T]:
     """Return the choice that each cell names in any case."""
     try:
         return list(map(choices.__getitem__, map(str.lower, cells)))

@@ -78,13 +78,13 @@ class EntryConverter:
         is_absolute = chunk.layout.negative_amounts == "absolute"
         if self._has_two_columns:
             debits, credits = (
-                list(map(column.parse, [cell or "0" for cell in chunk.read(column.field)], ledgers))
+                list(map(column.parse, [cell or "0" for cell in chunk.read(column.field)], ledgers, strict=True))
                 for column in self._amounts
             )
             if is_absolute:
                 debits, credits = list(map(abs, debits)), list(map(abs, credits))
         else:
-            amounts = map(self._amounts[0].parse, chunk.read(self._amounts[0].field), ledgers)
+            amounts = map(self._amounts[0].parse, chunk.read(self._amounts[0].field), ledgers, strict=True)
             amounts = map(abs, amounts) if is_absolute else amounts
             signs = choose_values(SIGN_BY_SIDE, chunk.read("side"), "side")
             debits, credits = [0] * len(signs), [amount * sign for amount, sign in zip(amounts, signs, strict=True)]
@@ -100,7 +100,7 @@ class EntryConverter:
             ledgers,
             *zip(*sides, strict=True),
         )
-        return list(map(EntryLine, *columns, zip(*map(chunk.read, self.fields), strict=True)))
+        return list(map(EntryLine, *columns, zip(*map(chunk.read, self.fields), strict=True), strict=True))
 
     def build_rows(self, lines: Sequence[EntryLine]) -> list[tuple[str, ...]]:
         """Return the cells of the transfers of one entry, for `build_chunk`."""

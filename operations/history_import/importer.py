@@ -75,7 +75,7 @@ class _State(msgspec.Struct, forbid_unknown_fields=True):
 @contextmanager
 def open_import(
     folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape, report: Callable[[str], None]
-) -> Iterator["HistoryImport"]:
+) -> Iterator[HistoryImport]:
     """Lock a folder for an import. `ledgers` and `shape` apply only to a new cluster. Raises `EngineStopped`."""
     work_folder, existed = folder / WORK_FOLDER, exists(folder)
     try:

@@ -114,7 +114,7 @@ class Layout(NamedTuple):
         """The normalized titles of all columns that the layout needs."""
         return {title for source in self.sources.values() for title in source.titles} | set(self.decisions.skipped)
 
-    def complete(self, titles: Collection[str]) -> "Layout":
+    def complete(self, titles: Collection[str]) -> Layout:
         """Add the fields that a file has under their default titles.
 
         The mapping does not apply to a file that has none of its columns but all required default titles.

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,6 @@ from operations.history_import.rows import AccountDirectory, Accounts, EncodedRo
 from operations.history_import.tables import Chunk, FileFormats, Table
 from operations.history_import.times import FileOrder, Times
 
-T = TypeVar("T")
 NEWEST_FIRST: Final = "newest-first"
 HISTORY_KINDS: Final = (FileKind.TRANSFERS, FileKind.ENTRIES)
 _NUMBER_MAX: Final = (1 << 64) - 1
@@ -228,7 +227,7 @@ class FileReader:
         if rows:
             yield converter.build_chunk(first_lines, rows)
 
-    def _parse_chunks(
+    def _parse_chunks[T](
         self, path: Path, chunks: Iterable[Chunk], parse: Callable[[Chunk], T]
     ) -> Iterator[tuple[Sequence[int], T]]:
         """Yield the line numbers and the parsed form of all good rows. A chunk is halved until a bad row is alone."""

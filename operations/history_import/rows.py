@@ -181,7 +181,7 @@ class RowEncoder:
             normalize_account_name(name or other) for name, other in zip(chunk.read("name"), id_names, strict=True)
         ]
         overdraft_cells = chunk.read(self._amounts.field)
-        overdrafts = list(map(self._amounts.parse, [cell or "0" for cell in overdraft_cells], ledgers))
+        overdrafts = list(map(self._amounts.parse, [cell or "0" for cell in overdraft_cells], ledgers, strict=True))
         if min(overdrafts) < 0:
             raise ValueError(f"the overdraft {overdraft_cells[0]!r} is negative: write it without a sign")
         limits = [cell or "debits" * bool(amount) for cell, amount in zip(chunk.read("limit"), overdrafts, strict=True)]
@@ -247,7 +247,9 @@ class RowEncoder:
         ledgers = [self._directory.ledgers_by_number[number] for number in numbers.tolist()]
         cells, scales = chunk.read(self._amounts.field), np.array([ledger.scale for ledger in ledgers])[indexes]
         amounts = self._amounts.parse_plain(cells, scales)
-        return accounts, amounts or list(map(self._amounts.parse, cells, map(ledgers.__getitem__, indexes.tolist())))
+        return accounts, amounts or list(
+            map(self._amounts.parse, cells, map(ledgers.__getitem__, indexes.tolist()), strict=True)
+        )
 
     def _read_sides(self, chunk: Chunk) -> tuple[Accounts, Accounts, list[int], npt.NDArray[np.bool_] | None]:
         if chunk.layout.kind is FileKind.ENTRIES:

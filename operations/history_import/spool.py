@@ -62,7 +62,7 @@ def write_sections(path: Path, sections: Iterable[bytes]) -> int:
     return count
 
 
-def read_sections(path: Path) -> Generator[bytes, None, None]:
+def read_sections(path: Path) -> Generator[bytes]:
     """Yield the strings that `write_sections` wrote. Raises `EngineStopped` if the file is damaged or truncated."""
     with path.open("rb") as file:
         while (header := file.read(_SIZE_BYTES + _DIGEST_BYTES)) != bytes(_SIZE_BYTES + _DIGEST_BYTES):

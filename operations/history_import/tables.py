@@ -74,7 +74,7 @@ class Chunk(NamedTuple):
             else [""] * len(self.lines)
         )
 
-    def select(self, is_kept: Sequence[bool]) -> "Chunk":
+    def select(self, is_kept: Sequence[bool]) -> Chunk:
         """Return the rows that a mask selects."""
         columns = {title: list(compress(cells, is_kept)) for title, cells in self.columns.items()}
         return Chunk(list(compress(self.lines, is_kept)), columns, self.layout)

@@ -245,7 +245,7 @@ def _read_alternative_names(cert: Path) -> Iterable[x509.GeneralName]:
     try:
         extensions = x509.load_pem_x509_certificate(cert.read_bytes()).extensions
         return extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return ()
 
 
@@ -257,14 +257,14 @@ def _has_matching_key(cert: Path, key: Path) -> bool:
     try:
         public_key = load_pem_private_key(key.read_bytes(), None).public_key()
         return bool(x509.load_pem_x509_certificate(cert.read_bytes()).public_key() == public_key)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return True  # The process that loads the files reports the error.
 
 
 def _expires_soon(cert: Path) -> bool:
     try:
         expires = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # The process that loads the file reports the error.
     return expires - datetime.now(UTC) < RENEWAL_WINDOW
 
@@ -274,12 +274,12 @@ def _is_trusted(folder: Path, cert: Path) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(cert.read_bytes())
         authorities = x509.load_pem_x509_certificates((folder / AUTHORITY_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True  # The process that loads the files reports the error.
     for authority in authorities:
         try:
             certificate.verify_directly_issued_by(authority)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             continue
         return True
     return False

@@ -189,11 +189,11 @@ def write_byte_code() -> None:
 
 def count_usable_cpus(quota: Path = _CPU_QUOTA_PATH) -> int:
     """Return the number of CPUs that this process may use, at least 1. A container's CPU quota is respected."""
-    cpu_count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cpu_count = os.process_cpu_count() or 1
     try:
         time_us, period_us = quota.read_text().split()
         return max(1, min(cpu_count, int(time_us) // int(period_us)))
-    except (OSError, ValueError):  # There is no cgroup, or its quota is "max".
+    except OSError, ValueError:  # There is no cgroup, or its quota is "max".
         return cpu_count
 
 

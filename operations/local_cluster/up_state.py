@@ -218,7 +218,7 @@ def wait_until_reloaded(
 def _read_reload_state(logs: Path) -> ReloadState | None:
     try:
         return msgspec.json.decode((logs / RELOADED_FILE).read_bytes(), type=ReloadState)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

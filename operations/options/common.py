@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from datetime import date
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import click
 from click.core import ParameterSource
@@ -24,9 +24,6 @@ from operations.common.target import ClusterTarget
 from operations.common.values import id_text, parse_id, parse_time
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
-
-Command = TypeVar("Command", bound=Callable[..., Any])
-Value = TypeVar("Value")
 
 GROUPS_DEFAULT: Final = 1
 GROUPS_MAX: Final = 64
@@ -48,7 +45,7 @@ GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
 CODE_MAX: Final = (1 << 16) - 1
 
 
-class ParsedParamType(click.ParamType[Value]):
+class ParsedParamType[Value](click.ParamType[Value]):
     """A click parameter type that converts text with a parser function.
 
     `name` is the placeholder shown in help. The parser must raise ValueError with a message for the user.
@@ -188,7 +185,7 @@ stale_option = click.option(
 )
 
 
-def with_server(command: Command) -> Command:
+def with_server[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the connection options to a command and pass it an open `Server` as its first argument.
 
     The address comes from `--server`, the environment or cluster.yml.
@@ -196,24 +193,24 @@ def with_server(command: Command) -> Command:
     return _inject_connection(command, ClusterTarget.connect)
 
 
-def with_router(command: Command) -> Command:
+def with_router[Command: Callable[..., Any]](command: Command) -> Command:
     """Pass a command a `Server` that reaches every group. A node that serves only one of several groups is rejected."""
     return _inject_connection(command, lambda target: target.connect(AllGroupsServer))
 
 
-def with_server_to_read(command: Command) -> Command:
+def with_server_to_read[Command: Callable[..., Any]](command: Command) -> Command:
     """Pass a read-only command a `Server` that returns results from the available groups even if others are down."""
     return _inject_connection(command, ClusterTarget.connect_to_read)
 
 
-def with_cluster(command: Command) -> Command:
+def with_cluster[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the connection options to a command and pass it a `ClusterReader` as its first argument."""
     return _inject_connection(
         command, lambda target: cluster_reader(target.server, target.folder, target.deadline, target.credentials())
     )
 
 
-def unless_subcommand(command: Command) -> Command:
+def unless_subcommand[Command: Callable[..., Any]](command: Command) -> Command:
     """Run a group's own function only if no subcommand follows. Its options must not precede a subcommand."""
 
     @functools.wraps(command)
@@ -229,7 +226,9 @@ def unless_subcommand(command: Command) -> Command:
     return run  # type: ignore[return-value]
 
 
-def _inject_connection(command: Command, connect: Callable[[ClusterTarget], AbstractContextManager[object]]) -> Command:
+def _inject_connection[Command: Callable[..., Any]](
+    command: Command, connect: Callable[[ClusterTarget], AbstractContextManager[object]]
+) -> Command:
     @functools.wraps(command)
     def connected(*, target: ClusterTarget, **arguments: Any) -> Any:
         with connect(target) as connection:
@@ -246,7 +245,7 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
 
     @functools.wraps(command)
     def with_target(*args: Any, **arguments: Any) -> Any:
-        values = {"deadline": DEADLINE_S_DEFAULT} | arguments
+        values: dict[str, Any] = {"deadline": DEADLINE_S_DEFAULT} | arguments
         if values["token"] is not None and values["server"] is None:
             values["server"] = find_token_address(values["folder"])
         target = ClusterTarget(**{name: values[name] for name in ClusterTarget._fields})

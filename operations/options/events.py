@@ -9,7 +9,7 @@ import click
 
 from operations.common.connection import Server
 from operations.common.values import parse_time
-from operations.options.common import ID, Command, ParsedParamType
+from operations.options.common import ID, ParsedParamType
 from operations.options.owners import event_owners_option
 from postingengine import EventKind
 from postingengine.events import places_of
@@ -52,7 +52,7 @@ class EventFilterOptions(TypedDict):
     entries: bool
 
 
-def with_event_filter(from_help: str) -> Callable[[Command], Command]:
+def with_event_filter[Command: Callable[..., Any]](from_help: str) -> Callable[[Command], Command]:
     """Build a decorator that adds the event filter options to a command and passes their values as `chosen`.
 
     `from_help` is the help text of `--from`.

@@ -3,14 +3,14 @@
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from unicodedata import normalize
 
 import click
 
 from operations.common.references import TEXT_PREFIX, Reference, candidate_references
 from operations.common.values import parse_id
-from operations.options.common import Command, ParsedParamType
+from operations.options.common import ParsedParamType
 from postingengine.ids import NAME_PREFIX
 from postingengine.metadata import metadata_fault
 from postingengine.text_rules import fault_in
@@ -66,13 +66,13 @@ def is_same_text(first: str, second: str) -> bool:
     return normalize("NFC", first) == normalize("NFC", second)
 
 
-def reference_option(help_prefix: str) -> Callable[[Command], Command]:
+def reference_option[Command: Callable[..., Any]](help_prefix: str) -> Callable[[Command], Command]:
     """Build the `--reference` option of a command that stores a reference. `help_prefix` starts its help text."""
     help = f"{help_prefix}, as an id or a text. Write text:2024 for a text that looks like an id."
     return click.option("--reference", type=REFERENCE, default=NO_REFERENCE, help=help)
 
 
-def search_reference_option(help_prefix: str) -> Callable[[Command], Command]:
+def search_reference_option[Command: Callable[..., Any]](help_prefix: str) -> Callable[[Command], Command]:
     """Build the `--reference` option of a search command. `help_prefix` starts its help text."""
     help = f"{help_prefix}, as an id or a text. 2024 matches both forms; text:2024 matches only the text."
     return click.option("--reference", "references", type=SEARCH_REFERENCE, default=(NO_REFERENCE,), help=help)
@@ -99,12 +99,14 @@ def _parse_metadata(ctx: click.Context, param: click.Parameter, pairs: tuple[str
     return metadata
 
 
-def build_pairs_option(flag: str, name: str, help_text: str) -> Callable[[Command], Command]:
+def build_pairs_option[Command: Callable[..., Any]](
+    flag: str, name: str, help_text: str
+) -> Callable[[Command], Command]:
     """Build a `KEY=VALUE` option that may be repeated. The command receives the pairs as the dictionary `name`."""
     return click.option(flag, name, metavar="KEY=VALUE", multiple=True, callback=_parse_metadata, help=help_text)
 
 
-def build_metadata_option(help_text: str) -> Callable[[Command], Command]:
+def build_metadata_option[Command: Callable[..., Any]](help_text: str) -> Callable[[Command], Command]:
     """Build the `--metadata` option."""
     return build_pairs_option("--metadata", "metadata", help_text)
 

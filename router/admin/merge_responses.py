@@ -407,7 +407,7 @@ def select_not_found(results: Sequence[TransferAnswer]) -> TransferAnswer:
 
 
 def merge_transfer_records(
-    stored: Sequence[StoredTransfer], placement: "Placement", unresponsive: Collection[int] = ()
+    stored: Sequence[StoredTransfer], placement: Placement, unresponsive: Collection[int] = ()
 ) -> tuple[TransferAnswer, int | None]:
     """Merge the groups' records of one transfer id into one response. `stored` must not be empty.
 

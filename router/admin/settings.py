@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from itertools import product
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -21,9 +21,6 @@ from router.admin.replicas import PlacementSummary
 from router.reading.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext, result_or_fault
 
 _GROUP_JUST_ADDED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
-
-
-M = TypeVar("M", bound=Message)
 
 
 class ClusterSettingsHandlers:
@@ -106,7 +103,9 @@ class ClusterSettingsHandlers:
         response = await self._fan_out.call_any_group(self._groups(), method, data, caller, WAIT_WHILE_LED)
         return messages.ReadSettingsResponse.FromString(response)
 
-    async def send_to_one_group(self, rpc: str, response_type: type[M], request: Message, caller: CallerContext) -> M:
+    async def send_to_one_group[M: Message](
+        self, rpc: str, response_type: type[M], request: Message, caller: CallerContext
+    ) -> M:
         """Send a change to one group at a time until a group responds, so that the change never runs twice
         concurrently.
 

@@ -60,7 +60,7 @@ class IdClaimRegistry:
         self.span_claims: dict[int, IdClaim] = {}
         """Those claims of `open` whose ids are not in the hash table. No other open claim overlaps their spans."""
 
-    def claim(self, transfers: Words, sides: Sides) -> "tuple[IdClaim, dict[int, set[int]]]":
+    def claim(self, transfers: Words, sides: Sides) -> tuple[IdClaim, dict[int, set[int]]]:
         """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`.
 
         Returns the claim, and for each index whose id could not be claimed, the groups that have or may have that id.
@@ -76,7 +76,7 @@ class IdClaimRegistry:
         self.open[id(claim)] = claim
         return claim, self._find_conflicts(claim) if refused_count else {}
 
-    def _can_claim_span(self, claim: "IdClaim") -> bool:
+    def _can_claim_span(self, claim: IdClaim) -> bool:
         return (
             len(claim.transfers) >= SPAN_CLAIM_ROWS_MIN
             and len(self.open) < COMPARED_SPANS_MAX
@@ -84,7 +84,7 @@ class IdClaimRegistry:
             and not any(other_claim.span.overlaps(claim.span) for other_claim in self.open.values())
         )
 
-    def _find_conflicts(self, claim: "IdClaim") -> dict[int, set[int]]:
+    def _find_conflicts(self, claim: IdClaim) -> dict[int, set[int]]:
         """Examine the transfers whose ids were already in use, and return those that have a real conflict.
 
         Another use of an id is harmless if it is for the identical transfer. It is also harmless if the two transfers

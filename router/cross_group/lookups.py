@@ -19,7 +19,7 @@ _ANY_ACCOUNT: Final = bytes([1]) * 16
 
 def send_step(
     lanes: Lanes, origin: Origin, command: StepCommand, *, is_open: bool = False
-) -> "asyncio.Future[tuple[StepReply | Fault, int]]":
+) -> asyncio.Future[tuple[StepReply | Fault, int]]:
     """Queue a step that no driver follows. The future receives its response or fault, and the group's log index."""
     ended: asyncio.Future[tuple[StepReply | Fault, int]] = asyncio.get_running_loop().create_future()
 

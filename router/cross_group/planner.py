@@ -272,7 +272,7 @@ class TransactionPlanner:
             if leg in self._originals:
                 buckets.update(zip(accounts, self._originals[leg].side, strict=True))
             elif leg not in self._originals_within_chain:
-                anchor = choose_anchor_account(*map(splits.account_placement, accounts, homes))
+                anchor = choose_anchor_account(*map(splits.account_placement, accounts, homes, strict=True))
                 other, groups = 1 - anchor, list(homes)
                 wanted_groups = [buckets.get(account, home) for account, home in zip(accounts, homes, strict=True)]
                 if wanted_groups[anchor] != homes[anchor] and accounts[anchor] in one_bucket_accounts:

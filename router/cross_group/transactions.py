@@ -289,7 +289,7 @@ class TransactionPoster:
         self._tasks.add(task := self._loop.create_task(work))
         task.add_done_callback(partial(self._end_task, transaction))
 
-    def _end_task(self, transaction: _Transaction, task: "asyncio.Task[None]") -> None:
+    def _end_task(self, transaction: _Transaction, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             self._ended.cancel()

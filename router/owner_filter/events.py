@@ -196,7 +196,7 @@ class OwnerFeeds:
 
     def open_stream(
         self, client: GroupClient, request: SubscribeRequest, caller: Metadata, budget: StreamBudget
-    ) -> "OwnerEventStream":
+    ) -> OwnerEventStream:
         """Return the stream of one group for a request with `owners`. Call its `end` afterwards."""
         filters = deepcopy(request)
         for field in ("owners", "groups", "begin", "from_time", "response_bytes_max"):

@@ -90,7 +90,7 @@ class _Call(NamedTuple):
     deadline_s: float
     context: ServerContext
     caller: str | bytes
-    answer: "asyncio.Future[bytes | Fault | None]"
+    answer: asyncio.Future[bytes | Fault | None]
     """The call's serialized response, the reason why its transfer has no outcome, or None if it was left out."""
 
 
@@ -98,7 +98,7 @@ class _FormingBatch(NamedTuple):
     """A shared batch that more calls may still join."""
 
     calls: list[_Call]
-    filled: "asyncio.Future[None]"
+    filled: asyncio.Future[None]
     """Completes when the batch has no room for another call."""
 
 

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
+from typing import Any, Final, NamedTuple, Protocol, overload
 
 from google.protobuf.message import Message
 
@@ -48,15 +48,11 @@ The time spent on the slowest group is compared with the time spent on the group
 _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
 """The time that the current request has spent waiting for each group, in seconds."""
 
-A = TypeVar("A")
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
-
 
 class CallGroup(Protocol):
     """A function that sends one PostingService request to one group."""
 
-    def __call__(
+    def __call__[M: Message](
         self, rpc: str, group: int, request: Message, response_type: type[M], snapshot_ns: int = 0, /
     ) -> Coroutine[Any, Any, M]:
         """Return the group's response as a message of the given type. Raises `CallFailed`.
@@ -77,7 +73,7 @@ class CallerContext(NamedTuple):
         """The time by which a group must respond, so that the router can still respond to the caller."""
         return self.deadline_s - min(RESPONSE_MARGIN_S, max(0.0, self.deadline_s - now_s()) / 4)
 
-    def with_placement_epoch(self, epoch: int) -> "CallerContext":
+    def with_placement_epoch(self, epoch: int) -> CallerContext:
         """Return a copy whose metadata makes groups reject the request if accounts have moved since placement
         `epoch`.
         """
@@ -120,7 +116,7 @@ class GroupFanOut:
     def bind_caller(self, caller: CallerContext, wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE) -> CallGroup:
         """Return a function that sends protobuf requests to groups for this caller, under the given wait policy."""
 
-        async def call_group(
+        async def call_group[M: Message](
             rpc: str, group: int, request: Message, response_type: type[M], snapshot_ns: int = 0, /
         ) -> M:
             metadata = (*caller.metadata, (SNAPSHOT_TIME_KEY, str(snapshot_ns))) if snapshot_ns else caller.metadata
@@ -276,14 +272,14 @@ class GroupFanOut:
             return await response
 
 
-async def call_groups(
+async def call_groups[M: Message](
     call_group: CallGroup, rpc: str, groups: Iterable[int], request: Message, response_type: type[M]
 ) -> dict[int, M | Fault]:
     """Send one request to several groups, and return each group's response or fault. See `gather_responses`."""
     return await gather_responses({group: call_group(rpc, group, request, response_type) for group in groups})
 
 
-async def gather_responses(
+async def gather_responses[A](
     requests: Mapping[int, Awaitable[A]], is_enough: Callable[[dict[int, A | Fault]], bool] | None = None
 ) -> dict[int, A | Fault]:
     """Wait for concurrent requests, and return each group's response or fault.
@@ -305,16 +301,16 @@ async def gather_responses(
 
 
 @overload
-async def gather_or_cancel(first: Awaitable[A], second: Awaitable[T], /) -> tuple[A, T]: ...
+async def gather_or_cancel[A, T](first: Awaitable[A], second: Awaitable[T], /) -> tuple[A, T]: ...
 @overload
-async def gather_or_cancel(*work: Awaitable[A]) -> tuple[A, ...]: ...
+async def gather_or_cancel[A](*work: Awaitable[A]) -> tuple[A, ...]: ...
 async def gather_or_cancel(*work: Awaitable[object]) -> tuple[object, ...]:
     """Await concurrently and return the results in order. If one fails, cancel the rest and raise its exception."""
     with cancel_on_exit(tasks := [asyncio.ensure_future(awaitable) for awaitable in work]):
         return tuple(await asyncio.gather(*tasks))
 
 
-async def result_or_fault(work: Awaitable[A]) -> A | Fault:
+async def result_or_fault[A](work: Awaitable[A]) -> A | Fault:
     """Return the result of `work`, or the fault if it raises `CallFailed`."""
     try:
         return await work
@@ -322,13 +318,13 @@ async def result_or_fault(work: Awaitable[A]) -> A | Fault:
         return error.fault
 
 
-def separate_faults(results: Mapping[int, A | Fault]) -> tuple[list[A], dict[int, Fault]]:
+def separate_faults[A](results: Mapping[int, A | Fault]) -> tuple[list[A], dict[int, Fault]]:
     """Return the responses in the order of `results`, and the faults by group."""
     fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
     return [result for result in results.values() if not isinstance(result, Fault)], fault_by_group
 
 
-def require_all(results: Mapping[int, A | Fault]) -> dict[int, A]:
+def require_all[A](results: Mapping[int, A | Fault]) -> dict[int, A]:
     """Return the responses of all groups, or raise `CallFailed` with the first group's fault."""
     responses, fault_by_group = separate_faults(results)
     if fault_by_group:
@@ -336,7 +332,7 @@ def require_all(results: Mapping[int, A | Fault]) -> dict[int, A]:
     return dict(zip(results, responses, strict=True))
 
 
-async def retry_on_placement_change(
+async def retry_on_placement_change[T](
     work: Callable[[], Awaitable[T]],
     epoch: Callable[[], int],
     refresh: Callable[[int | None], Awaitable[None]],
@@ -360,14 +356,14 @@ async def retry_on_placement_change(
             await asyncio.sleep(PLACEMENT_RETRY_PAUSE_S)
 
 
-async def _response_or_fault(group: int, request: Awaitable[A]) -> A | Fault:
+async def _response_or_fault[A](group: int, request: Awaitable[A]) -> A | Fault:
     result = await result_or_fault(request)
     if isinstance(result, Fault) and result.reason == Reason.PLACEMENT_STALE:
         raise CallFailed(result._replace(group=group))
     return result
 
 
-def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[int, A | Fault]:
+def _results_so_far[A](tasks: Mapping[int, asyncio.Future[A | Fault]]) -> dict[int, A | Fault]:
     """Return each group's result so far, with a fault for each pending group.
 
     Re-raises the exception of a failed task.

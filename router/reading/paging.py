@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from typing import Annotated, Any, Final, Generic, TypeVar, get_args
+from typing import Annotated, Any, Final, get_args
 
 import msgspec
 
@@ -11,8 +11,6 @@ from engine.reading.page_tokens import invalid_token_error
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 
-T = TypeVar("T")
-Q = TypeVar("Q", ListTransfersRequest, ListEntriesRequest)
 SNAPSHOT_KEY: Final = -1
 """A pseudo group number whose cursor in a page token stores the snapshot time that all pages share."""
 TokenGroup = Annotated[int, msgspec.Meta(ge=0, lt=GROUPS_MAX)]
@@ -23,7 +21,7 @@ TokenCount = Annotated[int, msgspec.Meta(ge=0)]
 """A count or a time in a page token."""
 
 
-class PendingPage(Generic[T]):
+class PendingPage[T]:
     """One group's page, of which the items from `index` on have not been returned to the caller yet."""
 
     def __init__(self, items: Sequence[T], next_token: str, index: int) -> None:
@@ -35,7 +33,7 @@ class PendingPage(Generic[T]):
         return self.index >= len(self.items)
 
 
-def merge_pages(
+def merge_pages[T](
     pages: Mapping[int, PendingPage[T]], size: int, get_key: Callable[[T], Any], *, newest_first: bool = False
 ) -> Iterator[tuple[int, T]]:
     """Take up to `size` items from the groups' pages in the order of their keys, and yield each with its group.
@@ -52,7 +50,7 @@ def merge_pages(
         yield group, item
 
 
-def convert_token_state(state: Sequence[object], state_type: type[T]) -> T:
+def convert_token_state[T](state: Sequence[object], state_type: type[T]) -> T:
     """Convert the values of a page token to a tuple type. Raises `CallFailed` if they have other types."""
     try:
         return msgspec.convert(state, state_type, builtin_types=(bytes,))
@@ -60,13 +58,13 @@ def convert_token_state(state: Sequence[object], state_type: type[T]) -> T:
         raise invalid_token_error() from error
 
 
-def split_token_state(state: Sequence[object], cursor_type: type[T]) -> list[T]:
+def split_token_state[T](state: Sequence[object], cursor_type: type[T]) -> list[T]:
     """Divide the values of a page token into one tuple of `cursor_type` per group. Raises `CallFailed`."""
     width = len(get_args(cursor_type))
     return [convert_token_state(state[start : start + width], cursor_type) for start in range(0, len(state), width)]
 
 
-def limit_to_snapshot(request: Q, until_ns: int) -> Q:
+def limit_to_snapshot[Q: (ListTransfersRequest, ListEntriesRequest)](request: Q, until_ns: int) -> Q:
     """Return a copy of the request that is limited to items booked up to `until_ns`, unless that is 0."""
     bounded_request = deepcopy(request)
     if until_ns:

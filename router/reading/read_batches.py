@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError, Message
 
@@ -17,7 +17,6 @@ from router.directory import ClusterDirectory, Placement
 from router.reading.fan_out import POSTING_METHOD_PREFIX, CallerContext
 from router.request_context import Handler, caller_metadata
 
-Request = TypeVar("Request", bound=Message)
 GroupRequest: TypeAlias = tuple[Read, bytes, Any]
 """A caller's read, a serialized request that it needs a group to serve, and any state for the handler of the result."""
 OnResult: TypeAlias = Callable[[Read, Any, ReadResult], None]
@@ -38,7 +37,7 @@ class BatchRouter:
     def __init__(self, directory: ClusterDirectory, limits: LimitsConfig) -> None:
         self._directory, self._timeout_s = directory, limits.read_deadline_ms_default / 1000
 
-    def build_queue(
+    def build_queue[Request: Message](
         self, request_type: type[Request], route: Callable[[list[Read], list[Request]], None], limits: QueueLimits
     ) -> ReadQueue:
         """Return a queue that passes each batch and its parsed requests to `route`, after the placement is known.

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from engine.access.owner_directory import OwnerDirectory
 from engine.config import LimitsConfig
@@ -76,13 +76,6 @@ from router.request_context import (
 )
 from router.split.reads import is_bucket
 
-A = TypeVar("A")
-Q = TypeVar(
-    "Q", finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest, posting_service_pb2.GetAccountsRequest
-)
-
-"""The part of a ListAccounts page token that lists the remaining groups, each with its own page token."""
-
 FRESH_READ_WAIT_S: Final = 1.2
 """How long a request that allows partial results waits for a fresh read before it also tries a stale read.
 
@@ -118,7 +111,7 @@ class _TransferCursor(NamedTuple):
         keep_filtered(group_request)
         return group_request
 
-    def ending_at(self, until_ns: int, query: finding_pb2.ListTransfersRequest) -> "_TransferCursor":
+    def ending_at(self, until_ns: int, query: finding_pb2.ListTransfersRequest) -> _TransferCursor:
         """Return this cursor converted for the same search restricted to transfers booked up to `until_ns`.
 
         The page token must be rebuilt, because a group binds its tokens to the request's arguments.
@@ -614,7 +607,10 @@ class _PageFetcher(NamedTuple):
         return page
 
 
-async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]]) -> tuple[A | None, bool]:
+async def _read_with_stale_fallback[
+    Q: (finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest, posting_service_pb2.GetAccountsRequest),
+    A,
+](request: Q, read: Callable[[Q], Awaitable[A]]) -> tuple[A | None, bool]:
     """Try a read at the requested consistency, and fall back to a stale read if it is slow or fails.
 
     Returns the response, or None if the group is unavailable, and whether the fallback was needed.
@@ -634,7 +630,7 @@ async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]
         return None, True
 
 
-async def _none_if_unavailable(response: Awaitable[A]) -> A | None:
+async def _none_if_unavailable[A](response: Awaitable[A]) -> A | None:
     """Await a group's response, and return None if the group is unavailable."""
     try:
         return await response

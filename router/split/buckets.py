@@ -166,7 +166,9 @@ class BucketManager:
         self._is_read = True
         if len(states):
             sides = map(cache(limited_side), states["flags"].tolist())
-            self.map = self.map.with_splits(map(SplitEntry, states["id"].tolist(), states["epoch"].tolist(), sides))
+            self.map = self.map.with_splits(
+                map(SplitEntry, states["id"].tolist(), states["epoch"].tolist(), sides, strict=True)
+            )
 
     async def read_digests(self, group: int, deadline_s: float) -> bytes:
         """Return the digests of a group's buckets. Raises `CallFailed`."""

@@ -20,7 +20,7 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from google.protobuf.message import Message
@@ -79,9 +79,6 @@ AWAITED_NS_MAX: Final = 10_000_000_000
 _END_OF_TIME_NS: Final = 1 << 63
 _LINEARIZABLE_READ: Final = GetAccountsRequest()
 
-K = TypeVar("K")
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
 _BalanceResponse = AccountAnswer | GetBalanceAtResponse
 _ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
@@ -260,7 +257,7 @@ class SplitAccountReader:
             combine_read_points(combined_response.read_at, bucket_responses.values())
         return combined_response
 
-    def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
+    def _home_response[M: Message](self, account: bytes, responses: Mapping[int, M]) -> M:
         """Return the response of the account's home group.
 
         Raises `CallFailed` if the account has moved since the read.
@@ -363,7 +360,7 @@ class SplitAccountReader:
 
     async def _resume_unsplit_statement(
         self, request: ListEntriesRequest, until_ns: int, call_group: CallGroup
-    ) -> "dict[int, _StatementCursor]":
+    ) -> dict[int, _StatementCursor]:
         """Return the cursors that continue a statement whose first page was read before the account was split.
 
         The other groups' entries were all booked later. A statement by value date or with the newest entry first omits
@@ -415,7 +412,7 @@ class SplitAccountReader:
 
     async def _opening_cursors(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup
-    ) -> "dict[int, _StatementCursor]":
+    ) -> dict[int, _StatementCursor]:
         """Return the starting cursor in each group's statement of a split account, with opening balances from one
         snapshot. If the newest entry comes first, those are the closing balances.
         """
@@ -460,7 +457,7 @@ _END_CURSOR: Final = _StatementCursor("", 0, 0, True)
 _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
-async def _gather_from_buckets(requests: Mapping[int, Awaitable[T]], home: int) -> dict[int, T]:
+async def _gather_from_buckets[T](requests: Mapping[int, Awaitable[T]], home: int) -> dict[int, T]:
     """Return the responses of the groups that have a bucket of an account. Raises `CallFailed` for any other fault."""
     responses = await gather_responses(requests)
     for group, fault in separate_faults(responses)[1].items():
@@ -642,7 +639,7 @@ async def _read_from_groups(
     return responses
 
 
-async def _read_snapshot(
+async def _read_snapshot[T, K](
     snapshot_ns: int,
     before: T | None,
     read: Callable[[int], Awaitable[T]],
@@ -701,7 +698,7 @@ async def _read_snapshot(
     raise CallFailed(fault)
 
 
-def _is_unchanged(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
+def _is_unchanged[K](before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
     """Return whether two reads of the same accounts prove that nothing changed between them.
 
     Equal posted totals rule out new postings, because those totals only grow. Equal reserved amounts can hide a change,
@@ -726,11 +723,11 @@ def _flatten(responses: _ResponsesByAccount) -> dict[tuple[bytes, int], AccountA
     }
 
 
-def _has_equal_values(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
+def _has_equal_values[K](before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
     return _extract_values(before) == _extract_values(after)
 
 
-def _extract_values(responses: Mapping[K, _BalanceResponse]) -> dict[K, Message]:
+def _extract_values[K](responses: Mapping[K, _BalanceResponse]) -> dict[K, Message]:
     return {key: item.state if isinstance(item, AccountAnswer) else item.balance for key, item in responses.items()}
 
 

@@ -55,7 +55,7 @@ class SplitMap:
         self._limited_side_by_account = {split.account: split.limited_side for split in self.splits}
         self._build_index()
 
-    def with_splits(self, later_splits: Iterable[SplitEntry]) -> "SplitMap":
+    def with_splits(self, later_splits: Iterable[SplitEntry]) -> SplitMap:
         """Return a map that also has these splits. It copies this map's index, which is far cheaper than a new one."""
         added, joined = SplitMap(later_splits), copy(self)
         positions = np.searchsorted(self._sorted_keys, added._sorted_keys)

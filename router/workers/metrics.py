@@ -45,7 +45,7 @@ class MetricsChannel:
         """Respond to requests on the running event loop. The worker calls this."""
         asyncio.get_running_loop().add_reader(self._receiver, self._accept, collect)
 
-    async def fetch(self) -> "_Snapshot | None":
+    async def fetch(self) -> _Snapshot | None:
         """Return the worker's metrics, or None if it does not respond in time."""
         own_end, worker_end = socket.socketpair()
         reader, writer = await asyncio.open_unix_connection(sock=own_end)
@@ -55,7 +55,7 @@ class MetricsChannel:
             async with asyncio.timeout(RESPONSE_S_MAX):
                 # Only processes that were forked from this router's supervisor can write to the socket.
                 snapshot: _Snapshot = pickle.loads(await reader.read())
-        except (OSError, EOFError, pickle.UnpicklingError):
+        except OSError, EOFError, pickle.UnpicklingError:
             return None
         finally:
             writer.close()

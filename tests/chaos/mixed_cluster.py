@@ -23,7 +23,7 @@ class MixedCluster(Cluster):
 
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
-    ) -> "subprocess.Popen[bytes] | Forked":
+    ) -> subprocess.Popen[bytes] | Forked:
         """Start the process with its entry in `programs`, or with the code under test if it has none."""
         program = self.programs.get(name)
         if isinstance(program, Path):

@@ -28,7 +28,7 @@ def wait_until(is_met: Callable[[], object], cluster: MixedCluster) -> None:
         time.sleep(0.05)
 
 
-def describe(cluster: MixedCluster) -> "subprocess.CompletedProcess[str]":
+def describe(cluster: MixedCluster) -> subprocess.CompletedProcess[str]:
     return run(*advised("BalanceError"), "--server", cluster.router, "--json")
 
 

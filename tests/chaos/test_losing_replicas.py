@@ -18,11 +18,11 @@ PATIENCE_S = "120"
 IMPATIENCE_S = "2"
 
 
-def ask(cluster: Cluster, *words: str, deadline_s: str = PATIENCE_S) -> "subprocess.CompletedProcess[str]":
+def ask(cluster: Cluster, *words: str, deadline_s: str = PATIENCE_S) -> subprocess.CompletedProcess[str]:
     return run(*words, "--server", cluster.router, "--deadline", deadline_s, timeout_s=180)
 
 
-def post(cluster: Cluster, number: int, deadline_s: str = PATIENCE_S) -> "subprocess.CompletedProcess[str]":
+def post(cluster: Cluster, number: int, deadline_s: str = PATIENCE_S) -> subprocess.CompletedProcess[str]:
     return ask(cluster, "post", *ACCOUNTS, "1.00", "--id", str(number), deadline_s=deadline_s)
 
 

@@ -151,7 +151,7 @@ async def wait_for_transfers(caller: BatchCaller) -> None:
 
 
 @asynccontextmanager
-async def load(cluster: MixedCluster, caller: BatchCaller, *routers: str) -> AsyncIterator["asyncio.Task[None]"]:
+async def load(cluster: MixedCluster, caller: BatchCaller, *routers: str) -> AsyncIterator[asyncio.Task[None]]:
     """Send batches and single requests through the named routers until the block exits."""
     caller.use_routers([cluster.address_of(name) for name in routers])
     stopped = asyncio.Event()
@@ -214,7 +214,7 @@ async def switch_group_with_open_transactions(cluster: MixedCluster, caller: Bat
     await check_books(cluster, caller, "router")
 
 
-async def crash_coordinator(cluster: MixedCluster, caller: BatchCaller, task: "asyncio.Task[None]") -> None:
+async def crash_coordinator(cluster: MixedCluster, caller: BatchCaller, task: asyncio.Task[None]) -> None:
     """Crash group 1 between a prepare and its decision, so that group 0 keeps an open transaction.
 
     A kill at a random time is not enough, because a router sends no prepare after it has noticed the outage.

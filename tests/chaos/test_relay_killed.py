@@ -59,7 +59,7 @@ class Load:
         self.client, self.accounts, self.posted = client, [new_id() for _ in range(ACCOUNTS)], set[bytes]()
         self._is_over, self._thread = threading.Event(), threading.Thread(target=self._run)
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         self.client.create_accounts([Account(one, 1) for one in self.accounts])
         self._thread.start()
         return self
@@ -91,7 +91,7 @@ class Relays:
         self.said = said
         self.running = [self._start(command) for command in self.commands]
 
-    def _start(self, command: list[str]) -> "subprocess.Popen[bytes]":
+    def _start(self, command: list[str]) -> subprocess.Popen[bytes]:
         with self.said.open("ab") as said:
             return subprocess.Popen(command, stdout=said, stderr=said)
 

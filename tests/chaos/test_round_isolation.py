@@ -60,7 +60,7 @@ class ProxiedCluster(Cluster):
 
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
-    ) -> "subprocess.Popen[bytes] | Forked":
+    ) -> subprocess.Popen[bytes] | Forked:
         if name not in self.routers:
             return super().start_process(name, arguments, environment)
         layout, host = self.folder / "host-layout.json", f"router {self.routers.index(name)}"

@@ -115,7 +115,7 @@ class Load:
         self.posted = 0
         self._is_stopping = False
 
-    async def __aenter__(self) -> "Load":
+    async def __aenter__(self) -> Load:
         (await self._client.create_accounts(Account(account, 1) for account in ACCOUNTS)).results()
         self._callers = asyncio.gather(*(self._post() for _ in range(CALLERS)))
         return self

@@ -83,7 +83,7 @@ class _Play:
                 merged = accounts[(number * again) // MERGES_A_SPLIT]
                 self.merges += await _served(self.stage.admin.MergeAccount, MergeAccountRequest(account=merged))
 
-    async def until_refused(self, callers: "list[asyncio.Task[None]]") -> None:
+    async def until_refused(self, callers: list[asyncio.Task[None]]) -> None:
         """Let the callers go on until one had too little: on a slow machine few payments were made so far."""
         async with asyncio.timeout(REFUSED_S_MAX):
             while Outcome.INSUFFICIENT_FUNDS not in self.outcomes:

@@ -46,11 +46,11 @@ class GroupOnMachines(Cluster):
 
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
-    ) -> "subprocess.Popen[bytes] | Forked":
+    ) -> subprocess.Popen[bytes] | Forked:
         place = self._machines.command_prefix(CALLERS if name in self.routers else name)
         return started(arguments, self.folder / f"{name}.txt", environment, before=place)
 
-    def ask(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def ask(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [*self._machines.command_prefix(CALLERS), *COMMAND, *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=STOP_S_MAX, check=False)
 

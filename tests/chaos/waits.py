@@ -36,7 +36,7 @@ def answered(history: Path) -> int:
     return sum(call.operation == POST and call.result is not None for call in read_history(history).calls)
 
 
-async def until_fallen(cluster: Cluster, caller: MixedCaller, load: "asyncio.Task[None]", point: str) -> list[str]:
+async def until_fallen(cluster: Cluster, caller: MixedCaller, load: asyncio.Task[None], point: str) -> list[str]:
     """Wait until an armed process has died of its failpoint; for a recovery worker's, kill routers, so that it has to
     act."""
     until_s = time.monotonic() + FALL_S_MAX

@@ -59,7 +59,7 @@ class Step:
         """The item's transfers, which are none unless the item is a chain."""
         return self.item if isinstance(self.item, tuple) else ()
 
-    def overlaps(self, other: "Step") -> bool:
+    def overlaps(self, other: Step) -> bool:
         """Return whether two steps with responses ran at the same time."""
         return self.start_s < other.end_s and other.start_s < self.end_s
 

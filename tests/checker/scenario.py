@@ -112,7 +112,7 @@ class Interruption:
     action: Action
     call_number: int | None = None
     """The position of the call, counted from 1, or None if a sweep tries each position."""
-    rivals: tuple["Operation", ...] = ()
+    rivals: tuple[Operation, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class Operation:
     is_sent_once: bool = False
 
     @property
-    def rivals(self) -> tuple["Operation", ...]:
+    def rivals(self) -> tuple[Operation, ...]:
         return self.interruption.rivals if self.interruption else ()
 
     def __str__(self) -> str:
@@ -207,7 +207,7 @@ class Scenario:
         spares = tuple((f"spare{source}-{index}", source) for source in initial for index in range(SPARE_SLOTS))
         return Layout(self.groups, homes + spares, sources, self.unique_ids, self.limits)
 
-    def at_call(self, call_number: int) -> "Scenario":
+    def at_call(self, call_number: int) -> Scenario:
         """Return the scenario in which each interruption without a position happens at `call_number`."""
         operations = tuple(
             replace(operation, interruption=replace(operation.interruption, call_number=call_number))

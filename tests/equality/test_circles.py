@@ -86,7 +86,9 @@ def test_deadlocked_chain_yields_to_a_single_transfer_and_is_then_refused_not_ab
     async def scenario(running: SplitCluster) -> list[str]:
         running.before(lambda call: call.has_step(Step.DECIDE, "single"), lambda: asyncio.sleep(0.5))
         requests = "post fund pool 5 id=single", "post ann pool 5 id=c1 + post fund bob 5 id=c2"
-        return list(await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER))))
+        return list(
+            await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER), strict=True))
+        )
 
     responses = run_scenario({"pool": 0, "ann": 0, "bob": 1, "fund": 1}, history, scenario)
     assert responses == ["POSTED", "CREDIT_LIMIT_EXCEEDED, CHAIN_FAILED"]
@@ -103,7 +105,7 @@ def test_deadlock_between_a_payment_and_a_reversal_ends_as_on_one_group() -> Non
         for name in ("payment", "reversal"):
             running.before(lambda call, name=name: call.has_step(Step.DECIDE, name), lambda: asyncio.sleep(0.5))
         requests = "post ann pool 5 id=payment", "reverse pool ann 5 id=reversal of=original"
-        responses = await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER)))
+        responses = await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER), strict=True))
         return sorted(responses), await running.send("read ann")
 
     responses, balances = run_scenario({"ann": 0, "pool": 1}, history, scenario)

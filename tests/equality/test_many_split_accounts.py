@@ -37,7 +37,7 @@ def record_responses(cluster: SplitCluster, method: str) -> list[bytes]:
     return responses
 
 
-def start_reads(cluster: SplitCluster, names: list[str]) -> "list[asyncio.Task[int]]":
+def start_reads(cluster: SplitCluster, names: list[str]) -> list[asyncio.Task[int]]:
     """Start reads that reach a router's queue in one event loop iteration."""
     router, buckets = cluster.simulated.routers[0], cluster.buckets(ROUTER)
     queue = ReadHandlers(buckets._directory, router.config.limits, buckets).handlers()["GetAccounts"]

@@ -55,7 +55,7 @@ class Images:
         assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
         return done.stdout.strip()
 
-    def start(self, output: Path, *words: str) -> "subprocess.Popen[bytes]":
+    def start(self, output: Path, *words: str) -> subprocess.Popen[bytes]:
         with output.open("wb") as said:
             return subprocess.Popen(self.command(*words), env=self._environment, stdout=said, stderr=said)
 
@@ -67,8 +67,8 @@ class Images:
         subprocess.run(command, check=True, timeout=INSTALL_S_MAX)
         if not Path(place, f"usr/bin/python3.{sys.version_info.minor}").exists():
             if sys.base_prefix == "/usr":
-                pytest.skip("the base image is missing this system's Python: run the tests with PYTHON=python3.11")
-            self.run("copy", container, sys.base_prefix, "/usr/local")
+                pytest.skip("the base image needs a copy of a Python outside /usr: name one with PYTHON=")
+            self.run("copy", container, f"{sys.base_prefix}/.", "/usr/local")
         self.run("commit", "--quiet", "--rm", container, BASE)
 
 
@@ -116,7 +116,7 @@ def test_container_image_runs_a_cluster_that_posts_a_transfer(images: Images, tm
     assert "Compiling" not in (tmp_path / "up.txt").read_text()
 
 
-def until_served(running: "subprocess.Popen[bytes]", output: Path) -> None:
+def until_served(running: subprocess.Popen[bytes], output: Path) -> None:
     deadline_s = time.monotonic() + START_S_MAX
     while "Serving at" not in output.read_text():
         assert running.poll() is None, output.read_text()

@@ -16,8 +16,8 @@ PLATFORMS: Final = {
 }
 PURE_PYTHON_SOURCES: Final = {"pysyncobj", "nkeys"}
 """Packages that publish no wheel, and build without a compiler."""
-COMPILED_SOURCES: Final = {("darwin", 11): {"gevent"}}
-"""Packages that need a compiler on one system and minor version of Python. Only the tests may depend on them."""
+COMPILED_SOURCES: Final = {15: {"beancount"}}
+"""Packages that need a compiler on one minor version of Python. They keep .python-version below that version."""
 
 
 def read_pins() -> set[Requirement]:
@@ -34,7 +34,7 @@ def test_record_has_exactly_the_pinned_versions():
     assert pins == set(read_recorded_tags()), "run `.venv/bin/python requirements/record_wheels.py`"
 
 
-@pytest.mark.parametrize("minor", [11, 12, 13, 14])
+@pytest.mark.parametrize("minor", [14, 15])
 @pytest.mark.parametrize("system", PLATFORMS)
 def test_every_pin_has_a_wheel_for_arm(system, minor):
     platforms, python, recorded_tags = PLATFORMS[system], f"cp3{minor}", read_recorded_tags()
@@ -50,4 +50,4 @@ def test_every_pin_has_a_wheel_for_arm(system, minor):
         if (pin.marker is None or pin.marker.evaluate(environment))
         and supported_names.isdisjoint(recorded_tags[f"{pin.name}{pin.specifier}"])
     }
-    assert without_wheel == PURE_PYTHON_SOURCES | COMPILED_SOURCES.get((system, minor), set())
+    assert without_wheel == PURE_PYTHON_SOURCES | COMPILED_SOURCES.get(minor, set())

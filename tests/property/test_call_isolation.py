@@ -41,7 +41,7 @@ class Call(NamedTuple):
     method: str
     legs: list[Transfer]
 
-    def with_new_ids(self) -> "Call":
+    def with_new_ids(self) -> Call:
         return Call(self.method, [replace(leg, id=new_id()) for leg in self.legs])
 
     def send(self, client: Any) -> Any:

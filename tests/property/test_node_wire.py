@@ -33,7 +33,7 @@ def by_the_generated_class(data: bytes) -> object:
     """What the batch is, or None where it is invalid."""
     try:
         batch = batch_from_request(PostTransfersRequest.FromString(data))
-    except (DecodeError, CallFailed):
+    except DecodeError, CallFailed:
         return None
     return batch.words.tolist(), batch.is_packed, batch.attempt, batch.faults
 

@@ -78,7 +78,7 @@ class Hold(NamedTuple):
 class Machine:
     """The simulated machine of one replica, whose clocks and disk survive process restarts."""
 
-    def __init__(self, name: str, world: "World") -> None:
+    def __init__(self, name: str, world: World) -> None:
         self.name, self.world, self.loop = name, world, world.loop
         self.wrong_s = 0.0
         """How many seconds the machine's clock is ahead of the true time."""

@@ -33,7 +33,7 @@ class Weather:
 class SimulatedTransport:
     """One replica's `Transport` on the simulated network. Each restart of the replica creates a new one."""
 
-    def __init__(self, network: "Network", replica: str) -> None:
+    def __init__(self, network: Network, replica: str) -> None:
         self.network, self.replica = network, replica
         self.receiver: Receiver | None = None
         self.handshake: Handshake | None = None

@@ -61,7 +61,7 @@ class Plan:
     """This seed's weight for each of `ACTIONS`."""
 
     @staticmethod
-    def drawn(rng: random.Random, chaos_s: float, focus: str | None) -> "Plan":
+    def drawn(rng: random.Random, chaos_s: float, focus: str | None) -> Plan:
         rough = rng.random()
         weather = Weather(
             drop=rough * rng.choice((0.0, 0.02, 0.1)),
@@ -391,7 +391,7 @@ class Scenario:
         before = leader.voters
         try:
             leader.change_voters(wanted)
-        except (MembershipChangeRefused, NotProposed):
+        except MembershipChangeRefused, NotProposed:
             return
         except Crash as crash:
             self.failed(leader.name, crash)

@@ -3,15 +3,13 @@
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _Jump(selectors.SelectSelector):
     """A selector that advances virtual time instead of waiting for sockets."""
 
-    def __init__(self, loop: "VirtualLoop") -> None:
+    def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
         self._loop = loop
 
@@ -42,7 +40,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return done
 
 
-def virtually(work: Coroutine[Any, Any, T], *, to_the_end: bool = False) -> T:
+def virtually[T](work: Coroutine[Any, Any, T], *, to_the_end: bool = False) -> T:
     """Run a coroutine in virtual time. If `finish` is set, also wait for the tasks that it leaves running."""
     loop = VirtualLoop()
     try:

@@ -64,7 +64,7 @@ class SimulatedWorker:
             self._disk.fuse = self._rng.randrange(4)
             try:
                 self._jobs[0][0]()
-            except (Crash, EngineStopped):
+            except Crash, EngineStopped:
                 pass
             finally:
                 self._disk.fuse = None

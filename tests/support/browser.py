@@ -59,7 +59,7 @@ class Window:
         self.page.on("pageerror", lambda error: self.wrong.append(str(error)))
         self.page.on("request", lambda asked: self.wrong.append(asked.url) if address not in asked.url else None)
 
-    def __enter__(self) -> "Window":
+    def __enter__(self) -> Window:
         return self
 
     def until(self, expression: str, page: Any = None) -> None:

@@ -93,8 +93,8 @@ class EventStream:
         self,
         session: Session,
         first: EventBatch,
-        batches: AsyncGenerator[EventBatch, None],
-        resume: Callable[[str], AsyncGenerator[EventBatch, None]],
+        batches: AsyncGenerator[EventBatch],
+        resume: Callable[[str], AsyncGenerator[EventBatch]],
         duration_s: float | None,
         *,
         announces_start: bool,
@@ -146,9 +146,7 @@ class EventStream:
         except Fault as fault:
             await _write(send, format_problem(self._session.describe_fault(fault)))
 
-    async def _forward_until_stalled(
-        self, batches: AsyncGenerator[EventBatch, None], send: Send
-    ) -> tuple[bytes, str] | None:
+    async def _forward_until_stalled(self, batches: AsyncGenerator[EventBatch], send: Send) -> tuple[bytes, str] | None:
         """Send events, and close `batches`. If a write stalls, return its unsent data and the cursor after that data.
 
         Cancelling a write sends nothing, because the server waits for room before it takes any of the data.
@@ -218,7 +216,7 @@ def is_event_source(request: IncomingRequest) -> bool:
     return any(name == b"accept" and MEDIA_TYPE.encode() in value for name, value in request.scope["headers"])
 
 
-async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -> None:
+async def _check_cursor(batches: AsyncGenerator[EventBatch], field: str) -> None:
     """Read a trial stream until every group has accepted its cursor. Raises `ProblemError` or `Fault`.
 
     A router starts a stream before the groups have seen the cursor, and by then the caller would have got status 200.

@@ -89,7 +89,7 @@ class Posting(NamedTuple):
     wants_balances: bool
 
     @classmethod
-    def from_leg(cls, transfer: Transfer, ledger: Ledger, body: inputs.TransferInput) -> "Posting":
+    def from_leg(cls, transfer: Transfer, ledger: Ledger, body: inputs.TransferInput) -> Posting:
         """Convert a leg that the client has built from minor units, and add the request's optional fields to it."""
         return cls(
             as_id(transfer.id),

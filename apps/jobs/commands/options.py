@@ -13,7 +13,7 @@ from apps.jobs.runs.runner import RunOptions, RunReport
 from engine.settings.days import FIRST_DAY, LAST_DAY
 from operations.common.connection import Server
 from operations.common.output import json_option
-from operations.options.common import Command, DateType
+from operations.options.common import DateType
 from postingengine.text_rules import fault_in
 
 NAME_BYTES_MAX: Final = 64
@@ -38,7 +38,7 @@ class JobOptions(NamedTuple):
         return RunOptions(self.rate, publish)
 
 
-def job_options(command: Command) -> Command:
+def job_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the shared job options to a command, and pass them to it as the `chosen` argument."""
 
     @functools.wraps(command)

@@ -17,7 +17,7 @@ _LOOP_META_KEY: Final = f"{__name__}.loop"
 
 
 def with_client(
-    server: Server, operation: "Callable[[AsyncClient], Any]", client_type: type[AsyncClient] = AsyncClient
+    server: Server, operation: Callable[[AsyncClient], Any], client_type: type[AsyncClient] = AsyncClient
 ) -> Any:
     """Run an async function with a client for the server's cluster, and return its result.
 

@@ -43,7 +43,7 @@ class PdfWorkerPool:
         finally:
             self._idle.put(worker)
 
-    def _acquire_worker(self) -> "PdfWorker":
+    def _acquire_worker(self) -> PdfWorker:
         with self._starting:
             if self._idle.empty() and len(self._started) < self._workers_max:
                 self._started.append(PdfWorker())
@@ -74,7 +74,7 @@ class PdfWorker:
         try:
             self._connection.send((path, statement))
             fault = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             fault = "a process that renders PDF statements ended unexpectedly"
         if fault:
             raise EngineStopped(ExitCode.FAILED, f"{path}: {fault}; run the same command again to continue")

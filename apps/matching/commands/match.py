@@ -38,7 +38,7 @@ from operations.common.values import id_text
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency, parse_units
 from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS, EPOCH
-from operations.options.common import ID, Command, with_router
+from operations.options.common import ID, with_router
 from operations.options.tables import null_option, quotes_option, sheet_option
 from postingengine import Side, as_id
 
@@ -87,7 +87,7 @@ def parse_metrics_address(ctx: click.Context, param: click.Parameter, value: str
     return address
 
 
-def account_options(command: Command) -> Command:
+def account_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the --account, --money-in and --grace-days options to a command."""
     options: tuple[Callable[[Any], Any], ...] = (
         account_option,

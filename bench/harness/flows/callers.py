@@ -81,7 +81,7 @@ class Tally:
     total: int = 0
     """All flows that succeeded."""
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: Tally) -> None:
         """Add the counts of another process."""
         self.total += other.total
         self.completed.update(other.completed)

@@ -222,7 +222,7 @@ class Flows:
         """Call one of the methods below, and keep the call for a retry if it ends without an outcome."""
         try:
             await send(*arguments)
-        except (Fault, RequestFailed):
+        except Fault, RequestFailed:
             self.unresolved_writes.append(partial(send, *arguments))
             raise
 

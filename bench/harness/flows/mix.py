@@ -25,7 +25,7 @@ class Mix(NamedTuple):
         """Whether any flow of the mix posts a transfer."""
         return not self.shares.keys() <= READ_FLOWS.keys()
 
-    def with_gifts(self, share: float) -> "Mix":
+    def with_gifts(self, share: float) -> Mix:
         """Return the mix with this share of its payments replaced by gifts, which cross groups."""
         replaced = {flow: weight * share for flow, weight in self.shares.items() if flow not in READ_FLOWS}
         shares = {flow: weight - replaced.get(flow, 0) for flow, weight in self.shares.items()}

@@ -50,7 +50,7 @@ class BalanceChanges(NamedTuple):
         self.posted[debit.int] -= amount
         self.posted[credit.int] += amount
 
-    def add(self, other: "BalanceChanges") -> None:
+    def add(self, other: BalanceChanges) -> None:
         """Add the changes of another process."""
         self.posted.update(other.posted)
         self.reserved.update(other.reserved)

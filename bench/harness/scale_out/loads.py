@@ -36,7 +36,7 @@ class Load(NamedTuple):
         """Return the load's name in reports."""
         return (f"batches of {self.batch:,}" if self.batch else self.mix.name) + self.layout.label
 
-    def list_single_flows(self) -> list["Load"]:
+    def list_single_flows(self) -> list[Load]:
         """Return one load for each flow of a mix."""
         return [] if self.batch else [self._replace(mix=parse_mix(flow)) for flow in self.mix.shares]
 

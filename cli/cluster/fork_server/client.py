@@ -90,7 +90,7 @@ class ForkServer:
         """
         try:
             send_message(self._ensure_started(), message, remote_end.fileno())
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             self.close()
             send_message(self._ensure_started(), message, remote_end.fileno())
 
@@ -120,7 +120,7 @@ class ForkServer:
         return self._control
 
 
-def _terminate(process: "subprocess.Popen[bytes]") -> None:
+def _terminate(process: subprocess.Popen[bytes]) -> None:
     """Terminate a fork server, and kill it if it does not exit in time."""
     process.terminate()
     try:

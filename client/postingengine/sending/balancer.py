@@ -258,7 +258,7 @@ class Endpoints:
             self._discovery = self._loop.create_task(self._discover())
             self._discovery.add_done_callback(self._forget_discovery)
 
-    def _forget_discovery(self, _: "asyncio.Task[None]") -> None:
+    def _forget_discovery(self, _: asyncio.Task[None]) -> None:
         self._discovery = None
 
     async def _discover(self) -> None:

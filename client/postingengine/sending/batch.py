@@ -79,7 +79,7 @@ class Batch:
         if deadline_s < self.first_deadline_s:  # noqa: PLR1730 - `min` would cost a call per transfer
             self.first_deadline_s = deadline_s
 
-    def extend(self, other: "Batch", rows: Iterable[int]) -> None:
+    def extend(self, other: Batch, rows: Iterable[int]) -> None:
         """Append the transfers at the indexes `rows` of another batch, and merge that batch's attempt count, last
         status and trace links.
         """
@@ -96,7 +96,7 @@ class Batch:
         self.may_be_logged |= other.may_be_logged
         self.last_status = other.last_status
 
-    def without_finished_chains(self) -> "Batch":
+    def without_finished_chains(self) -> Batch:
         """Return this batch without the transfers that no caller is waiting for.
 
         A chain of linked transfers is dropped only if all of its futures are done.
@@ -111,7 +111,7 @@ class Batch:
         remaining_batch.router = self.router
         return remaining_batch
 
-    def split_in_half(self) -> "list[Batch]":
+    def split_in_half(self) -> list[Batch]:
         """Split the batch in two without separating linked transfers.
 
         Return an empty list if the batch is a single transfer or chain.

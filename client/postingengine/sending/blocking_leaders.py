@@ -48,14 +48,14 @@ def _search(known: Routes, group: int, dial: Dial, open_stream: Callable[[], Str
 def _fetch_routes(open_stream: Callable[[], StreamCall]) -> Routes | None:
     try:
         call = open_stream()
-    except (OSError, CallEnded, ValueError):
+    except OSError, CallEnded, ValueError:
         return None
     call.close()
     return Routes.from_headers(call.headers)
 
 
 def _abandon(search: Search[BinaryConnection]) -> None:
-    def close_link(finished: "Future[_SearchResult]") -> None:
+    def close_link(finished: Future[_SearchResult]) -> None:
         if (link := finished.result()[1]) is not None:
             link.close()
 

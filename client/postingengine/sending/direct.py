@@ -284,7 +284,7 @@ class DirectSender:
             silence_s_max = round_trips.extend(LEADER_RESPONSE_S_MAX, now_s)
             try:
                 result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), silence_s_max)
-            except (OSError, CallEnded, ValueError):
+            except OSError, CallEnded, ValueError:
                 self._leaders.drop(group, real_time.monotonic(), has_failed=True)
                 return None
             finally:
@@ -381,7 +381,7 @@ class DirectSender:
         if idle_s > POLL_AFTER_IDLE_S and not is_for_read:  # A lost read leaves no outcome unknown.
             try:
                 link.look()
-            except (OSError, CallEnded):
+            except OSError, CallEnded:
                 self._leaders.drop(group, now_s, has_failed=True)
                 return None
         return link
@@ -520,7 +520,7 @@ class DirectSender:
         if call is not None and pause_s > POLL_AFTER_IDLE_S:
             try:
                 call.look()
-            except (OSError, CallEnded):
+            except OSError, CallEnded:
                 call = None
         if call is None or self._is_read_only or pause_s > IDLE_S_MAX:
             self._disconnect_router()
@@ -550,7 +550,7 @@ class DirectSender:
         """
         try:
             call.look()
-        except (OSError, CallEnded):
+        except OSError, CallEnded:
             self._abandon_stream()
         if not call.has_headers and now_s - self._last_response_s > IDLE_S_MAX:
             self._abandon_stream()
@@ -681,7 +681,7 @@ def _probe_router(target: DirectTarget, cluster_id: str, distances: RouterDistan
     """Open a stream and record the time to connect. Return None unless a router of this cluster responds."""
     try:
         call = _open_stream(target, distances)
-    except (OSError, CallEnded):
+    except OSError, CallEnded:
         return None
     process = parse_router_process(call.headers.get(PROCESS_KEY, ""))
     if process is not None and process.cluster_id == cluster_id:
@@ -690,7 +690,7 @@ def _probe_router(target: DirectTarget, cluster_id: str, distances: RouterDistan
     return None
 
 
-def _close_unused_stream(search: "Future[tuple[int, StreamCall] | None]") -> None:
+def _close_unused_stream(search: Future[tuple[int, StreamCall] | None]) -> None:
     if search.exception() is None and (opened_stream := search.result()) is not None:
         opened_stream[1].close()
 

@@ -306,7 +306,7 @@ class Endpoint:
         return nullcontext() if self._monitor is None else self._monitor.call()
 
     @contextmanager
-    def _traced(self, traces: ClientTracing, path: str, caller_spans: "Sequence[SpanContext]") -> Iterator[RequestSpan]:
+    def _traced(self, traces: ClientTracing, path: str, caller_spans: Sequence[SpanContext]) -> Iterator[RequestSpan]:
         span = traces.begin(path, caller_spans)
         try:
             yield span
@@ -341,7 +341,7 @@ class Endpoint:
         self._last_response_s = self._loop.time()
         return response
 
-    async def subscribe(self, request: bytes) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
+    async def subscribe(self, request: bytes) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
         """Start a Subscribe call with serialized messages."""
         await self.may_connect.wait()
         self._drop_stale_channel()
@@ -352,7 +352,7 @@ class Endpoint:
         self,
         request: bytes,
         timeout_s: float,
-        caller_spans: "Sequence[SpanContext] | None" = None,
+        caller_spans: Sequence[SpanContext] | None = None,
         take_part: PartialResultsCallback | None = None,
     ) -> PostTransfersResponse:
         """Send a serialized `PostTransfersRequest`, on the long-lived posting stream if one is ready. Raise
@@ -450,7 +450,7 @@ class Endpoint:
     async def _fetch_routes(self, path: str) -> Routes | None:
         return None if self._channel is None else Routes.from_headers(await _fetch_headers(self._channel, path))
 
-    def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
+    def _method(self, path: str) -> grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]:
         method = self._methods.get(path)
         if method is None:
             # Raw bytes avoid copying megabyte messages in serializers, and make each call cheaper.

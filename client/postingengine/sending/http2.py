@@ -113,7 +113,7 @@ class StreamCall:
             self._socket.settimeout(0)
             try:
                 received_bytes = self._socket.recv(_RECEIVE_BYTES)
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 break
             self._process_bytes(received_bytes)
         if self._end_reason:

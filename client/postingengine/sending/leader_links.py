@@ -6,7 +6,7 @@ a thread, and `stream` runs it in a task. Requests go through a router until the
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from google.protobuf.message import Message
 
@@ -32,11 +32,7 @@ LEADERS_PER_READ_MAX: Final = 2
 """A lookup follows one redirect before it goes through a router."""
 
 
-Link = TypeVar("Link")
-Link_co = TypeVar("Link_co", covariant=True)
-
-
-class Search(Protocol[Link_co]):
+class Search[Link_co](Protocol):
     """A future for the routes that a search used, and for the connection to the leader if it found one."""
 
     def done(self) -> bool:
@@ -66,7 +62,7 @@ class SearchSchedule:
         self.resume_s, self._found_s, self.has_failed = now_s + self._backoff.next_pause_s(), 0.0, True
 
 
-class LeaderLinks(Generic[Link]):
+class LeaderLinks[Link]:
     """The connections of one sender to the groups' leaders, opened in the background. Use it from one thread at a time.
 
     `start_search(routes, group, refreshes)` looks for a leader. With `refreshes`, it first gets new routes from the

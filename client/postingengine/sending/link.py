@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from postingengine import read_frames, real_time
 from postingengine.sending.connection_policy import UpgradeSchedule
@@ -166,7 +166,7 @@ class BinaryConnection:
                 self._timeout_s = 0.0
                 self._socket.settimeout(0)
                 self._take(self._socket.recv(_RECEIVE_BYTES))
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return
 
     def close(self) -> None:
@@ -201,8 +201,6 @@ class BinaryConnection:
         self._data += received
 
 
-ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection)
-Value = TypeVar("Value")
 Dial = Callable[[str, int, float], socket.socket]
 """A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
 
@@ -280,7 +278,7 @@ def left_s(until_s: float) -> float:
     return seconds
 
 
-def connect_in_thread(connect: Callable[[], Value]) -> "Future[Value]":
+def connect_in_thread[Value](connect: Callable[[], Value]) -> Future[Value]:
     """Run `connect` in a new thread and return its future, because name resolution has no timeout."""
     future: Future[Value] = Future()
 
@@ -294,7 +292,7 @@ def connect_in_thread(connect: Callable[[], Value]) -> "Future[Value]":
     return future
 
 
-def close_abandoned(future: "Future[ConnectionType]") -> None:
+def close_abandoned[ConnectionType: (socket.socket, BinaryConnection)](future: Future[ConnectionType]) -> None:
     """Close a connection that completed after its caller stopped waiting."""
     if future.exception() is None:
         future.result().close()

@@ -30,7 +30,7 @@ class TransportHost(NamedTuple):
     tls: ssl.SSLContext | None
     allows_leaders: bool = True
     """Whether posts may bypass the router and go directly to a leader."""
-    links_by_process: "dict[bytes, AsyncBinaryConnection] | None" = None
+    links_by_process: dict[bytes, AsyncBinaryConnection] | None = None
     """The client's connections to the processes behind the router's port, by process id."""
     fetch_routes: Callable[[str], Awaitable[Routes | None]] | None = None
     """Gets the router's current routes from a stream of the given RPC, or None if it offers none or is unresponsive."""
@@ -87,7 +87,7 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             await self._claim_process(self._host.links_by_process)
         return ((ACCEPTS_KEY, ACCEPTS),)
 
-    async def _claim_process(self, links: "dict[bytes, AsyncBinaryConnection]") -> None:
+    async def _claim_process(self, links: dict[bytes, AsyncBinaryConnection]) -> None:
         """Ask which router process accepted this connection, and record the connection in `links`."""
         await self.write(PROCESS_QUERY)
         process_id = await self.read()

@@ -25,7 +25,7 @@ class OutageQueue:
         self._expiries = OrderedDict[asyncio.Future[bool], asyncio.TimerHandle]()
         self._is_running = self._has_new_fault = False
 
-    def wait(self, deadline_s: float) -> "asyncio.Future[bool]":
+    def wait(self, deadline_s: float) -> asyncio.Future[bool]:
         """Queue a call that has just been rejected. The result says whether to retry it, or to report its fault."""
         turn: asyncio.Future[bool] = self._loop.create_future()
         self._has_new_fault = True
@@ -37,7 +37,7 @@ class OutageQueue:
             self._plan_wave(1)
         return turn
 
-    def _end_wait(self, turn: "asyncio.Future[bool]", may_retry: bool) -> bool:
+    def _end_wait(self, turn: asyncio.Future[bool], may_retry: bool) -> bool:
         """Remove a call from the queue, and return whether it was still waiting."""
         self._expiries.pop(turn).cancel()
         if is_waiting := not turn.done():

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -13,8 +13,6 @@ from postingengine.sending.balancer import Endpoints, is_still_posting
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.outages import PROBE_PAUSE_S
 from postingengine.sending.stream import AttemptFailed
-
-A = TypeVar("A")
 
 BACKOFF_FIRST_S: Final = 0.02
 BACKOFF_S_MAX: Final = 0.5
@@ -70,7 +68,7 @@ def describe_timeout(status: ErrorStatus, before: ErrorStatus | None) -> ErrorSt
 class Attempts:
     """Runs and counts the attempts of one call. `deadline_s` uses the event loop's clock."""
 
-    on_outage: "Callable[[Attempts], None] | None" = None
+    on_outage: Callable[[Attempts], None] | None = None
     """Called before the call starts to wait for a group that is down."""
 
     def __init__(
@@ -104,7 +102,7 @@ class Attempts:
         """Call an idempotent unary method with retries, using serialized messages. Raise `Fault` if it fails."""
         return await self.run(lambda endpoint, _, timeout_s: endpoint.call(path, request, timeout_s))
 
-    async def run(self, attempt: Callable[[Endpoint, int, float], Awaitable[A]]) -> A:
+    async def run[A](self, attempt: Callable[[Endpoint, int, float], Awaitable[A]]) -> A:
         """Try the servers in turn until one responds. Raise `Fault` on a permanent error or at the deadline.
 
         `attempt` receives the endpoint, the attempt number and a timeout in seconds, and raises `AttemptFailed` on

@@ -7,7 +7,7 @@ from postingengine.v1 import admin_service_pb2 as postingengine_dot_v1_dot_admin
 from postingengine.v1 import day_report_pb2 as postingengine_dot_v1_dot_day__report__pb2
 from postingengine.v1 import entry_sums_pb2 as postingengine_dot_v1_dot_entry__sums__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

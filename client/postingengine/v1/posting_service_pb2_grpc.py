@@ -10,7 +10,7 @@ from postingengine.v1 import history_pb2 as postingengine_dot_v1_dot_history__pb
 from postingengine.v1 import posting_service_pb2 as postingengine_dot_v1_dot_posting__service__pb2
 from postingengine.v1 import totals_pb2 as postingengine_dot_v1_dot_totals__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

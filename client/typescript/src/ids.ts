@@ -2,7 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 
-import { blake2b } from "@noble/hashes/blake2b";
+import { blake2b } from "@noble/hashes/blake2.js";
 
 const UUID = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
 const NAME_PERSON = Buffer.from("posting-engine\0\0");
@@ -24,7 +24,8 @@ export function idOfName(name: string): string {
     const what = "some text, without blanks around it and without the command line's prefix";
     throw new TypeError(`the name is ${JSON.stringify(name)}; it must be ${what}, such as alice`);
   }
-  return idOf(markAsVersion8(blake2b(name.normalize("NFC"), { dkLen: 16, personalization: NAME_PERSON })));
+  const bytes = Buffer.from(name.normalize("NFC"));
+  return idOf(markAsVersion8(blake2b(bytes, { dkLen: 16, personalization: NAME_PERSON })));
 }
 
 /**

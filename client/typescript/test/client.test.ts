@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http2";
+import { createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { mock, test } from "node:test";
 import { setTimeout as pause } from "node:timers/promises";
@@ -469,7 +469,7 @@ test("an attempt that ran out of time is followed by a longer one", async (conte
 
 test("what is too large for a proxy is sent once, and told so", async (context) => {
   let asked = 0;
-  const proxy = createServer().on("stream", (stream) => {
+  const proxy = createServer().on("stream", (stream: ServerHttp2Stream) => {
     asked++;
     stream.respond({ ":status": 413 }, { endStream: true });
   });
@@ -482,7 +482,7 @@ test("what is too large for a proxy is sent once, and told so", async (context) 
 
 test("a request above gRPC's size limit is not retried as overload", async (context) => {
   let requests = 0;
-  const server = createServer().on("stream", (stream) => {
+  const server = createServer().on("stream", (stream: ServerHttp2Stream) => {
     requests++;
     const failure = { "grpc-status": "8", "grpc-message": "SERVER: Received message larger than max (90 vs. 64)" };
     stream.respond({ ":status": 200, "content-type": "application/grpc", ...failure }, { endStream: true });

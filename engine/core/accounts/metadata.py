@@ -82,7 +82,7 @@ def describe_metadata_changes(commands: Words, tagged: Iterable[AccountSettings]
     is_update = extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT
     accounts = np.where(is_update[:, None], commands[:, DEBIT : DEBIT + 2], commands[:, ID : ID + 2])
     versions = (commands[:, LEDGER] >> SHIFT_32) + np.uint64(1)  # A creation expects the version 0.
-    return map(MetadataChange, accounts.view("V16").reshape(-1).tolist(), versions.tolist(), tagged)
+    return map(MetadataChange, accounts.view("V16").reshape(-1).tolist(), versions.tolist(), tagged, strict=True)
 
 
 def apply_metadata_change(values: dict[bytes, AccountMetadata], change: MetadataChange) -> AccountMetadata | None:

@@ -5,7 +5,7 @@ rows. They cannot reject a log record, because it is already committed. An impos
 `EngineStopped(APPLY_FAILED)`, so that the replica stops instead of diverging.
 """
 
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -63,8 +63,6 @@ from engine.core.settings_change import (
     update_pending_cutover,
 )
 from engine.exit_codes import EngineStopped, ExitCode, require
-
-Scalar = TypeVar("Scalar", bound=np.generic)
 
 TIMESTAMP_MAX: Final = 1 << 63
 _EXPIRY_CHUNK_ROWS: Final = 1024
@@ -412,7 +410,7 @@ def _as_kernel_arrays(preloaded_rows: PreloadedRows) -> PreloadedRows:
     )
 
 
-def as_kernel_array(array: npt.NDArray[Scalar], dtype: type[Scalar]) -> npt.NDArray[Scalar]:
+def as_kernel_array[Scalar: np.generic](array: npt.NDArray[Scalar], dtype: type[Scalar]) -> npt.NDArray[Scalar]:
     """Return the array as a writable, C-contiguous array of `dtype`, and copy it only if necessary.
 
     Numba treats a read-only array as a different type, for which the kernel is not compiled.

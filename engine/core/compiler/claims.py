@@ -36,6 +36,6 @@ def claim_entry_point(name: str) -> bool:
             import fcntl  # noqa: PLC0415 - Windows has no such module, and no workers that share a compilation
 
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True

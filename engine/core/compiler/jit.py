@@ -8,7 +8,7 @@ model and one source path. `engine.core.compiler.machine_code` explains why this
 import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import llvmlite.binding as llvm  # type: ignore[import-untyped]
 import numba
@@ -235,8 +235,6 @@ def _load_invariant_field(builder: Any, tuple_address: Any, field: int) -> Any:
     return value
 
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-
 _CONFIG: Any = config  # Typed as Any because Numba creates its attributes at import time.
 _CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = detect_cpu_level(), _CONFIG.CPU_FEATURES or ""
 # Numba's runtime is disabled because its reference counting takes nine tenths of the time. This is safe because the
@@ -263,7 +261,7 @@ class PortableCacheLocator(UserProvidedCacheLocator):
         self._cache_path = _CONFIG.CACHE_DIR
 
     @classmethod
-    def from_function(cls, function: Callable[..., Any], source: str) -> "PortableCacheLocator":
+    def from_function(cls, function: Callable[..., Any], source: str) -> PortableCacheLocator:
         """Create a locator without checking that the folder is writable, because a read-only cache is already
         complete.
         """
@@ -281,7 +279,7 @@ def _forbid_floats(compiled: Any) -> None:
             raise TypeError(f"{compiled.__name__} computes with floats: wrap its constants in np.uint64")
 
 
-def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
+def make_entry_decorator[Function: Callable[..., Any]](folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
     """Return a decorator for entry points whose machine code is cached under `folder`."""
 
     def entry(signature: Any) -> Callable[[Function], Function]:
@@ -305,7 +303,7 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
     return entry
 
 
-def _compile(function: Function, signature: Any, folder: Path, **options: Any) -> Any:
+def _compile[Function: Callable[..., Any]](function: Function, signature: Any, folder: Path, **options: Any) -> Any:
     """Compile a function, or load it from the cache."""
     folder /= f"kernel-{compute_code_digest(function, signature, sorted(options.items()), _COMPILER_DIGEST)}"
     saved_config = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
@@ -321,7 +319,7 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
 entry: Final = make_entry_decorator(find_cache_root())
 
 
-def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]:
+def cached_jit[Function: Callable[..., Any]](signature: Any, **options: Any) -> Callable[[Function], Function]:
     """Return a decorator that compiles a function outside the kernel at import time, or loads it from the cache."""
 
     def compile_now(function: Function) -> Function:
@@ -330,18 +328,18 @@ def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]
     return compile_now
 
 
-def helper(function: Function) -> Function:
+def helper[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark a kernel function that only compiled code calls. It is inlined into each entry point that uses it."""
     return _make_helper(function, forceinline=True)
 
 
-def outlined(function: Function) -> Function:
+def outlined[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark a kernel helper on a rare path. It is not forced inline, so that the hot loop stays small."""
     # Without the explicit False, a function inherits `forceinline` from the helper that happens to call it first.
     return _make_helper(function, forceinline=False)
 
 
-def _make_helper(function: Function, forceinline: bool) -> Function:
+def _make_helper[Function: Callable[..., Any]](function: Function, forceinline: bool) -> Function:
     options = {**_HELPER_OPTIONS, "nopython": True, "forceinline": forceinline}
     if IS_SUPPORTED_NUMBA:
         return cast(Function, _HelperDispatcher(function, targetoptions=options, pipeline_class=HelperCompiler))

@@ -42,7 +42,9 @@ def batched_digests(
     if len(rows) < _COMPILED_HASH_ROWS_MIN:
         plans = zip(sides.tolist(), (sides[:, 1] if coordinators is None else coordinators).tolist(), strict=True)
         packed_heads = (_HEAD.pack(PLAN_VERSION, coordinator, 1, *groups) for groups, coordinator in plans)
-        return np.frombuffer(b"".join(map(_digest, packed_heads, rows)), np.uint8).reshape(-1, DIGEST_BYTES)
+        return np.frombuffer(b"".join(map(_digest, packed_heads, rows, strict=True)), np.uint8).reshape(
+            -1, DIGEST_BYTES
+        )
     heads = np.zeros((len(rows), _HEAD_FIELD_COUNT), "<u2")
     heads[:, 0], heads[:, 2], heads[:, 4:6] = PLAN_VERSION, 1, sides
     heads[:, 1] = sides[:, 1] if coordinators is None else coordinators

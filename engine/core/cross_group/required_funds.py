@@ -5,7 +5,7 @@ This is the plain Python version of `engine.core.cross_group.kernel.prepare`, wh
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import find_bounded_legs
 from engine.core.cross_group.move_legs import is_move_leg
@@ -13,7 +13,6 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import AMOUNT_ALL, Kind, to_signed
 
-AccountKey = TypeVar("AccountKey", bound=Hashable)
 _POSTING_KINDS: Final = (Kind.POST, Kind.REVERSE)
 
 
@@ -26,7 +25,7 @@ class LegAmounts(NamedTuple):
     """The amount that the leg returns from the reservation that it commits or releases."""
 
 
-def required_reservations(
+def required_reservations[AccountKey: Hashable](
     legs: Iterable[tuple[LegAmounts, AccountKey, AccountKey]], *, each: bool
 ) -> dict[AccountKey, tuple[int, int]]:
     """Return the debits and credits to reserve on each account. Each leg comes with its debited and credited account.

@@ -160,7 +160,7 @@ class ReservationState(NamedTuple):
 class TransactionState(NamedTuple):
     """The state of one cross-group transaction as one group has logged it."""
 
-    transaction: "PlannedTransaction"
+    transaction: PlannedTransaction
     state: State
     amounts: tuple[int, ...] = ()
     """The amount of each leg: as prepared before the decision, and as moved after it. Empty for a refusal."""
@@ -192,7 +192,7 @@ class StepCommand(NamedTuple):
 
     step: Step
     group: int
-    transaction: "PlannedTransaction"
+    transaction: PlannedTransaction
     amounts: tuple[int, ...] = ()
     """The amount of each leg.
 
@@ -279,7 +279,7 @@ def _first_state(command: StepCommand, state: State, validation: LegValidation) 
 
 
 def initial_reservations(
-    transaction: "PlannedTransaction", amounts: tuple[int, ...], group: int | None
+    transaction: PlannedTransaction, amounts: tuple[int, ...], group: int | None
 ) -> tuple[ReservationState, ...]:
     """Return the reservations that a transaction opens, as they are right after its DECIDE or HOLD step.
 

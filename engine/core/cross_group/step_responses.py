@@ -199,7 +199,7 @@ def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> lis
             sections.append([section[start:end] for start, end in ranges])
         else:
             sections.append([section] * len(counts))
-    return list(map(StepResponses, *sections))
+    return list(map(StepResponses, *sections, strict=True))
 
 
 def take_responses(responses: StepResponses, indexes: npt.NDArray[np.int64]) -> StepResponses:

@@ -454,8 +454,8 @@ def renumber_caller_rows(preamble: bytes, row_count: int, is_skipped: npt.NDArra
     _ROW_COUNT.pack_into(renumbered, _ROW_COUNT_OFFSET, row_count)
     if is_skipped is not None:
         caller_count = HEADER.unpack_from(preamble)[5]
-        table = np.frombuffer(renumbered, "<u4", caller_count * CALLER.size // 4, HEADER_BYTES)
-        table = table.reshape(caller_count, CALLER.size // 4)
+        words = np.frombuffer(renumbered, "<u4", caller_count * CALLER.size // 4, HEADER_BYTES)
+        table = words.reshape(caller_count, CALLER.size // 4)
         stored_before = np.concatenate(([0], np.cumsum(~is_skipped)))
         starts = stored_before.take(table[:, 0], mode="clip")
         table[:, 1] = stored_before.take(table[:, 0] + table[:, 1], mode="clip") - starts

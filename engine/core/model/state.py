@@ -37,7 +37,7 @@ class SideTotals:
 class RecordedChain:
     """The records that were stored together: a chain of linked transfers, or a single transfer or account command."""
 
-    legs: list["StoredRecord"] = field(default_factory=list)
+    legs: list[StoredRecord] = field(default_factory=list)
     had_conflict: bool = False
     """Whether the chain of linked transfers reused an id.
 
@@ -122,7 +122,7 @@ class StoredRecord:
             return self.reservation_start is not None and (self.remaining > 0 or self.ended is None)
         return self.event.kind == Kind.RESERVE and took_effect(self.outcome) and self.ended is None
 
-    def copy(self) -> "StoredRecord":
+    def copy(self) -> StoredRecord:
         """Return a shallow copy, which belongs to the same chain."""
         return StoredRecord(**vars(self))
 
@@ -190,7 +190,7 @@ class ModelAccount:
             self.flags = int(self.flags) & ~CONTROLLED_FLAG | (0 if controls == NO_CONTROLS else CONTROLLED_FLAG)
             self.controls = controls
 
-    def copy(self) -> "ModelAccount":
+    def copy(self) -> ModelAccount:
         """Return a copy whose balances can change independently."""
         copy = ModelAccount(*vars(self).values())
         copy.debits = SideTotals(self.debits.posted, self.debits.reserved)

@@ -230,7 +230,8 @@ def _drop_hopeless_supplies(rows: Words, needs: Integers, supplies: Integers, bo
         is_fixed = rows[row, AMOUNT + 1] == 0 and rows[row, LAST_WORD] & (_VARIABLE_BITS | _FORCE_BIT) == 0
         amount, is_hopeless = np.float64(rows[row, AMOUNT]), False
         for resource in needs[row, :2]:
-            is_hopeless |= is_fixed and resource != _NONE and amount > max(bounds[resource], 0.0) * ROUNDING_FACTOR
+            if is_fixed and resource != _NONE and amount > max(bounds[resource], 0.0) * ROUNDING_FACTOR:
+                is_hopeless = True
         if is_hopeless:
             supplies[row, :4] = _NONE
         for column in range(4):

@@ -17,7 +17,7 @@ class IdSpan(NamedTuple):
     is_ascending: bool
     """Whether each id is greater than the id before it, which proves that no id occurs twice in the batch."""
 
-    def overlaps(self, other: "IdSpan") -> bool:
+    def overlaps(self, other: IdSpan) -> bool:
         """Return whether the two batches may have an id in common."""
         return self.smallest <= other.greatest and other.smallest <= self.greatest
 

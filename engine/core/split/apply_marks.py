@@ -1,6 +1,6 @@
 """Prepares the account marks of a log record for the kernel (`engine.core.split.marks`)."""
 
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -11,12 +11,12 @@ from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import AccountPresence, parse_bucket_report, read_states_at
 from engine.core.split.marks import decode_marks, resolve_mark
 
-Staged = TypeVar("Staged", StagedBatch, StagedSteps)
-
 _MAGNITUDE_MAX: Final = (1 << 128) - 1
 
 
-def attach_marks(ledger_state: LedgerState, staged: Staged, encoded_marks: bytes) -> Staged:
+def attach_marks[Staged: (StagedBatch, StagedSteps)](
+    ledger_state: LedgerState, staged: Staged, encoded_marks: bytes
+) -> Staged:
     """Return a staged log record with its marks in `WorkArrays.marks`. Call this just before applying the record.
 
     A mark has no effect if this group has no bucket of its account.

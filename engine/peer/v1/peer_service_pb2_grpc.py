@@ -5,7 +5,7 @@ import warnings
 
 from engine.peer.v1 import peer_service_pb2 as engine_dot_peer_dot_v1_dot_peer__service__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

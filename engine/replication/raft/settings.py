@@ -56,7 +56,7 @@ class RaftSettings(NamedTuple):
     leader_priority: int = 0
     """This replica's priority. A leader transfers leadership to a healthy voter with a higher priority."""
 
-    def with_election_timeout(self, timeout_s: float) -> "RaftSettings":
+    def with_election_timeout(self, timeout_s: float) -> RaftSettings:
         """Return these settings with a new shortest election timeout, and the dependent timeouts scaled with it."""
         scale = timeout_s / self.election_s_min
         return self._replace(

@@ -37,25 +37,25 @@ CORRUPT_FRAME_ADVICE: Final = "reconnecting; if this keeps happening, check the 
 class ConnectionOwner(Protocol):
     """The callbacks through which a `PeerConnection` reports events to its transport."""
 
-    def on_opened(self, connection: "PeerConnection") -> None:
+    def on_opened(self, connection: PeerConnection) -> None:
         """Handle a newly opened socket."""
 
-    def on_handshake(self, connection: "PeerConnection", message: AnyMessage) -> None:
+    def on_handshake(self, connection: PeerConnection, message: AnyMessage) -> None:
         """Handle a message that arrived before the peer was accepted, which should be its `Hello` handshake."""
 
-    def received(self, connection: "PeerConnection", message: AnyMessage, payload: memoryview) -> None:
+    def received(self, connection: PeerConnection, message: AnyMessage, payload: memoryview) -> None:
         """Handle a frame from an accepted peer."""
 
-    def receiving(self, connection: "PeerConnection") -> None:
+    def receiving(self, connection: PeerConnection) -> None:
         """Handle the arrival of a part of a large frame."""
 
-    def drained(self, connection: "PeerConnection") -> None:
+    def drained(self, connection: PeerConnection) -> None:
         """Handle the event that a connection's write buffer, which was full, has room again."""
 
-    def refused(self, connection: "PeerConnection", reason: str) -> None:
+    def refused(self, connection: PeerConnection, reason: str) -> None:
         """Report that the connection is being closed because of `reason`."""
 
-    def on_closed(self, connection: "PeerConnection") -> None:
+    def on_closed(self, connection: PeerConnection) -> None:
         """Handle a closed socket."""
 
 

@@ -361,7 +361,7 @@ class AsyncioTransport:
                     f"there is no connection to replica {peer}: {why(error)}; check that replica and its address in "
                     "cluster.yml",
                 )
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 connection.abort()  # the timeout can expire just after the socket has opened
                 self.on_closed(connection)  # uvloop does not report this closing (`sockets.dial`)
             if connection.is_open or peer in self._connections:

@@ -183,7 +183,7 @@ def _follow_start_records(by_number: dict[int, _Segment], number: int) -> list[_
     return sequence
 
 
-def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_LogReplayer") -> tuple[int, int]:
+def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: _LogReplayer) -> tuple[int, int]:
     """Replay every valid log record in order. Return the disk position after the last one, and the bytes read."""
     end, bytes_read = pack_position(1, SEGMENT_HEADER_BYTES), 0
     for index, segment in enumerate(sequence):
@@ -196,7 +196,7 @@ def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_Lo
     return end, bytes_read
 
 
-def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer: "_LogReplayer") -> int:
+def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer: _LogReplayer) -> int:
     """Replay a segment's records until `limit` or the first invalid record, and return the offset after them."""
     # Commands that open no log import this module too, and must not wait for Numba.
     from engine.replication.wal.entry_scan import EntrySeries, read_valid_records  # noqa: PLC0415
@@ -299,7 +299,7 @@ class _LogReplayer:
         elif kind != RecordKind.MARK:
             raise _build_damage_error(f"the log has a record of unknown kind {kind}")
 
-    def apply_entries(self, position: int, series: "EntrySeries") -> None:
+    def apply_entries(self, position: int, series: EntrySeries) -> None:
         """Apply valid entries whose offsets count from `position`."""
         self._require_next(series.first_index)
         self.last_synced_to = series.last_synced_to

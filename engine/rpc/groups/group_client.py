@@ -670,7 +670,7 @@ class GroupClient:
 
     def stream(
         self, address: str, method: str, request: bytes, metadata: Metadata = ()
-    ) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
+    ) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
         """Start a server-streaming gRPC call to one replica, without a deadline."""
         channel = self._stream_channels.choose(address)
         start_call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)

@@ -47,7 +47,7 @@ def is_linearizable(method: str, request: bytes) -> bool:
     """Return whether a serialized read needs a leader's confirmation. A malformed request does not."""
     try:
         query = _REQUEST_TYPES[method].FromString(request)
-    except (KeyError, DecodeError):
+    except KeyError, DecodeError:
         return False
     return query.consistency.WhichOneof("level") in (None, "linearizable")
 

@@ -38,7 +38,7 @@ def is_supported() -> bool:
             " ".join(inspect.signature(attrgetter(name)(_CYGRPC)).parameters) == parameters
             for name, parameters in _EXPECTED_PARAMETERS.items()
         )
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False
 
 
@@ -48,7 +48,7 @@ class CallAcceptors:
     The server must have neither interceptors nor `maximum_concurrent_rpcs`, because these calls would bypass both.
     """
 
-    def __init__(self, server: grpc.aio.Server, path: str, handler: "grpc.RpcMethodHandler[bytes, bytes]") -> None:
+    def __init__(self, server: grpc.aio.Server, path: str, handler: grpc.RpcMethodHandler[bytes, bytes]) -> None:
         """Register the method at `path`, which has the form `/service/name`. The server must not have started."""
         self._server: Any = server
         self._path, self._handler = path, handler
@@ -68,7 +68,7 @@ class CallAcceptors:
         for _ in range(ACCEPTORS):
             self._keep(asyncio.create_task(self._accept_calls(core_server)))
 
-    def resolve_handler(self, _details: object) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    def resolve_handler(self, _details: object) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return the method's handler. grpcio calls this for each accepted call."""
         return self._handler
 
@@ -84,6 +84,6 @@ class CallAcceptors:
             self._keep(loop.create_task(_CYGRPC._schedule_rpc_coro(serving, call, loop, path)))
             del call, serving  # An idle acceptor must not keep its last call in memory.
 
-    def _keep(self, task: "asyncio.Task[None]") -> None:
+    def _keep(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

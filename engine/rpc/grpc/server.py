@@ -349,7 +349,7 @@ def wrap_unary_handler(handler: UnaryHandler, calls: CallLimiter, watch: Request
     return call
 
 
-def wrap_stream_handler(handler: StreamHandler) -> "Callable[[object, Context], Awaitable[None]]":
+def wrap_stream_handler(handler: StreamHandler) -> Callable[[object, Context], Awaitable[None]]:
     """Wrap a streaming handler, and convert its `CallFailed` to a gRPC status.
 
     The stream does not count as a call, because it may be idle. Each batch on the stream is counted instead.

@@ -1,14 +1,12 @@
 """Lets a handler call other read handlers of its own server, so that nodes and routers can share its code."""
 
 import asyncio
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed
 from engine.rpc.tcp_transport.frames import Metadata
-
-Response = TypeVar("Response", bound=Message)
 
 OVERLOAD_PAUSE_S: Final = 0.05
 
@@ -16,7 +14,7 @@ OVERLOAD_PAUSE_S: Final = 0.05
 class ReadRpc(Protocol):
     """A function that serves a PostingService read inside this server. It does not check the caller's roles."""
 
-    async def __call__(
+    async def __call__[Response: Message](
         self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /
     ) -> Response:
         """Return the response of the named RPC by a deadline in event loop time. Raises `CallFailed`."""
@@ -41,7 +39,7 @@ class InternalContext(NamedTuple):
         return "internal"
 
 
-async def read_when_admitted(
+async def read_when_admitted[Response: Message](
     read: ReadRpc, rpc: str, request: Message, response_type: type[Response], deadline_s: float
 ) -> Response:
     """Call `read`, and retry until the deadline while a server has too many reads. Raises `CallFailed`."""

@@ -136,7 +136,7 @@ class Read:
                     subread.cancel()
             reply(self, result)
 
-    def add_subread(self, request: bytes, metadata: Metadata, reply: Reply, tag: Any) -> "Read":
+    def add_subread(self, request: bytes, metadata: Metadata, reply: Reply, tag: Any) -> Read:
         """Return a read that this read needs. It has the same deadline, and is cancelled when this read finishes."""
         subread = Read(request, self.deadline_s, metadata, reply, tag)
         if self._reply is None:
@@ -164,7 +164,7 @@ class Read:
             self._task.cancel()
         self.finish(CALLER_CANCELLED)
 
-    def _finish_from_task(self, task: "asyncio.Task[bytes]") -> None:
+    def _finish_from_task(self, task: asyncio.Task[bytes]) -> None:
         self._task = None
         if task.cancelled():
             self.finish(_INTERRUPTED)
@@ -219,7 +219,7 @@ class ReadQueue:
         return await self.call(bytes(request), until_s, self.select_metadata(context), context)
 
     async def call(
-        self, request: bytes, until_s: float, metadata: Metadata = (), context: "Context | None" = None
+        self, request: bytes, until_s: float, metadata: Metadata = (), context: Context | None = None
     ) -> bytes:
         """Queue one read and return its response. Raises `CallFailed`."""
         return await await_read(request, until_s, metadata, context, self.submit)
@@ -338,7 +338,7 @@ class _Batch:
 
 
 async def await_read(
-    request: bytes, until_s: float, metadata: Metadata, context: "Context | None", start: Callable[[list[Read]], None]
+    request: bytes, until_s: float, metadata: Metadata, context: Context | None, start: Callable[[list[Read]], None]
 ) -> bytes:
     """Pass a new read to `start`, and return its response. Raises `CallFailed`."""
     future: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()

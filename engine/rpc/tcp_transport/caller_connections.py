@@ -76,7 +76,7 @@ class ClientTransportServer(FrameListener["_ClientConnection"]):
         security: Security | None,
         is_open: Callable[[], bool] = lambda: True,
         greeting_number: Callable[[], int] = lambda: CLIENT_GREETING_GROUP,
-        read_handler: "Handler | None" = None,
+        read_handler: Handler | None = None,
     ) -> None:
         """Create the server, which does not listen until `start`.
 
@@ -176,14 +176,14 @@ class _ClientConnection(AcceptedConnection):
         for stream in self._streams.values():
             stream.has_room.set()
 
-    def _start_stream(self, handler: _Stream) -> "_StreamContext":
+    def _start_stream(self, handler: _Stream) -> _StreamContext:
         stream = self._streams[handler] = _StreamContext(self, handler is self._server.serve_reads)
         task = self._loop.create_task(self._serve(handler, stream))
         self.tasks.add(task)
         task.add_done_callback(self._end_stream)
         return stream
 
-    async def _serve(self, handler: _Stream, stream: "_StreamContext") -> None:
+    async def _serve(self, handler: _Stream, stream: _StreamContext) -> None:
         try:
             await handler(None, cast(Context, stream))
         except CallFailed as error:
@@ -193,7 +193,7 @@ class _ClientConnection(AcceptedConnection):
                 "a caller's binary transport connection failed with an unexpected error: report this as a bug"
             )
 
-    def _end_stream(self, task: "asyncio.Task[None]") -> None:
+    def _end_stream(self, task: asyncio.Task[None]) -> None:
         self.tasks.remove(task)
         self.drain()
 

@@ -79,7 +79,7 @@ class StartedCall:
     """Called once after `outcome` is set, unless `wait` or `abandon` was called first."""
     is_awaited = False
 
-    def __init__(self, link: "CallCarrier", number: int, address: str, sent_s: float) -> None:
+    def __init__(self, link: CallCarrier, number: int, address: str, sent_s: float) -> None:
         """Track the call `number` of `link`, which went to the replica at gRPC `address` at monotonic `sent_s`."""
         self._link, self._number, self.address, self.sent_s = link, number, address, sent_s
 
@@ -147,7 +147,7 @@ class ReplicaConnectionPool:
         self._links: dict[tuple[str, bool], _ReplicaConnection] = {}
         self._connect_tasks: dict[ConnectionKey, asyncio.Task[None]] = {}
 
-    def get_ready_connection(self, address: str, method: str) -> "_ReplicaConnection | None":
+    def get_ready_connection(self, address: str, method: str) -> _ReplicaConnection | None:
         """Return a connection that can carry `method` now, or None.
 
         A missing connection is opened in the background.
@@ -183,11 +183,11 @@ class ReplicaConnectionPool:
                 del self._links[key]
                 connection.abort()
 
-    def register(self, key: ConnectionKey, link: "_ReplicaConnection") -> None:
+    def register(self, key: ConnectionKey, link: _ReplicaConnection) -> None:
         """Register a connection after the replica's greeting has arrived."""
         self._links[key] = link
 
-    def unregister(self, key: ConnectionKey, link: "_ReplicaConnection") -> None:
+    def unregister(self, key: ConnectionKey, link: _ReplicaConnection) -> None:
         """Unregister a closed connection."""
         if self._links.get(key) is link:
             del self._links[key]
@@ -327,7 +327,7 @@ class _ReplicaConnection(FrameProtocol):
         if not self.greeting_done.done():
             self.greeting_done.set_result(None)
 
-    def _on_timeout(self, response: "asyncio.Future[bytes]", sent_s: float) -> None:
+    def _on_timeout(self, response: asyncio.Future[bytes], sent_s: float) -> None:
         if not response.done():
             response.set_exception(TransportCallFailed(None))
         if self._loop.time() - max(self.last_received_at_s, sent_s) > UNRESPONSIVE_S_MAX:

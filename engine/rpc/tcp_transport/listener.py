@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Collection
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from engine.config import split_address
 from engine.rpc import sockets
@@ -14,10 +14,8 @@ LOG: Final = logging.getLogger(__name__)
 
 GREETING_S_MAX: Final = 2.0
 
-Connection = TypeVar("Connection", bound="AcceptedConnection")
 
-
-class FrameListener(Generic[Connection]):
+class FrameListener[Connection: "AcceptedConnection"]:
     """A port of the binary transport with its open connections. If the address is None, it does not listen."""
 
     def __init__(
@@ -51,10 +49,10 @@ class FrameListener(Generic[Connection]):
 class AcceptedConnection(FrameProtocol):
     """The server's side of one connection. The peer must send its greeting within `GREETING_S_MAX`."""
 
-    tasks: Collection["asyncio.Task[None]"]
+    tasks: Collection[asyncio.Task[None]]
     """The tasks that are serving the peer."""
 
-    def __init__(self, listener: "FrameListener[Any]", greets_with: bytes) -> None:
+    def __init__(self, listener: FrameListener[Any], greets_with: bytes) -> None:
         super().__init__(greets_with)
         self._listener, self.peer = listener, ""
         self._greeting_timer: asyncio.TimerHandle | None = None

@@ -321,7 +321,7 @@ def certificate_uris(certificate: Mapping[str, Any]) -> list[str]:
 class _ReloadingSslContext(ssl.SSLContext):
     """An SSL context that delegates each new connection to the most recently loaded context."""
 
-    def __new__(cls, _: Callable[[], ssl.SSLContext]) -> "_ReloadingSslContext":
+    def __new__(cls, _: Callable[[], ssl.SSLContext]) -> _ReloadingSslContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, newest: Callable[[], ssl.SSLContext]) -> None:
@@ -428,5 +428,5 @@ def _has_signed(authority: x509.Certificate, crl: x509.CertificateRevocationList
         return False
     try:
         return crl.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
-    except (InvalidSignature, TypeError):
+    except InvalidSignature, TypeError:
         return False

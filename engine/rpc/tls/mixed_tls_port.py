@@ -82,7 +82,7 @@ class MixedTlsPort:
 class ProxyEnd(asyncio.Protocol):
     """One end of a proxied connection, which writes the bytes that it receives to the other end."""
 
-    other: "ProxyEnd"
+    other: ProxyEnd
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None

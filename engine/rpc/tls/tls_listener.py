@@ -71,7 +71,7 @@ class TlsListener:
         for _ in range(ACCEPT_BATCH_MAX):
             try:
                 connection, _ = listening_socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._pause(listening_socket, error)

@@ -71,7 +71,7 @@ class TlsTunnels(grpc.ChannelCredentials):
         self._track(asyncio.create_task(self._accept(listener, address)), listener)
         return target
 
-    def _track(self, task: "asyncio.Task[None]", owned_socket: socket.socket) -> None:
+    def _track(self, task: asyncio.Task[None], owned_socket: socket.socket) -> None:
         """Keep a task until it ends, and then close its socket. A transport works on a duplicate."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -137,7 +137,7 @@ class SinglePostHandler:
         """Everything about the group on which the entries of `_senders` depend."""
         self._context: Context | None = None
 
-    def accept(self, data: bytes, context: Context) -> "SinglePost | None":
+    def accept(self, data: bytes, context: Context) -> SinglePost | None:
         """Accept a serialized `PostTransfersRequest` with few transfers. Implements `ShortHandler`."""
         for start in _HEADER_SIZES:
             if count := _ROW_COUNTS.get(bytes(data[:start])):
@@ -180,7 +180,7 @@ class SinglePost:
     """The parsed request, unless the rows are all that it contains."""
     _cancel: Callable[[], None] | None = None
     _reply: Reply | None = None
-    _amount_readers: "list[SinglePost] | None" = None
+    _amount_readers: list[SinglePost] | None = None
     """The posts of this post's turn that wait for one lookup of the amounts that they moved."""
 
     def __init__(
@@ -207,7 +207,7 @@ class SinglePost:
         else:
             self._admit(b"")
 
-    def submit(self, valid_rows: bytes, turn_posts: "list[SinglePost]") -> None:
+    def submit(self, valid_rows: bytes, turn_posts: list[SinglePost]) -> None:
         """Admit the request in its turn, unless its caller has left."""
         if self._reply is not None:
             self._amount_readers = turn_posts

@@ -24,7 +24,7 @@ from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_balances
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, refused, with_item_index
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.read_batches.internal_reads import InternalContext, Response
+from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.service.api.account_updates import post_updates
@@ -316,7 +316,9 @@ class PostingServicer:
             return await add_balances(data, response, self._read, partial(denied_read, context), deadline)
         return response
 
-    async def _read(self, rpc: str, request: Message, response_type: type[Response], deadline: float, /) -> Response:
+    async def _read[Response: Message](
+        self, rpc: str, request: Message, response_type: type[Response], deadline: float, /
+    ) -> Response:
         """Serve a read for a computation over the whole cluster. Implements `ReadRpc`."""
         self._require_all_accounts()
         if (queue := self.read_queues.get(rpc)) is not None:

@@ -133,7 +133,7 @@ class StepRequestHandler:
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
 
-    def accept(self, data: bytes, context: Context) -> "StepCall | None":
+    def accept(self, data: bytes, context: Context) -> StepCall | None:
         """Accept a serialized request, unless this group waits for its accounts. Implements `ShortHandler`."""
         return None if self.replica.machine.ledger_state.is_source_copy else StepCall(self.replica, data, context)
 
@@ -224,12 +224,12 @@ class StepCall:
             else:
                 self._start_part(part, rows[start:end], message.payload)
 
-    def _start_part(self, part: "Part", rows: memoryview, payload: bytes) -> None:
+    def _start_part(self, part: Part, rows: memoryview, payload: bytes) -> None:
         self._parts.append(part)
         self._pending_count += 1
         part.start(rows, payload, self._end_part)
 
-    def _build_part(self, message: RequestPart, row_count: int, default_identity: str) -> "Part":
+    def _build_part(self, message: RequestPart, row_count: int, default_identity: str) -> Part:
         kind, names, caller_rows = message.kind, message.callers[:], message.caller_rows[:]
         if not len(caller_rows) == len(names) <= PART_CALLERS_MAX or (names and sum(caller_rows) != row_count):
             raise build_invalid_part_error(
@@ -247,7 +247,9 @@ class StepCall:
             is_merged=True,
             resends_waiting=True,
             is_tentative=message.is_tentative,
-            row_identities=tuple(chain(*map(repeat, identities, caller_rows))) if len(identities) > 1 else (),
+            row_identities=tuple(chain(*map(repeat, identities, caller_rows, strict=True)))
+            if len(identities) > 1
+            else (),
             never_waits=True,
             texts=read_texts(texts) if (texts := message.texts) else NO_TEXTS,
         )
@@ -302,7 +304,7 @@ class Part(ABC):
     response: bytes | Fault
     """The serialized `PartResponse` or the fault, after the part has ended."""
     continuation: CallContinuation | None = None
-    _write: "AnyWrite | None" = None
+    _write: AnyWrite | None = None
 
     def __init__(self, replica: Replica, caller: Caller, sender: RequestMetadata, deadline_s: float) -> None:
         """`deadline_s` is in event loop time."""

@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from enum import Enum
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakSet
 
 from engine.exit_codes import EngineStopped, ExitCode
@@ -39,7 +39,6 @@ from engine.short_path import SMALL_RECORD_BYTES_MAX
 from engine.storage.apply.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)
-T = TypeVar("T")
 
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
@@ -259,7 +258,7 @@ class Applier:
         """Record that a snapshot advanced the state to `log_index`, so that earlier records will not be delivered."""
         self._delivery.advance_to(log_index)
 
-    async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+    async def run[T](self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after all records queued so far, and return its result or raise its exception.
 
         If `is_short` is set, the job may run on the event loop while the apply thread is idle. It must then not read
@@ -304,14 +303,14 @@ class Applier:
         applied_index = self._machine.applied_index
         return max(applied_index, handed_index if applied_index >= self._delivery.log_index else self._applied_before)
 
-    def _read_inline(self, job: Callable[[], T]) -> tuple[T] | None:
+    def _read_inline[T](self, job: Callable[[], T]) -> tuple[T] | None:
         try:
             return self._inline.read(job)
         except EngineStopped as error:
             self._on_failure(error)
             raise
 
-    def _enqueue(self, item: "CommittedRecord | Job | None") -> None:
+    def _enqueue(self, item: CommittedRecord | Job | None) -> None:
         self._inline.pack()
         self._queued += 1
         self._queue.put(item)
@@ -340,7 +339,7 @@ class Applier:
         with self._turn_lock:
             return self._process(item)
 
-    def _process(self, item: "CommittedRecord | Job | _QueueSignal | None") -> bool:
+    def _process(self, item: CommittedRecord | Job | _QueueSignal | None) -> bool:
         done_count = 0
         record_results: list[RecordResults] = []
         hashes: list[tuple[int, bytes]] = []
@@ -403,7 +402,7 @@ class Applier:
     def _waits_for_save(self) -> bool:
         return self._unsaved > 0 and not self._saves
 
-    def _next(self) -> "CommittedRecord | Job | _QueueSignal | None":
+    def _next(self) -> CommittedRecord | Job | _QueueSignal | None:
         """Return the next queued item, waiting no longer than until the next save is due."""
         self._idle_polls = 0 if self._unsaved or self._saves else self._idle_polls + 1
         wait_s = IDLE_MAINTENANCE_INTERVAL_S * (1 if self._idle_polls <= QUIET_POLLS else QUIET_POLLS)
@@ -414,7 +413,7 @@ class Applier:
         except Empty:
             return _NOTHING
 
-    def _next_nowait(self) -> "CommittedRecord | Job | _QueueSignal | None":
+    def _next_nowait(self) -> CommittedRecord | Job | _QueueSignal | None:
         try:
             return self._queue.get_nowait()
         except Empty:
@@ -470,7 +469,7 @@ def _no_op() -> None:
     """Do nothing. Queuing this job wakes the apply thread so that it checks for a due save."""
 
 
-def _run_job(job: Callable[[], T], future: "Future[T]") -> None:
+def _run_job[T](job: Callable[[], T], future: Future[T]) -> None:
     """Run a job unless it was cancelled. `EngineStopped` goes to the waiting caller and also ends the apply thread."""
     if not future.set_running_or_notify_cancel():
         return

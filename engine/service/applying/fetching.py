@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
@@ -16,15 +16,13 @@ from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage, ColdS
 from engine.storage.cold.records import Chunk
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN, OpenReferences
 
-T = TypeVar("T")
-
 REQUEST_BYTES_MAX: Final = 128 << 20
 """Maximum compressed size of the chunks that one lookup may hold in memory, or one write may thaw."""
 FETCHING_JOBS_MAX: Final = 4
 """Maximum number of jobs that hold fetched chunks at the same time."""
 
 
-async def run_detached(work: Callable[[], T]) -> T:
+async def run_detached[T](work: Callable[[], T]) -> T:
     """Run `work` on a daemon thread, so that stalled cold storage delays neither other work nor the process's exit."""
     future = Future[T]()
 
@@ -66,7 +64,7 @@ class FetchingApplier(Applier):
         super().__init__(*arguments, **options)
         self._storage, self._fetching_jobs = storage, asyncio.Semaphore(FETCHING_JOBS_MAX)
 
-    async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+    async def run[T](self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a repeatable job as `Applier.run` does. Raises `CallFailed` if it needs cold storage and that fails."""
         fetched: dict[bytes, bytes] = {}
 
@@ -88,7 +86,7 @@ class FetchingApplier(Applier):
                 result = await super().run(attempt)
         return result[0]
 
-    async def run_and_save(self, job: Callable[[], T]) -> T:
+    async def run_and_save[T](self, job: Callable[[], T]) -> T:
         """Run a job, and make a background save due even if no record is unsaved."""
 
         def run() -> T:
@@ -108,7 +106,7 @@ class FetchingApplier(Applier):
         return super()._to_fatal_error(error)
 
 
-async def run_on_readable(
+async def run_on_readable[T](
     applier: Applier, machine: StateMachine, job: Callable[[OpenReferences], T], references: OpenReferences
 ) -> T:
     """Run `job` on the apply thread with all references, or with only the hot ones if cold storage fails.

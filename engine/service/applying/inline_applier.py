@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -22,8 +22,6 @@ from engine.core.cross_group.runs.results import CombinedResults, RunResults
 from engine.core.cross_group.step_responses import StepResponses
 from engine.host.threads import count_disk_reads
 from engine.storage.apply.state_machine import StateMachine
-
-T = TypeVar("T")
 
 INLINE_RECORD_BYTES_MAX: Final = 128 << 10
 """Largest record that is applied on the event loop: about 1,000 transfers, or half a millisecond."""
@@ -185,7 +183,7 @@ class InlineApplier:
         self._compute_results(committed)
         return True
 
-    def read(self, job: Callable[[], T]) -> tuple[T] | None:
+    def read[T](self, job: Callable[[], T]) -> tuple[T] | None:
         """Run a short job inline and return its result in a 1-tuple. Return None if the apply thread must run it."""
         self.pack()
         if not self._try_lock():

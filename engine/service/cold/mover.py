@@ -5,7 +5,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from engine import failpoints
 from engine.exit_codes import JournalDamaged
@@ -31,7 +31,6 @@ from engine.storage.store import Store
 from engine.storage.views.indexer import PackedRun, ViewsIndexer
 from engine.storage.views.views import Views
 
-T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.25
@@ -254,7 +253,7 @@ class HistoryMover:
                 await run_detached(partial(self.storage.read_back, [chunk]))
         return False
 
-    async def _read_store(self, job: Callable[[Store], T]) -> T:
+    async def _read_store[T](self, job: Callable[[Store], T]) -> T:
         result = await asyncio.to_thread(self._statements.read_store, lambda store: (job(store),))
         if result is None:
             raise CallFailed(

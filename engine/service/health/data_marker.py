@@ -35,7 +35,7 @@ def marker_path(folder: Path) -> Path:
     return folder.with_name(folder.name + MARKER_SUFFIX)
 
 
-def write_data_markers(place: "ReplicaIdentity") -> None:
+def write_data_markers(place: ReplicaIdentity) -> None:
     """Durably record that this replica has data. A failure does not stop the replica."""
     paths = _list_marker_paths(place)
     for path in paths if _is_only_replica(place) else paths[:1]:
@@ -44,7 +44,7 @@ def write_data_markers(place: "ReplicaIdentity") -> None:
                 write_durably(path, msgspec.json.encode(folder_identity(place)))
 
 
-def require_data_present(place: "ReplicaIdentity") -> None:
+def require_data_present(place: ReplicaIdentity) -> None:
     """Raise `EngineStopped(DATA_MISSING)` if the replica's folder is empty, and the replica may once have had data."""
     if place.config.standby is not None or has_data(Path(place.replica.folder)):
         return
@@ -60,7 +60,7 @@ def require_data_present(place: "ReplicaIdentity") -> None:
         raise EngineStopped(ExitCode.DATA_MISSING, message)
 
 
-def prepare_folder(place: "ReplicaIdentity") -> None:
+def prepare_folder(place: ReplicaIdentity) -> None:
     """Create a new replica's data folder. Raises `EngineStopped` if the replica has data, or is known to have had it.
 
     The refusal for existing data keeps this step out of scripts that run before every start.
@@ -81,7 +81,7 @@ def _can_keep_marker(config_path: Path) -> bool:
         return False
 
 
-def _require_no_marker(place: "ReplicaIdentity") -> None:
+def _require_no_marker(place: ReplicaIdentity) -> None:
     folder, identity = Path(place.replica.folder), folder_identity(place)
     markers = [str(path) for path in _list_marker_paths(place) if _is_own_marker(path, place)]
     if _is_declared_bootstrapped(place):
@@ -95,7 +95,7 @@ def _require_no_marker(place: "ReplicaIdentity") -> None:
     raise EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 
-def format_recovery_advice(place: "ReplicaIdentity") -> str:
+def format_recovery_advice(place: ReplicaIdentity) -> str:
     """Return the recovery instructions for a replica whose data is lost."""
     if _is_only_replica(place):
         return "restore a backup"
@@ -106,25 +106,25 @@ def format_recovery_advice(place: "ReplicaIdentity") -> str:
     return f"run `posting-engine replace {options}`, and start it"
 
 
-def folder_identity(place: "ReplicaIdentity") -> FolderIdentity:
+def folder_identity(place: ReplicaIdentity) -> FolderIdentity:
     """Return the cluster, group and replica that the data folder must belong to."""
     return FolderIdentity(place.config.cluster_id, place.group, place.replica.id)
 
 
-def _is_only_replica(place: "ReplicaIdentity") -> bool:
+def _is_only_replica(place: ReplicaIdentity) -> bool:
     return len(group_config(place.config, place.group).replicas) == 1
 
 
-def _is_added_group(place: "ReplicaIdentity") -> bool:
+def _is_added_group(place: ReplicaIdentity) -> bool:
     return group_config(place.config, place.group).splits is not None
 
 
-def _is_declared_bootstrapped(place: "ReplicaIdentity") -> bool:
+def _is_declared_bootstrapped(place: ReplicaIdentity) -> bool:
     """Return whether `begun` covers this replica. A group that is added later must be able to start without data."""
     return place.config.begun and _is_only_replica(place) and not _is_added_group(place)
 
 
-def _list_marker_paths(place: "ReplicaIdentity") -> list[Path]:
+def _list_marker_paths(place: ReplicaIdentity) -> list[Path]:
     """Return the marker next to the data folder, followed by the marker next to cluster.yml."""
     paths = [marker_path(Path(place.replica.folder))]
     if place.config_path is not None:
@@ -132,11 +132,11 @@ def _list_marker_paths(place: "ReplicaIdentity") -> list[Path]:
     return paths
 
 
-def _is_own_marker(path: Path, place: "ReplicaIdentity") -> bool:
+def _is_own_marker(path: Path, place: ReplicaIdentity) -> bool:
     """Return whether this replica wrote a marker at `path`. A group's only replica may have had another name then."""
     try:
         writer = msgspec.json.decode(path.read_bytes(), type=FolderIdentity)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return False
     replica = writer.replica if _is_only_replica(place) else place.replica.id
     return writer == FolderIdentity(place.config.cluster_id, place.group, replica)

@@ -82,7 +82,7 @@ def is_same_file(path: Path, descriptor: int) -> bool:
     """
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise
     except OSError:
         return True
@@ -147,7 +147,7 @@ class DiskScrubber:
             self._replica.damage = f"{error}: {_DAMAGE_REMEDY}"
             LOG.error("%s", self._replica.damage)
 
-    async def _scrub_journal(self) -> AsyncGenerator[int, None]:
+    async def _scrub_journal(self) -> AsyncGenerator[int]:
         """Verify the whole journal, starting at a random position so that frequent restarts still cover all of it.
 
         Yields the bytes read.
@@ -165,7 +165,7 @@ class DiskScrubber:
                     await asyncio.sleep(STORE_UNAVAILABLE_RETRY_S)
                 yield cursor.read_bytes - before_bytes
 
-    async def _scrub_log(self) -> AsyncGenerator[int, None]:
+    async def _scrub_log(self) -> AsyncGenerator[int]:
         """Verify the log's finished segment files, and yield the number of bytes in each read."""
         pieces = log_again(records_folder(self._log_folder))
         while size := await asyncio.to_thread(next, pieces, 0):

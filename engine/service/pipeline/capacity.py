@@ -97,7 +97,7 @@ class TableNeeds(NamedTuple):
     factors: Counts
     """The multiple of each limit up to which an item is admitted, shape (m, 3)."""
 
-    def omit_known(self, is_known: Mask) -> "TableNeeds":
+    def omit_known(self, is_known: Mask) -> TableNeeds:
         """Return the needs without the items that have a stored id, because those are retries or conflicts."""
         return self._replace(counts=self.counts * ~np.logical_or.reduceat(is_known, self.starts)[:, None])
 

@@ -32,7 +32,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 
@@ -101,7 +101,6 @@ from engine.storage.cold.records import ColdChange, encode_cold_record
 
 LOG: Final = logging.getLogger(__name__)
 
-W = TypeVar("W", bound=Write[Any, Any])
 
 RECORD_WAIT_S_MAX: Final = 60.0
 """Timeout after which a proposed record without a result is reported as having an unknown outcome."""
@@ -142,7 +141,7 @@ class Proposal:
     """A log record, with the slices of each queue that it holds."""
 
     entry, proposed_s, size_bytes = (0, 0), 0.0, 0
-    waiter: "asyncio.Future[tuple[int, Results]] | None" = None
+    waiter: asyncio.Future[tuple[int, Results]] | None = None
     """Receives the log index and the results of a record without writes."""
 
     def __init__(self, record: bytes, contents: list[tuple[WriteQueue, list[Slice]]]) -> None:
@@ -261,7 +260,7 @@ class Pipeline:
         if kind is TRANSFERS and write.caller.never_waits:  # It should share a sync with the rest of its request.
             self.turns.stop_awaiting()
 
-    async def submit(self, write: W) -> W:
+    async def submit[W: Write[Any, Any]](self, write: W) -> W:
         """Admit a write after any cutover, cold history or check of the tables, and return it after it has ended.
 
         Raises `CallFailed` if it fails as a whole. Transfers that cannot be logged may be `missing` instead.

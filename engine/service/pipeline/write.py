@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum
 from itertools import compress, groupby
 from math import inf
-from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
@@ -44,8 +44,6 @@ from engine.service.applying.inline_applier import Results
 
 LOG: Final = logging.getLogger(__name__)
 
-Items = TypeVar("Items")
-Outcomes = TypeVar("Outcomes")
 Request: TypeAlias = Words | StepRecord | RunRequest
 """The items of a kind with rows, in the form that the ledger's lookups take."""
 AnyWrite: TypeAlias = "Write[Any, Any]"
@@ -110,7 +108,7 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether the batch is part of a combined request, which may wait only for this group's log. See `MustWait`."""
     texts: Texts = {}
     """The texts that came with a part of a combined request, which are logged ahead of any of its rows."""
-    settings: "CallSettings | None" = None
+    settings: CallSettings | None = None
     """The tagged settings of the batch's account commands, which are logged in the same records as their rows."""
     route_check: RouteCheck = RouteCheck.NONE
     is_router: bool = True
@@ -128,7 +126,7 @@ class Caller(msgspec.Struct, frozen=True):
         """Whether the batch is a client's first attempt for several callers, which must not wait for other groups."""
         return self.is_shared and not self.is_router and self.attempt == 1
 
-    def select_rows(self, is_selected: npt.NDArray[np.bool_]) -> "Caller":
+    def select_rows(self, is_selected: npt.NDArray[np.bool_]) -> Caller:
         """Return the caller of the rows that a mask selects."""
         if len(self.row_identities) != len(is_selected):
             return self
@@ -189,7 +187,7 @@ class MissingRows(NamedTuple):
     fault: Fault
 
 
-class Write(Generic[Items, Outcomes]):
+class Write[Items, Outcomes]:
     """One request on its way through the log. The functions `wrap_*` in `kinds` create it.
 
     A write ends once, either with a `fault`, or with `results` for all items that are not `missing`.
@@ -208,7 +206,7 @@ class Write(Generic[Items, Outcomes]):
     """Whether an overloaded leader may refuse the write, because no open transaction depends on it."""
     can_be_paused = False
     """Whether the write only prepares single transfers, so that holding it for a cutover delays nothing else."""
-    on_end: Callable[["Write[Items, Outcomes]"], None] | None = None
+    on_end: Callable[[Write[Items, Outcomes]], None] | None = None
     """Receives the ended write while a record may be half applied, so it must not propose or read the state."""
 
     # The pipeline sets the remaining attributes.
@@ -220,13 +218,13 @@ class Write(Generic[Items, Outcomes]):
     record_count = 0
     """The number of log records that may hold some of the items."""
     arrived_s = 0.0
-    place: "tuple[WriteQueue, Lane] | None" = None
+    place: tuple[WriteQueue, Lane] | None = None
     """The queue in which the items from `next_item` on are waiting."""
     on_release: Callable[[AnyWrite], None] | None = None
 
     def __init__(
         self,
-        kind: "WriteKind",
+        kind: WriteKind,
         items: Items,
         results: Outcomes,
         caller: Caller,
@@ -254,7 +252,7 @@ class Write(Generic[Items, Outcomes]):
             if not self.in_flight:
                 self.end(None)
 
-    def settle(self, piece: "Slice", fault: Fault | None) -> None:
+    def settle(self, piece: Slice, fault: Fault | None) -> None:
         """Record that a slice has been applied, or that its record was lost or not accepted."""
         self.in_flight -= 1
         if fault is not None:
@@ -330,11 +328,11 @@ class WriteKind:
     """The format version of the records, or None for the newest version that the upgrade gate allows."""
     bytes_max: Callable[[LimitsConfig], int]
     """Returns the size at which the queue refuses new work."""
-    bytes_target: Callable[["WriteQueue"], int]
+    bytes_target: Callable[[WriteQueue], int]
     """Returns the size of a full record. Behind another record, a record waits until it is half full."""
     validate: Callable[[AnyWrite, LedgerState], None] | None = None
     """Raises `CallFailed` if the group must not admit a write. The ledger rules run later, when a record is applied."""
-    fill: Callable[["WriteQueue"], list[Slice]]
+    fill: Callable[[WriteQueue], list[Slice]]
     """Takes the contents of the next record from the queue. They are empty only if every waiting write had expired."""
     pack: Callable[[list[Slice]], Packed]
     respond: Callable[[list[Slice], Results], None] | None = None
@@ -403,7 +401,7 @@ class WriteQueue:
         if self.urgent:
             self.urgent_s = write.arrived_s
 
-    def peek(self, *lanes: Lane) -> "AnyWrite | None":
+    def peek(self, *lanes: Lane) -> AnyWrite | None:
         """Return the next write of these lanes, or of both, after failing the writes whose deadlines have passed."""
         for lane in lanes or (self.urgent, self.ordinary):
             while lane:

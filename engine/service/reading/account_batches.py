@@ -69,7 +69,7 @@ class AccountBatchReader:
         consistency = CURRENT_STATE if has_waited else requests[0].consistency
         is_stale = consistency.HasField("stale")
 
-        def copy() -> "PlainBalances | tuple[dict[int, OpenReferences], AccountSnapshot]":
+        def copy() -> PlainBalances | tuple[dict[int, OpenReferences], AccountSnapshot]:
             if not (with_texts or is_stale) and (plain_results := self._plain.read(ids)) is not None:
                 return plain_results
             rows = locate_accounts(replica, ids, bucket_items)

@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from engine.core.accounts.metadata import normalize_account_name
 from engine.core.books import encode_books
@@ -42,8 +42,6 @@ from engine.storage.sums.account_totals import LINES_MAX, AccountSummer, LineKey
 from engine.storage.views.queries.query_types import SideTotals
 from engine.storage.views.views import Views
 from postingengine.v1.types_pb2 import BASIS_VALUE, Consistency
-
-T = TypeVar("T")
 
 CONCURRENT_SUMS_MAX: Final = 2
 """The number of requests that a group serves at a time, because each takes a reader thread and memory per account."""
@@ -163,7 +161,7 @@ class AccountSumReader:
         await copy_accounts(self._replica, summer.copy, summer.parts, deadline_s)
         return await self._run_in_background(add_up, deadline_s, needs_save=False)
 
-    async def _run_in_background(self, job: Callable[[Views], T], deadline_s: float, *, needs_save: bool) -> T:
+    async def _run_in_background[T](self, job: Callable[[Views], T], deadline_s: float, *, needs_save: bool) -> T:
         def run(views: Views, _: int) -> T:
             set_batch_scheduling(True)
             try:

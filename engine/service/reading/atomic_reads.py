@@ -18,7 +18,7 @@ A stale read waits for nothing.
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -28,8 +28,6 @@ from engine.messages.texts import MessageWithTexts, expand_texts
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.types_pb2 import Consistency
-
-T = TypeVar("T")
 
 CURRENT_STATE: Final = Consistency(at_least=Consistency.AtLeast())
 """A consistency level that reads the replica's current state without waiting.
@@ -45,7 +43,7 @@ def relax_after_barrier(consistency: Consistency) -> Consistency:
     return consistency if consistency.HasField("stale") else CURRENT_STATE
 
 
-async def read_atomically(
+async def read_atomically[T](
     replica: Replica,
     consistency: Consistency,
     deadline_s: float,
@@ -64,7 +62,7 @@ async def read_atomically(
     )
 
 
-async def read_after_transactions(
+async def read_after_transactions[T](
     replica: Replica,
     consistency: Consistency,
     deadline_s: float,

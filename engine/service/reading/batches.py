@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -14,15 +14,12 @@ from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing
 from postingengine.v1.types_pb2 import Consistency
 
-Request = TypeVar("Request", bound=Message)
-T = TypeVar("T")
-
 SHARED_ATTEMPT_S_MAX: Final = 0.25
 """How long one search can delay the other searches of its batch, before each continues alone."""
 _LINEARIZABLE: Final = Consistency(linearizable=Consistency.Linearizable()).SerializeToString()
 
 
-def parse_batches(
+def parse_batches[Request: Message](
     request_type: type[Request],
     check: Callable[[Request], object],
     serve: Callable[[list[Read], list[Request]], Awaitable[None]],
@@ -56,7 +53,9 @@ def parse_batches(
     return handle
 
 
-async def run_shared_job(replica: Replica, reads: Sequence[Read], consistency: Consistency, job: Callable[[], T]) -> T:
+async def run_shared_job[T](
+    replica: Replica, reads: Sequence[Read], consistency: Consistency, job: Callable[[], T]
+) -> T:
     """Run a job of at most about a millisecond for several reads, as `Replica.read` does. Raises `CallFailed`.
 
     If the job needs cold storage, this raises `DivideBatch`, so that only the read concerned waits for the fetch.
@@ -73,7 +72,7 @@ async def run_shared_job(replica: Replica, reads: Sequence[Read], consistency: C
     return await replica.read(consistency, max([read.deadline_s for read in reads]), run, is_short=True)
 
 
-async def serve_together(
+async def serve_together[T](
     batch: Sequence[tuple[Read, T]],
     read_together: Callable[[list[T], float], Awaitable[dict[int, bytes]]],
     read_alone: Callable[[T, float], Coroutine[Any, Any, bytes]],

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import groupby
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -59,7 +59,6 @@ from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
 # The ages of the reservations that were open when a business day ended.
 
-T = TypeVar("T")
 
 LOOKUP_IDS_MAX: Final = 4096
 """Maximum ids that one job on the apply thread looks up, because posts wait while the job runs."""
@@ -103,7 +102,7 @@ async def reservation_ages(
     return list(zip(AGE_RANGE_DAYS, counts, strict=True))
 
 
-async def _read_journal(statements: StatementReader, job: Callable[[Journal], T]) -> T:
+async def _read_journal[T](statements: StatementReader, job: Callable[[Journal], T]) -> T:
     """Run a job that reads the journal on a worker thread. Raises `CallFailed` while a snapshot is being installed."""
 
     def read(store: Store) -> tuple[T]:

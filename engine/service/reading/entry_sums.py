@@ -77,7 +77,7 @@ class _SumQuery(NamedTuple):
     merged_days: int
     """The number of leading booking days that are reported as a single total."""
 
-    def with_earlier_days(self, earlier_days: ClosedDayArrays) -> "_SumQuery":
+    def with_earlier_days(self, earlier_days: ClosedDayArrays) -> _SumQuery:
         """Return a copy of the query with `earlier_days` prepended to both `closed` and `calendar`.
 
         `earlier_days` holds the business days before the first day that was explicitly closed.

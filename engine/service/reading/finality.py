@@ -94,7 +94,7 @@ class FinalAccounts(msgspec.Struct, gc=False):
         """Return which existing accounts are split, so that this group has only some of their entries."""
         return (self.table[:, FLAGS_WORD] & _BUCKET_BIT).astype(np.bool_)
 
-    def select(self, items: list[int]) -> "FinalAccounts":
+    def select(self, items: list[int]) -> FinalAccounts:
         """Return the state of the accounts at some ascending indexes, whose times must be final."""
         if len(items) == len(self.rows):
             return self

@@ -46,7 +46,7 @@ class TransferPages(NamedTuple):
     inheriting: frozenset[int] = frozenset()
     """The positions of the rows that match through the reference of their original."""
 
-    def select(self, pages: Mapping[int, tuple[list[int], SortKey | None]]) -> "TransferPages":
+    def select(self, pages: Mapping[int, tuple[list[int], SortKey | None]]) -> TransferPages:
         """Return other pages of these rows, given the row indexes and the next cursor of each."""
         indexes, slices = list[int](), {}
         for item, (page, cursor) in pages.items():

@@ -87,7 +87,7 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
     )
 
 
-def codes_fault(codes: "list[int]") -> Fault | None:
+def codes_fault(codes: list[int]) -> Fault | None:
     """Return the fault for an invalid `codes` filter, or None if it is valid."""
     if len(codes) > CODES_MAX or any(code > CODE_MAX for code in codes):
         message = f"codes may name up to {CODES_MAX} codes, each from 0 to {CODE_MAX}"

@@ -206,7 +206,7 @@ def _parse_cursor(token: str, arguments: tuple[object, ...]) -> StatementCursor 
     try:
         if isinstance(state[0], bytes):
             return StatementCursor.unpack(state[0])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         pass
     raise invalid_token_error()
 

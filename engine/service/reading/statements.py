@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from engine.core.formats.record_objects import NO_ID
@@ -45,8 +45,6 @@ from engine.storage.views.queries.query_types import (
 )
 from engine.storage.views.views import Views
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
-
-T = TypeVar("T")
 
 THREADS: Final = 4
 """Number of threads that read statements. Each thread may block on the disk or wait for the read models."""
@@ -134,7 +132,7 @@ class StatementReader:
         ):
             yield copy
 
-    def read_store(self, job: Callable[[Store], T]) -> T | None:
+    def read_store[T](self, job: Callable[[Store], T]) -> T | None:
         """Run `job` on the calling thread while the store cannot be replaced.
 
         Returns None if the store is being replaced. Raises `CallFailed` if cold storage fails.
@@ -145,14 +143,14 @@ class StatementReader:
             except ColdStorageFailed as error:
                 raise CallFailed(cold_history_unavailable(str(error))) from error
 
-    def run_on_views(self, job: Callable[[Views], T]) -> T | None:
+    def run_on_views[T](self, job: Callable[[Views], T]) -> T | None:
         """Run `job` on the calling thread, or return None if the read models are closed or indexing is failing."""
         with self._use_views() as views:
             return None if views is None or views.indexer.failure is not None else job(views)
 
     # -- Reads
 
-    async def read_views(
+    async def read_views[T](
         self,
         until_ns: int,
         consistency: Consistency,
@@ -201,7 +199,7 @@ class StatementReader:
         """Return the result of `ViewsIndexer.find_index_covering`, or None if the read models are closed."""
         return None if (views := self._views) is None else views.indexer.find_index_covering(accounts, applied_index)
 
-    async def run_on_thread(self, job: Callable[[Views], T], accounts: FinalAccounts, attempt: Attempt) -> T:
+    async def run_on_thread[T](self, job: Callable[[Views], T], accounts: FinalAccounts, attempt: Attempt) -> T:
         """Run a job on a reader thread, after the read models cover the state of `accounts`. Raises `CallFailed`."""
         loop = asyncio.get_running_loop()
         until_s = time.monotonic() + max(0.0, attempt.deadline_s - loop.time())
@@ -237,7 +235,7 @@ class StatementReader:
         except (ColdStorageFailed, EngineStopped) as error:
             raise self._translate(error) from error
 
-    async def run_short(
+    async def run_short[T](
         self, job: Callable[[Views], T], *, on_thread: bool = False, gives_way: bool = True
     ) -> T | None:
         """Run a job of about a millisecond on the event loop, or on a thread if recent jobs waited for the disk.
@@ -289,14 +287,14 @@ class StatementReader:
         # A failure of the read models must not stop the replica, because posting still works.
         return CallFailed(unavailable(Reason.NOT_READY, str(error)))
 
-    def _run_timed(self, job: Callable[[Views], T]) -> T | None:
+    def _run_timed[T](self, job: Callable[[Views], T]) -> T | None:
         started_s, earlier_reads = time.perf_counter(), count_disk_reads()
         result = self._run_without_waiting(job)
         is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and count_disk_reads() > earlier_reads
         self._backoff_jobs = BACKOFF_JOBS if is_slow else max(0, self._backoff_jobs - 1)
         return result
 
-    def _run_without_waiting(self, job: Callable[[Views], T]) -> T | None:
+    def _run_without_waiting[T](self, job: Callable[[Views], T]) -> T | None:
         if not self._access.enter():
             return None
         try:
@@ -352,7 +350,7 @@ def parse_basis(basis: int) -> StatementBasis:
     return StatementBasis(basis or StatementBasis.BOOKED)
 
 
-def require_found(result: T | None, account: bytes) -> T:
+def require_found[T](result: T | None, account: bytes) -> T:
     """Return the result of a query of the read models, which is None for an unknown account. Raises `CallFailed`."""
     if result is None:
         raise CallFailed(account_not_found_fault(account))

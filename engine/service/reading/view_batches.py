@@ -13,7 +13,7 @@ unavailable group delays the other waiting reads by `SHARED_WAIT_S_MAX`, and onl
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from engine.core.formats.record_objects import NO_ID
 from engine.core.kernel.u128 import ALL_ONES
@@ -44,12 +44,9 @@ class HistoryQuery(ReadScope, kw_only=True):
     """The ledgers whose accounts exist for the caller, or empty for all."""
 
 
-Request = TypeVar("Request", ListTransfersRequest, ListEntriesRequest, GetBalanceAtRequest)
-Query = TypeVar("Query", bound=HistoryQuery)
-Key = TypeVar("Key", bound=Hashable)
-
-
-class ViewBatchReader(ABC, Generic[Request, Query]):
+class ViewBatchReader[Request: (ListTransfersRequest, ListEntriesRequest, GetBalanceAtRequest), Query: HistoryQuery](
+    ABC
+):
     """The steps that the batch handlers of the views share. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, statements: StatementReader, request_type: type[Request]) -> None:
@@ -166,7 +163,7 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         return faults
 
 
-def plan_jobs(items: Iterable[tuple[int, int, Key]]) -> Iterator[tuple[list[int], int, Key]]:
+def plan_jobs[Key: Hashable](items: Iterable[tuple[int, int, Key]]) -> Iterator[tuple[list[int], int, Key]]:
     """Group (index, rows to read, key) triples by their last two values, into jobs of about `JOB_ROWS_MAX` rows."""
     indexes_by_kind: dict[tuple[int, Key], list[int]] = {}
     for index, depth, key in items:

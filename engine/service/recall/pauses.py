@@ -106,7 +106,7 @@ class Pauses:
         finally:
             self.start_polling(accounts)
 
-    def start_polling(self, accounts: Sequence[bytes]) -> list["asyncio.Task[None]"]:
+    def start_polling(self, accounts: Sequence[bytes]) -> list[asyncio.Task[None]]:
         """Poll the homes of those of the accounts whose buckets are paused, and return the tasks that do so."""
         paused_accounts = self._select_paused(accounts)
         for account in paused_accounts:

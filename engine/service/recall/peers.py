@@ -5,7 +5,7 @@ import logging
 import secrets
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -29,7 +29,6 @@ from engine.service.pipeline.steps import join_responses
 from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
 
-T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
@@ -92,7 +91,7 @@ class _Move(NamedTuple):
 
     transaction: PlannedTransaction
     states: dict[int, TransactionState]
-    is_posted: "asyncio.Future[bool]"
+    is_posted: asyncio.Future[bool]
 
 
 class BucketPeers:
@@ -118,7 +117,7 @@ class BucketPeers:
     def _list_groups(self) -> list[int]:
         return sorted({slot_range.group for slot_range in self._replica.settings().slots})
 
-    def _start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def _start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -208,7 +207,7 @@ class BucketPeers:
 
     def start_move(
         self, source: BucketReport, destination: BucketReport, side: AccountSide, amount: int
-    ) -> "asyncio.Future[bool]":
+    ) -> asyncio.Future[bool]:
         """Start moving an amount that can be spent on `side`. The future says whether the destination has received it.
 
         The destination is the coordinator, so it has the money after two steps.
@@ -288,7 +287,7 @@ class BucketPeers:
         return read_states(responses, [command.transaction for command in commands], group)
 
 
-async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]) -> T:
+async def _repeat_until_answered[T](send: Callable[[float], Coroutine[Any, Any, T]]) -> T:
     """Send an idempotent request, and return the first response to any of its copies. Raises `CallFailed`.
 
     Earlier copies stay in flight, so that a lost request costs little time and a slow group can still respond.

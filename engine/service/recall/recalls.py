@@ -161,13 +161,13 @@ class Recalls:
         """Return the state for one call that waits for a recall, or None if this replica runs no recalls."""
         return None if self.rounds is None else RecallWait(self.rounds)
 
-    def extend(self, work: Coroutine[Any, Any, None], row_count: int) -> "asyncio.Task[None] | None":
+    def extend(self, work: Coroutine[Any, Any, None], row_count: int) -> asyncio.Task[None] | None:
         """Run a call's recall in the background, and return its task, or None if too many are running."""
         if row_count and self._extended_rows >= EXTENDED_ROWS_MAX:
             work.close()
             return None
 
-        def end(task: "asyncio.Task[None]") -> None:
+        def end(task: asyncio.Task[None]) -> None:
             self._extensions.discard(task)
             self._extended_rows -= row_count
             if not task.cancelled() and (error := task.exception()) and not isinstance(error, CallFailed):

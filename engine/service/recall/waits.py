@@ -3,13 +3,11 @@
 import asyncio
 import math
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from engine.core.split.marks import encode_marks
 from engine.service.recall.needs import Needs
 from engine.service.recall.rounds import SLOW_GROUP_GRACE_S, RoundResult, Rounds, Seat
-
-T = TypeVar("T")
 
 STALL_S_MIN: Final = 1.0
 """How long a call waits for a judging round before it also tries funding again, because money may have arrived."""
@@ -45,7 +43,7 @@ class RecallWait:
         self._funding_seat = self._judging_seat = None
         self._has_tried_funding, self._judged_count, self._join_at_s = False, 0, 0.0
 
-    async def retry(
+    async def retry[T](
         self,
         needs: Needs,
         log: Callable[[bytes], Coroutine[Any, Any, T]],
@@ -117,7 +115,7 @@ def _needs_all_groups(needs: Needs) -> bool:
     return any(need.needs_all_groups for need in needs.values())
 
 
-async def _log_in_turn(
+async def _log_in_turn[T](
     seat: Seat, log: Callable[[bytes], Coroutine[Any, Any, T]], unmarked_accounts: Collection[bytes]
 ) -> T:
     """Log requests with a round's marks. The round keeps its turn until they are applied, even if the call ends."""
@@ -127,7 +125,7 @@ async def _log_in_turn(
         if mark.account not in unmarked_accounts
     )
 
-    def end(task: "asyncio.Task[T]") -> None:
+    def end(task: asyncio.Task[T]) -> None:
         seat.release()
         if not task.cancelled():
             task.exception()

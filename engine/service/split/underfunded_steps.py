@@ -130,7 +130,7 @@ async def recall_steps(
     )
 
 
-def _forget(replica: Replica, key: bytes, future: "asyncio.Future[Any]") -> None:
+def _forget(replica: Replica, key: bytes, future: asyncio.Future[Any]) -> None:
     if replica.recalls.pending_steps.get(key) is future:
         del replica.recalls.pending_steps[key]
 

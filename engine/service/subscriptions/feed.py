@@ -4,7 +4,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -60,8 +60,6 @@ class ChangeNotifier:
             if not wakeup.done():
                 wakeup.set_result(None)
 
-
-T = TypeVar("T")
 
 READER_THREADS: Final = 2
 """Size of the thread pool that all subscribers share. It is small so that posting keeps its share of the CPUs."""
@@ -140,7 +138,7 @@ class JournalFeed:
             self._origins = await self.run_on_journal(lambda journal: find_origins(journal, settings))
         return self._origins
 
-    async def run_on_journal(self, job: Callable[[Journal], T]) -> T:
+    async def run_on_journal[T](self, job: Callable[[Journal], T]) -> T:
         """Run a short job on the journal in the thread pool. Raises `CallFailed` while the store is being replaced."""
         return await self._on_thread(self._run_on_journal, job)
 
@@ -155,7 +153,7 @@ class JournalFeed:
         """Return the cursor for an applied journal position. Raises `CallFailed` while the store is being replaced."""
         return await self._on_thread(self._cursor_at_position, position)
 
-    async def _on_thread(self, read: Callable[..., T], *args: object) -> T:
+    async def _on_thread[T](self, read: Callable[..., T], *args: object) -> T:
         try:
             return await self._loop.run_in_executor(self._threads, read, *args)
         except ColdStorageFailed as error:
@@ -189,7 +187,7 @@ class JournalFeed:
         events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.ledger_state.settings)
         return self._settings.add_descriptions(events, journal, machine.ledger_state.settings)
 
-    def _run_on_journal(self, job: Callable[[Journal], T]) -> T:
+    def _run_on_journal[T](self, job: Callable[[Journal], T]) -> T:
         with self._open_journal() as journal:
             return job(journal)
 

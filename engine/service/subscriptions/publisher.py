@@ -136,7 +136,7 @@ class CpuThrottle:
         headroom = self._measure_headroom(passed_s)
         try:
             ticks = [int(word) for word in _PROC_STAT.read_text().split(maxsplit=9)[1:9]]
-        except (OSError, ValueError):  # some containers have no such file
+        except OSError, ValueError:  # some containers have no such file
             return
         idle, total_ticks, own_s = ticks[3] + ticks[4], sum(ticks), time.process_time()
         if total_ticks > self._total_ticks:

@@ -244,7 +244,7 @@ class BatchLoader:
 
     def _find_id_holders(self, batch: Words, steps: StepRecord | RunRequest | None, rows: list[int]) -> list[int]:
         owners = self.transaction_states.find_owners(batch[rows, ID : ID + 2])
-        return list(map(partial(self._choose_id_holder, batch, steps), rows, owners))
+        return list(map(partial(self._choose_id_holder, batch, steps), rows, owners, strict=True))
 
     def _choose_id_holder(self, batch: Words, steps: StepRecord | RunRequest | None, row: int, owner: IdOwner) -> int:
         """Return the position of the stored row that keeps a row from using its id after a withdrawal, or -1.

@@ -112,11 +112,11 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether a restore needs objects in cold storage."""
         return any(group.cold is not None for group in self.groups)
 
-    def with_groups_serving_at(self, time_ns: int) -> "ArchiveManifest":
+    def with_groups_serving_at(self, time_ns: int) -> ArchiveManifest:
         """Return a copy of the backup manifest without the groups that owned no accounts yet at `time_ns`."""
         return self.with_groups([group.group for group in self.groups if group.own_ns <= time_ns])
 
-    def with_groups(self, groups: Collection[int]) -> "ArchiveManifest":
+    def with_groups(self, groups: Collection[int]) -> ArchiveManifest:
         """Return a copy of the manifest that lists only the given groups."""
         return msgspec.structs.replace(self, groups=tuple(group for group in self.groups if group.group in groups))
 

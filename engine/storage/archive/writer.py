@@ -398,7 +398,7 @@ class ArchiveWriter:
                 write_tail(self.folder, group, (tails or {}).get(group.group))
         return self.manifest
 
-    def __enter__(self) -> "ArchiveWriter":
+    def __enter__(self) -> ArchiveWriter:
         """Return this writer, which is already open."""
         return self
 

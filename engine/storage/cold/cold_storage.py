@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from blake3 import blake3
 
@@ -14,8 +14,6 @@ from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.host import threads
 from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, MissingOrForbidden, ObjectStore, open_object_store
 from engine.storage.cold.records import Chunk
-
-T = TypeVar("T")
 
 REQUESTS_MAX: Final = 128
 """Maximum number of unfinished requests to cold storage, including those whose callers have timed out."""
@@ -89,7 +87,7 @@ class ColdStorage:
 
         self._wait(self._start(write), name, time.monotonic() + 2 * OBJECT_TIMEOUT_S)
 
-    def _start(self, request: Callable[[], T]) -> Future[T]:
+    def _start[T](self, request: Callable[[], T]) -> Future[T]:
         """Run a request on its own thread, because a read from a hung network folder cannot be interrupted."""
         future = Future[T]()
 
@@ -111,7 +109,7 @@ class ColdStorage:
             )
         return future
 
-    def _wait(self, future: Future[T], name: str, deadline_s: float) -> T:
+    def _wait[T](self, future: Future[T], name: str, deadline_s: float) -> T:
         try:
             return future.result(max(0.0, deadline_s - time.monotonic()))
         except OSError as error:  # This includes the timeout.

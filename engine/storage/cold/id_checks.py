@@ -44,7 +44,7 @@ class IdChecks(NamedTuple):
         """The position after the last row."""
         return self.first_position + len(self.values)
 
-    def split(self) -> Iterator["IdChecks"]:
+    def split(self) -> Iterator[IdChecks]:
         """Yield the pieces that are stored as one value each."""
         for offset in range(0, len(self.values), CHECKS_PER_VALUE):
             yield IdChecks(self.first_position + offset, self.values[offset : offset + CHECKS_PER_VALUE])

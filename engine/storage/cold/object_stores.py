@@ -161,7 +161,7 @@ def _read_credential(variable: str) -> str:
 def _translate_errors() -> Iterator[None]:
     try:
         yield
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         raise
     except BaseException as error:  # A panic in the library is not an `Exception`, and its class cannot be imported.
         text = str(error).partition("Debug source")[0]

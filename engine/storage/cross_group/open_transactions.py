@@ -214,7 +214,8 @@ class AccountTransactionFinder:
 def _concatenate_ranges(starts: npt.NDArray[np.int64], counts: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Return the concatenation of the integer ranges with the given starts and lengths."""
     offsets = np.cumsum(counts) - counts
-    return np.repeat(starts - offsets, counts) + np.arange(int(counts.sum()))
+    ranges: npt.NDArray[np.int64] = np.repeat(starts - offsets, counts) + np.arange(int(counts.sum()))
+    return ranges
 
 
 @helper
@@ -438,7 +439,7 @@ def describe_oldest_open(
         legs = list_overdue_legs(span_positions, state.position)
         return OpenTransaction(state, deadline_ns, position, overdue_legs=legs)
 
-    return list(map(describe, positions, deadlines))
+    return list(map(describe, positions, deadlines, strict=True))
 
 
 def list_open_transactions(

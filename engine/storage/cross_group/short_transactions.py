@@ -53,7 +53,7 @@ class MatchedRows(NamedTuple):
     details: StepRows
     states: npt.NDArray[np.uint8]
 
-    def select(self, indexes: Indexes) -> "MatchedRows":
+    def select(self, indexes: Indexes) -> MatchedRows:
         """Return the entries at the ascending `indexes`."""
         if len(indexes) == len(self.steps):
             return self

@@ -343,7 +343,9 @@ class TransactionStateReader:
                     fences[index], bindings[index] = -1, position
                 elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
                     fences[index, int(len(self._read_step(position).rows) == 1)] = position
-        return list(map(IdOwner, owners.tolist(), fences[:, 0].tolist(), bindings.tolist(), fences[:, 1].tolist()))
+        return list(
+            map(IdOwner, owners.tolist(), fences[:, 0].tolist(), bindings.tolist(), fences[:, 1].tolist(), strict=True)
+        )
 
     def _is_next_attempt(self, binding_position: int, position: int) -> bool:
         """Return whether the row at `position` may take the id that the prepare at `binding_position` has bound."""

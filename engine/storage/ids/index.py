@@ -84,7 +84,7 @@ class IndexMatches(NamedTuple):
     entries: Words
     """The `r` id index entries that matched, each `width` 64-bit words long. Shape (r, width)."""
 
-    def select(self, is_selected: npt.NDArray[np.bool_]) -> "IndexMatches":
+    def select(self, is_selected: npt.NDArray[np.bool_]) -> IndexMatches:
         """Return the matches that a mask of shape (r,) selects."""
         return IndexMatches(self.key_indexes[is_selected], self.entries.compress(is_selected, 0))
 

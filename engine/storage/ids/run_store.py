@@ -58,7 +58,7 @@ class IdRunManifest(msgspec.Struct, frozen=True):
 class IdRunStore:
     """Reads and writes the id index's runs and their manifest in LMDB. Any thread may read."""
 
-    def __init__(self, environment: lmdb.Environment, state: "_Database", folder: Path) -> None:
+    def __init__(self, environment: lmdb.Environment, state: _Database, folder: Path) -> None:
         """Open the LMDB database of the runs. `state` is the database that holds their manifest."""
         self._environment, self._state, self._folder = environment, state, folder
         self._database = environment.open_db(DATABASE, create=not self.is_readonly)

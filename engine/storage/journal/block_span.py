@@ -157,7 +157,7 @@ class BlockSpan:
             for position, log_index, start, end in zip(*fields, strict=True)
         ]
 
-    def slice(self, first: int, end: int) -> "BlockSpan":
+    def slice(self, first: int, end: int) -> BlockSpan:
         """Return the blocks from index `first` up to `end`, without copying their bytes. There may be none."""
         if first == 0 and end >= len(self):
             return self
@@ -168,7 +168,7 @@ class BlockSpan:
         table[: span_loops.END + 1] -= start
         return BlockSpan(self.data[start:stop], table, self.are_hashes_checked)
 
-    def split(self, bytes_max: int = SPAN_BYTES) -> Iterator["BlockSpan"]:
+    def split(self, bytes_max: int = SPAN_BYTES) -> Iterator[BlockSpan]:
         """Yield the blocks as spans that end after reaching `bytes_max`."""
         first = 0
         while first < len(self):
@@ -176,11 +176,11 @@ class BlockSpan:
             yield self.slice(first, end)
             first = end
 
-    def after(self, log_index: int) -> "BlockSpan":
+    def after(self, log_index: int) -> BlockSpan:
         """Return the blocks from the first one whose log index is above `log_index`."""
         return self.slice(_count_leading(self.log_indexes <= log_index), len(self))
 
-    def from_key(self, key: tuple[int, int]) -> "BlockSpan":
+    def from_key(self, key: tuple[int, int]) -> BlockSpan:
         """Return the blocks from the first one whose (first position, log index) is at least `key`."""
         positions = self.first_positions
         is_earlier = (positions < key[0]) | ((positions == key[0]) & (self.log_indexes < key[1]))
@@ -190,7 +190,7 @@ class BlockSpan:
         """Return the index of the last block that starts at or before `position`."""
         return int(self.first_positions.searchsorted(position, "right")) - 1
 
-    def until(self, time_ns: int | None) -> "BlockSpan":
+    def until(self, time_ns: int | None) -> BlockSpan:
         """Return the blocks before the first one that is later than `time_ns`, or all blocks if that is None."""
         return self if time_ns is None else self.slice(0, _count_leading(self.timestamps_ns <= time_ns))
 

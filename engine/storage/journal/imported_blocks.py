@@ -167,7 +167,7 @@ class _GroupRows(NamedTuple):
     routes: Groups
     """The step, the debit group, the credit group and whether the row is a reversal, shape (n, 4)."""
 
-    def select(self, indexes: slice | npt.NDArray[np.int64]) -> "_GroupRows":
+    def select(self, indexes: slice | npt.NDArray[np.int64]) -> _GroupRows:
         return _GroupRows(self.requests[indexes], self.stored[indexes], self.booked_ns[indexes], self.routes[indexes])
 
     def plan_transaction(self, index: int) -> PlannedTransaction:
@@ -184,7 +184,10 @@ def _list_group_rows(rows: Words, group: int, settings: Settings) -> tuple[_Grou
     for chain in list_chains(rows):
         legs[chain] = np.arange(chain.stop - chain.start)
         if _is_cross_group(chain, debit_groups, credit_groups):
-            copies[chain], sides = 0, map(LegGroups, debit_groups[chain].tolist(), credit_groups[chain].tolist())
+            copies[chain], sides = (
+                0,
+                map(LegGroups, debit_groups[chain].tolist(), credit_groups[chain].tolist(), strict=True),
+            )
             for part, payload in _list_chain_steps(rows[chain], tuple(sides), group):
                 chain_parts.append(part)
                 payloads[part.stored.item(0, TIMESTAMP)] = payload

@@ -53,10 +53,10 @@ DATABASE: Final = b"journal"
 TIME_SEARCH_SPAN_BYTES: Final = 16 << 10
 """Size of the spans that a search by time reads. They are small, because the first row often ends the search."""
 
-RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview], None, None]
+RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview]]
 """A generator of encoded blocks, as ((first position, log index), bytes)."""
-RawValues: TypeAlias = Generator[tuple[tuple[int, int], memoryview | BlockSpan], None, None]
-Spans: TypeAlias = Generator[BlockSpan, None, None]
+RawValues: TypeAlias = Generator[tuple[tuple[int, int], memoryview | BlockSpan]]
+Spans: TypeAlias = Generator[BlockSpan]
 
 
 class Journal:
@@ -193,7 +193,7 @@ class Journal:
         except BlockDamaged as error:
             raise self._saved.build_damaged_block_error(key, error) from error
 
-    def blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
+    def blocks_after(self, position: int, log_index: int) -> Generator[Block]:
         """Yield the saved blocks after `log_index`. `position` is the end of the journal as of that log index."""
         recent_blocks = self.recent.saved_blocks_after(log_index)
         if recent_blocks is not None:
@@ -462,7 +462,7 @@ class JournalHead(NamedTuple):
     """The hash of the last journal block, which covers all earlier blocks and so serves as the replica's state hash."""
 
 
-def read_head(transaction: lmdb.Transaction, state: "_Database") -> JournalHead:
+def read_head(transaction: lmdb.Transaction, state: _Database) -> JournalHead:
     """Return the saved end of the journal (log index, position and hash), or that of an empty journal for a new
     store.
     """
@@ -470,7 +470,7 @@ def read_head(transaction: lmdb.Transaction, state: "_Database") -> JournalHead:
     return JournalHead() if value is None else JournalHead._make(_HEAD_STRUCT.unpack(value))
 
 
-def write_head(transaction: lmdb.Transaction, state: "_Database", head: JournalHead) -> None:
+def write_head(transaction: lmdb.Transaction, state: _Database, head: JournalHead) -> None:
     """Store the end of the journal (log index, position and hash) in the caller's LMDB transaction."""
     transaction.put(HEAD_KEY, _HEAD_STRUCT.pack(*head), db=state)
 
@@ -490,12 +490,12 @@ class StoreOrigin(NamedTuple):
     """
 
 
-def read_origin(transaction: lmdb.Transaction, state: "_Database") -> StoreOrigin | None:
+def read_origin(transaction: lmdb.Transaction, state: _Database) -> StoreOrigin | None:
     """Return the groups whose journals this store inherited through resharding, or None if it inherited none."""
     value = transaction.get(ORIGIN_KEY, db=state)
     return None if value is None else StoreOrigin(tuple(np.frombuffer(value, "<u2", offset=1).tolist()), bool(value[0]))
 
 
-def write_origin(transaction: lmdb.Transaction, state: "_Database", origin: StoreOrigin) -> None:
+def write_origin(transaction: lmdb.Transaction, state: _Database, origin: StoreOrigin) -> None:
     """Record the groups whose journals this store inherits through resharding. Its journal must still be empty."""
     transaction.put(ORIGIN_KEY, bytes([origin.is_live_copy]) + np.array(origin.lineage, "<u2").tobytes(), db=state)

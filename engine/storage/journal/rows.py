@@ -35,11 +35,11 @@ class StoredRows(NamedTuple):
     A last leg ends a chain of linked transfers, or the rows of one two-phase commit step.
     """
 
-    def select(self, indexes: npt.NDArray[np.int64]) -> "StoredRows":
+    def select(self, indexes: npt.NDArray[np.int64]) -> StoredRows:
         """Return the subset of the rows at the given indexes."""
         return StoredRows(self.rows[indexes], self.requested[indexes], self.is_last_leg[indexes])
 
-    def concatenate(self, others: "StoredRows") -> "StoredRows":
+    def concatenate(self, others: StoredRows) -> StoredRows:
         """Return these rows with `others` appended."""
         return StoredRows._make(map(np.concatenate, zip(self, others, strict=True)))
 

@@ -117,7 +117,7 @@ class SavedBlocks:
     A method that expands a block or locates rows moves the cursor. The cursor's transaction must use `buffers=True`.
     """
 
-    def __init__(self, environment: lmdb.Environment, database: "_Database", folder: Path, cold: ColdBlocks) -> None:
+    def __init__(self, environment: lmdb.Environment, database: _Database, folder: Path, cold: ColdBlocks) -> None:
         self._cold = cold
         self._environment = environment
         self._database = database

@@ -7,7 +7,7 @@ only what was added since.
 import logging
 import threading
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -50,14 +50,13 @@ class SumCacheFile(msgspec.Struct, frozen=True):
     """The hash of the block that ends at `end`, which ties the file to one journal."""
 
 
-CacheFileT = TypeVar("CacheFileT", bound=SumCacheFile)
-
-
-def read_cache_file(path: Path, file_type: type[CacheFileT], journal: Journal) -> CacheFileT | None:
+def read_cache_file[CacheFileT: SumCacheFile](
+    path: Path, file_type: type[CacheFileT], journal: Journal
+) -> CacheFileT | None:
     """Read a sum cache file. Return None if it is missing, damaged or was computed from another journal."""
     try:
         cache_file = unseal(path.read_bytes(), file_type, path.parent)
-    except (OSError, EngineStopped):
+    except OSError, EngineStopped:
         return None
     last_block = journal.block_at(cache_file.end - 1)
     is_same = last_block is not None and (last_block.header.hash, last_block.header.end_position) == (

@@ -175,7 +175,7 @@ class _VerificationModel(SpillingModel):
             account.set_controls(account.controls._replace(balance_max=int(tagged[BALANCE_MAX])))
         for side, limit in enumerate(account.velocity_limits):
             if limit is not None:
-                amounts = map(tagged.get, VELOCITY_LIMIT_NAMES[3 * side :], limit.limits)
+                amounts = map(tagged.get, VELOCITY_LIMIT_NAMES[3 * side :], limit.limits, strict=False)
                 account.set_velocity_limit(side, limit._replace(limits=tuple(map(int, amounts))))
 
     def _check_legs(self, decoded_step: DecodedStep) -> LegValidation | ReportedState:

@@ -19,14 +19,14 @@ def replay_and_check(
     row_count: int,
     outcomes: bool,
     show_progress: ProgressDisplay,
-) -> Generator[BlockSpan, None, None]:
+) -> Generator[BlockSpan]:
     """Replay a journal into an empty ledger state, and yield each span after it is replayed.
 
     If `outcomes` is true, the journal is read twice, and the reference model must reproduce every row and the final
     state. Raises `EngineStopped`. Close the generator if you stop early.
     """
 
-    def read_with_progress(action: str) -> Generator[BlockSpan, None, None]:
+    def read_with_progress(action: str) -> Generator[BlockSpan]:
         with show_progress(f"{action} group {(role.group, *role.becomes)[-1]}", row_count, "rows") as advance:
             for span in read_spans():
                 yield span

@@ -281,7 +281,7 @@ class ViewsIndexer:
 
     # Moving runs to cold storage, which one other thread at a time may do.
 
-    def pack_droppable_run(self, folder: str) -> "PackedRun | None":
+    def pack_droppable_run(self, folder: str) -> PackedRun | None:
         """Pack the oldest run that is not cold yet, if all of its journal rows have left this replica.
 
         The carried totals no longer need such a run, because rows leave only after totals are stored beyond them.
@@ -295,7 +295,7 @@ class ViewsIndexer:
                 self._store, run, *pack_run(reader.sections(run), run.first_position, run.end_position, folder)
             )
 
-    def repack_run(self, chunk: Chunk, folder: str) -> "PackedRun | None":
+    def repack_run(self, chunk: Chunk, folder: str) -> PackedRun | None:
         """Rebuild the run with a damaged `chunk` from the journal, or return None if no run refers to that chunk."""
         with self.open_snapshot() as (snapshot, reader):
             store, run = self._store, snapshot.runs.find(chunk.start.position)
@@ -304,7 +304,7 @@ class ViewsIndexer:
         _, sections = rebuild_run(run, self._journal, self._texts, self._ledger_state)
         return PackedRun(store, run, *pack_run(sections, run.first_position, run.end_position, folder))
 
-    def drop_run(self, packed: "PackedRun") -> None:
+    def drop_run(self, packed: PackedRun) -> None:
         """Read a run from its object from now on. The caller must have read that object back."""
         with self.open_snapshot():
             # A snapshot or a rebuild may have replaced the runs during the upload.
@@ -432,7 +432,7 @@ class ViewsIndexer:
         self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
         return True
 
-    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[BlockRows, None, None]:
+    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[BlockRows]:
         """Yield the next span of saved blocks, up to the block with which it reaches `rows_max` rows."""
         recent = self._journal.recent
         recent.note_progress("read models", progress.log_index)

@@ -41,7 +41,9 @@ def cast(groups: int = 2) -> WorkloadAccounts:
     count = SPECIAL_ACCOUNT_COUNT + 3 * PEOPLE
     ids = rng.integers(1, 1 << 63, (count, 2), dtype=np.uint64)
     at = [SPECIAL_ACCOUNT_COUNT, SPECIAL_ACCOUNT_COUNT + PEOPLE, SPECIAL_ACCOUNT_COUNT + 2 * PEOPLE, count]
-    return WorkloadAccounts(ids, rng.integers(0, groups, count).astype(np.uint16), *map(range, at, at[1:]))
+    return WorkloadAccounts(
+        ids, rng.integers(0, groups, count).astype(np.uint16), *map(range, at, at[1:], strict=False)
+    )
 
 
 def mix(shares: MixShares = SHARES, groups: int = 2, seed: int = 1) -> MixGenerator:

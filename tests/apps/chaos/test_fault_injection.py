@@ -46,13 +46,13 @@ class Hasty(Patient):
 
 
 @pytest.fixture
-def process() -> Iterator["subprocess.Popen[bytes]"]:
+def process() -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(SLEEPER) as started:
         yield started
         started.kill()
 
 
-def state_of(process: "subprocess.Popen[bytes]") -> str:
+def state_of(process: subprocess.Popen[bytes]) -> str:
     return Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
@@ -60,13 +60,13 @@ def named(faults: Iterator[InjectableFault]) -> dict[str, InjectableFault]:
     return {str(fault): fault for fault in faults}
 
 
-async def test_kill_fault_sends_sigkill_to_the_named_process(process: "subprocess.Popen[bytes]") -> None:
+async def test_kill_fault_sends_sigkill_to_the_named_process(process: subprocess.Popen[bytes]) -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     assert await faults["kill node 0/a"].action(Hasty()) == ""
     assert process.wait(60) == -signal.SIGKILL
 
 
-async def test_frozen_process_is_resumed_when_the_fault_is_cancelled(process: "subprocess.Popen[bytes]") -> None:
+async def test_frozen_process_is_resumed_when_the_fault_is_cancelled(process: subprocess.Popen[bytes]) -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     freezing = asyncio.ensure_future(faults["freeze node 0/a"].action(Patient()))
     while state_of(process) != "T":
@@ -213,7 +213,7 @@ def test_flip_bit_changes_one_bit_in_the_written_part_of_a_file(tmp_path: Path) 
 
 
 async def test_folder_loss_fault_kills_the_node_deletes_its_data_and_replaces_it(
-    tmp_path: Path, process: "subprocess.Popen[bytes]"
+    tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     folder, replaced = tmp_path / "a", []
     folder.mkdir()

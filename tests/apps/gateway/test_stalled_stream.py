@@ -18,7 +18,7 @@ def build_batch(position: int) -> EventBatch:
 def test_stalled_caller_closes_the_stream_from_the_cluster_and_then_resumes_without_a_gap() -> None:
     steps = list[str]()
 
-    async def follow(cursor: str) -> AsyncGenerator[EventBatch, None]:
+    async def follow(cursor: str) -> AsyncGenerator[EventBatch]:
         try:
             for position in range(places_of(cursor)[0].position + 1, 5):
                 yield build_batch(position)

@@ -76,7 +76,7 @@ class MachineNode(Replica):
     follows_steps = False
     runs_all_tasks = False
     store_limits: StoreLimits
-    on_install: Callable[["MachineNode"], None]
+    on_install: Callable[[MachineNode], None]
     """Called before and after the replica replaces its store with a snapshot."""
 
     @property

@@ -4,6 +4,7 @@ Docker Compose drives Podman's Docker-compatible API. The base image is a minima
 """
 
 import json
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -47,12 +48,13 @@ network_config_dir = "/run/networks"
 
 
 def download_base() -> Path:
-    """Return an archive of a minimal Debian with Python, which is created on the first use."""
-    archive = TOOLS_FOLDER / "bookworm.tar"
+    """Return an archive of a minimal Debian with a copy of this Python. The first use creates it."""
+    archive = TOOLS_FOLDER / f"bookworm-{sys.implementation.cache_tag}.tar"
     if not archive.exists():
         unfinished = archive.with_name("unfinished.tar")
-        packages = "--include=python3,python3-venv,libstdc++6"
-        run("mmdebstrap", "--variant=essential", packages, "--dpkgopt=force-unsafe-io", "bookworm", unfinished)
+        options = ("--variant=essential", "--include=libstdc++6", "--dpkgopt=force-unsafe-io")
+        copy_python = f'--customize-hook=cp -a {shlex.quote(sys.base_prefix)}/. "$1/opt/python"'
+        run("mmdebstrap", *options, copy_python, "bookworm", unfinished)
         unfinished.rename(archive)
     return archive
 
@@ -73,8 +75,8 @@ def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
     """A sandbox in which Podman serves the Docker API, and has the image of the Compose file."""
     require_debian_programs("podman", "runc", "catatonit", "iptables", "mmdebstrap", "curl")
     require_conda_file(CONDA_PROGRAMS / "docker-compose")
-    if sys.version_info[:2] != (3, 11):
-        pytest.skip("the base image needs packages for Python 3.11: run the tests with PYTHON=python3.11")
+    if sys.base_prefix == "/usr":
+        pytest.skip("the base image needs a copy of a Python outside /usr: name one with PYTHON=")
     (tmp_path / "containers.conf").write_text(CONTAINERS_CONF)
     (tmp_path / "storage.conf").write_text(
         f'[storage]\ndriver = "overlay"\ngraphroot = "{tmp_path}/images"\nrunroot = "/run/containers"\n'
@@ -88,7 +90,12 @@ def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
             "DOCKER_CONFIG": str(tmp_path),
             **{"GRPC_PORT": "", "HTTP_PORT": "", "CONSOLE_PORT": ""},
         }
-        variables = ("PIP_NO_INDEX=1", "PIP_FIND_LINKS=/packages", "XDG_CACHE_HOME=/cache", "PATH=/usr/bin:/usr/sbin")
+        variables = (
+            "PIP_NO_INDEX=1",
+            "PIP_FIND_LINKS=/packages",
+            "XDG_CACHE_HOME=/cache",
+            "PATH=/opt/python/bin:/usr/bin:/usr/sbin",
+        )
         sandbox.run("podman", "import", *(f"--change=ENV {text}" for text in variables), download_base(), BASE)
         sandbox.run(
             *("podman", "build", "--file=deploy/compose/Containerfile", f"--build-arg=BASE={BASE}", f"--tag={IMAGE}"),

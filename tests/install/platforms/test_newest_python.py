@@ -10,8 +10,8 @@ from tests.install.platforms.tools import CONDA_PROGRAMS, UV, require_conda_file
 pytestmark = pytest.mark.long
 
 
-def test_ledger_core_passes_on_python_3_14(tmp_path: Path) -> None:
-    run(*UV, "venv", f"--python={require_conda_file(CONDA_PROGRAMS / 'python3.14')}", tmp_path / "venv")
+def test_ledger_core_passes_on_python_3_15(tmp_path: Path) -> None:
+    run(*UV, "venv", f"--python={require_conda_file(CONDA_PROGRAMS / 'python3.15')}", tmp_path / "venv")
     python = tmp_path / "venv/bin/python"
     install = (*UV, "pip", "install", f"--python={python}")
     run(*install, "--require-hashes", *(f"-rrequirements/{name}.txt" for name in ("build", "runtime", "dev")))

@@ -50,7 +50,7 @@ def test_blocking_and_asynchronous_clients_pay_under_wine(tmp_path: Path) -> Non
     (program := tmp_path / "site/pay.py").write_text(PROGRAM)
     run(
         *(*UV, "pip", "install", f"--python={sys.executable}", f"--target={program.parent}"),
-        *("--python-platform=x86_64-pc-windows-msvc", "--python-version=3.11"),
+        *("--python-platform=x86_64-pc-windows-msvc", "--python-version=3.14"),
         *("--constraints=requirements/runtime.txt", "./client"),
     )
     with open_sandbox(tmp_path) as sandbox:

@@ -84,7 +84,7 @@ class Sandbox:
         assert not ended, f"see the logs in {self._logs}"
         return self.start(*command, log_name="polls", is_server=False).wait(WAIT_S_MAX) == 0
 
-    def start(self, *command: str | Path, log_name: str, is_server: bool = True) -> "subprocess.Popen[bytes]":
+    def start(self, *command: str | Path, log_name: str, is_server: bool = True) -> subprocess.Popen[bytes]:
         """Start a command, which ends with the sandbox at the latest."""
         with (self._logs / f"{log_name}.log").open("ab") as log:
             process = subprocess.Popen(

@@ -4,7 +4,6 @@ import copy
 import dataclasses
 import json
 import pickle
-import sys
 from typing import Any
 
 import grpc
@@ -121,7 +120,7 @@ def test_extra_stored_transfer_attributes_survive_copy_and_pickle() -> None:
     assert stored._replace(leg=1, remaining=5).remaining == 5
     assert "remaining=1000" in repr(stored)
     assert StoredTransfer._make(OF_OLD).remaining == 0
-    with pytest.raises(TypeError if sys.version_info >= (3, 13) else ValueError, match="strange"):
+    with pytest.raises(TypeError, match="strange"):
         stored._replace(strange=1)
     balance = PostedBalance(1, 2, 1, ReadPoint(0, 1, 2), scale=2)
     assert str(balance._replace(posted=5).whole(5)) == "0.05"

@@ -26,7 +26,7 @@ SLEEPS = "import time; print(flush=True); time.sleep(600)"
 
 
 @contextmanager
-def sleeping(*words: str) -> "Iterator[subprocess.Popen[bytes]]":
+def sleeping(*words: str) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", SLEEPS, *words], stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None

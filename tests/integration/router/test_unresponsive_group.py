@@ -60,7 +60,7 @@ class OneGroup:
     def groups_of_ids(self, ids: Sequence[bytes]) -> npt.NDArray[np.int64]:
         return np.zeros(len(ids), np.int64)
 
-    def client(self, _: int) -> "OneGroup":
+    def client(self, _: int) -> OneGroup:
         return self
 
     async def request(self, *_: object) -> LeaderResponse:
@@ -87,7 +87,7 @@ class HalfMoved(OneGroup):
     def groups_of_ids(self, ids: Sequence[bytes]) -> npt.NDArray[np.int64]:
         return np.arange(len(ids))
 
-    def client(self, group: int) -> "OneGroup":
+    def client(self, group: int) -> OneGroup:
         return self if group == 0 else cast(OneGroup, Moved())
 
 

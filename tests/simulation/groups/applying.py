@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from engine.core.cross_group.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
@@ -15,7 +15,6 @@ from engine.service.applying.inline_applier import CommittedRecord, RecordResult
 from engine.storage.apply.state_machine import StateMachine
 from tests.simulation.groups.process import CURRENT, Process
 
-T = TypeVar("T")
 TURN_S_MAX = 0.002
 RECORDS_A_TURN_MAX = 8
 SAVE_CHANCE = 0.15
@@ -91,7 +90,7 @@ class SimulatedApplier:
     def set_leading(self, hurries: bool) -> None:
         """Ignore the urgency hint, because the simulation chooses all delays at random."""
 
-    async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+    async def run[T](self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job after the queued records, and return its result."""
         if is_short:
             if not is_eager():

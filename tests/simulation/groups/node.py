@@ -111,7 +111,7 @@ class Node:
     """Whether backups and new groups read the journal through its RPCs. Otherwise a new group reads `journals`."""
 
     def __init__(
-        self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
+        self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[[Node], Any]
     ) -> None:
         """Create the node. `log` builds the replicated log inside each new process."""
         self.place = ReplicaIdentity(config, group, replica_config(config, group, name))

@@ -49,7 +49,7 @@ class Plan:
     weights: tuple[float, ...]
 
     @staticmethod
-    def drawn(rng: random.Random, raft: bool) -> "Plan":
+    def drawn(rng: random.Random, raft: bool) -> Plan:
         rough = rng.choice((0.0, 0.3, 1.0))
         weather = Weather(
             lost=rough * rng.choice((0.0, 0.02, 0.08)),

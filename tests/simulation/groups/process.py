@@ -5,7 +5,7 @@ import contextvars
 from collections.abc import Coroutine
 from typing import Any
 
-CURRENT: contextvars.ContextVar["Process | None"] = contextvars.ContextVar("process", default=None)
+CURRENT: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 
 
 class Died(BaseException):
@@ -24,7 +24,7 @@ class Process:
         self.rows: Any = None
         """For a node, the journal rows of the most recently applied record."""
 
-    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task of this process in a copy of its context, because real tasks share no context variables."""
         return self.loop.create_task(work, context=self.context.copy())
 
@@ -35,7 +35,7 @@ class Process:
             task.cancel()
 
 
-def own_tasks(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any) -> "asyncio.Task[Any]":
+def own_tasks(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
     """Create a task and register it with its simulated process. Install this as the loop's task factory."""
     task = asyncio.Task(work, loop=loop, **options)
     context = options.get("context")

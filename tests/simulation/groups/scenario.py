@@ -146,7 +146,7 @@ def run_seed(seed: int, chaos_s: float = CHAOS_S, shape: Shape | None = None) ->
     return world.story
 
 
-async def _bounded(scenario: "Scenario") -> None:
+async def _bounded(scenario: Scenario) -> None:
     """Run a scenario, and report a violation if it does not finish in time."""
     try:
         async with asyncio.timeout(STORY_S_MAX):

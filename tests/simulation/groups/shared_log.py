@@ -67,12 +67,12 @@ class SharedLog:
         """Return whether at least half of the replicas are connected, as if one more replica were always up."""
         return len([name for name in self.up if name not in self.cut]) * 2 >= len(self.members)
 
-    def join(self, log: "ReplicaLog") -> None:
+    def join(self, log: ReplicaLog) -> None:
         """Register a replica that has started."""
         self.up[log.name] = log
         self.elect_soon()
 
-    def leave(self, log: "ReplicaLog") -> None:
+    def leave(self, log: ReplicaLog) -> None:
         """Remove a replica that has stopped, and elect a successor if it was the leader."""
         if self.up.get(log.name) is log:
             del self.up[log.name]
@@ -94,7 +94,7 @@ class SharedLog:
         for log in self.up.values():
             log.deliver_soon()
 
-    def hand_over(self, log: "ReplicaLog") -> None:
+    def hand_over(self, log: ReplicaLog) -> None:
         """Make the leader step down, if another replica is up."""
         if self.leader is log and len(self.up) > 1:
             self._succeed(log)
@@ -106,7 +106,7 @@ class SharedLog:
             self._electing = True
             self.loop.call_later(self.rng.uniform(*ELECTION_S), self._elect)
 
-    def _succeed(self, former: "ReplicaLog") -> None:
+    def _succeed(self, former: ReplicaLog) -> None:
         """Depose the leader, commit a random prefix of its proposals, and schedule an election."""
         self.leader = None
         kept = self.rng.randint(0, len(former.waiting)) if self.rng.random() < 0.5 else 0

@@ -46,7 +46,7 @@ class Refused(Exception):
 class Context:
     """The subset of a gRPC servicer context that the handlers use."""
 
-    def __init__(self, wire: "Wire", caller: str, until_s: float, metadata: Metadata) -> None:
+    def __init__(self, wire: Wire, caller: str, until_s: float, metadata: Metadata) -> None:
         self._wire, self._caller, self._until_s, self._metadata = wire, caller, until_s, metadata
 
     def time_remaining(self) -> float:
@@ -155,14 +155,14 @@ class Wire:
         request: bytes,
         until_s: float,
         metadata: Metadata,
-        answer: "asyncio.Future[bytes]",
-    ) -> "asyncio.Task[None]":
+        answer: asyncio.Future[bytes],
+    ) -> asyncio.Task[None]:
         async def serve() -> None:
             try:
                 data = await endpoint.handler(method)(request, Context(self, caller, until_s, metadata))
             except Refused as refused:
                 error = failed(refused.code, refused.details, refused.trailing)
-            except (asyncio.CancelledError, Died):
+            except asyncio.CancelledError, Died:
                 error = failed(grpc.StatusCode.UNAVAILABLE, "connection reset")
             else:
                 if not answer.done():
@@ -208,7 +208,7 @@ class Wire:
 class TaskCarrier:
     """Takes the place of a connection for a `StartedCall` that a task sends over the simulated network."""
 
-    def __init__(self, task: "asyncio.Task[bytes]") -> None:
+    def __init__(self, task: asyncio.Task[bytes]) -> None:
         self._task = task
 
     async def wait_for_response(self, call: int, timeout_s: float) -> bytes:

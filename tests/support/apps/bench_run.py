@@ -26,7 +26,7 @@ RunBenchmark = Callable[..., "CompletedProcess[str]"]
 def bench_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> RunBenchmark:
     """Return a function that runs the equivalent of `python -m MODULE OPTIONS...` in the test process."""
 
-    def run(module: str, *options: str) -> "CompletedProcess[str]":
+    def run(module: str, *options: str) -> CompletedProcess[str]:
         main, code = import_module(MAINS[module]).main, 0
         monkeypatch.setattr("sys.argv", [module, *options])
         of_sigterm = signal.getsignal(signal.SIGTERM)

@@ -44,7 +44,7 @@ class Served:
         """Create the client. `tls` holds the client certificate and the trusted authorities."""
         self.port, self._tls = port, tls
 
-    def shown(self, tls: ssl.SSLContext) -> "Served":
+    def shown(self, tls: ssl.SSLContext) -> Served:
         """Return a client for the same console that uses a different TLS context."""
         return Served(self.port, tls)
 

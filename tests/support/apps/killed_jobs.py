@@ -35,7 +35,7 @@ class Ended(NamedTuple):
 class Jobs:
     """Runs jobs one at a time through the forking helper process."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
     def run(self, arguments: Sequence[str], writes: int, *, sends: bool) -> Ended:

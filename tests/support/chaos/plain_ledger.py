@@ -241,7 +241,7 @@ class PlainLedger:
 
     async def event_batches(
         self, begin: str | int, *, accounts: Iterable[bytes], refusals: bool
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         assert refusals
         async with self.answering(10.0):
             places = dict(enumerate([Place(0, 0)] * 2)) if isinstance(begin, int) else places_of(begin)
@@ -290,7 +290,7 @@ class PlainLedger:
     def now_ns(self) -> int:
         return BEGAN_NS + int(asyncio.get_running_loop().time() * NS)
 
-    def answering(self, timeout_s: float | None, ids: Sequence[bytes] = ()) -> "Answering":
+    def answering(self, timeout_s: float | None, ids: Sequence[bytes] = ()) -> Answering:
         return Answering(self, timeout_s or 10.0, ids)
 
     def lies_now(self, lie: Lie, share: float = 0.1) -> bool:
@@ -378,7 +378,7 @@ class PlainLedger:
             self.bodies[_bytes(one.id)] = (legs, results)
         return results
 
-    def copy_for(self, legs: tuple[Transfer, ...]) -> "PlainLedger":
+    def copy_for(self, legs: tuple[Transfer, ...]) -> PlainLedger:
         """Return a copy of the state that a chain can change, on which that chain can be tried."""
         trial, originals = copy.copy(self), {leg.followed for leg in legs}
         trial.books = {key: replace(self.books[key], lines=[]) for leg in legs for key in (leg.debit, leg.credit)}
@@ -633,7 +633,7 @@ class Answering:
 class _Balance(tuple[Any, ...]):
     """A stand-in for `postingengine.Balance`."""
 
-    def __new__(cls, values: tuple[Any, ...], names: dict[str, Any]) -> "_Balance":
+    def __new__(cls, values: tuple[Any, ...], names: dict[str, Any]) -> _Balance:
         made = super().__new__(cls, values)
         made.__dict__.update(names)
         return made

@@ -53,7 +53,7 @@ def run(command: str, answers: Mapping[str, Message], *options: str) -> tuple[st
 def serving(answers: Mapping[str, Message]) -> Iterator[str]:
     """Yield the address of a server that implements only the given AdminService RPCs."""
 
-    def handler(answer: Message) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    def handler(answer: Message) -> grpc.RpcMethodHandler[bytes, bytes]:
         return grpc.unary_unary_rpc_method_handler(lambda _, __: answer.SerializeToString())
 
     handlers = {rpc: handler(answer) for rpc, answer in answers.items()}

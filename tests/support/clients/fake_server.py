@@ -24,7 +24,7 @@ class Served:
         # On a busy machine, this server must not be mistaken for a proxy that holds the stream's headers.
         self._long_header_wait = mock.patch.object(direct, "HEADERS_WAIT_S_MAX", WAIT_S_MAX)
 
-    def __enter__(self) -> "Served":
+    def __enter__(self) -> Served:
         self._long_header_wait.start()
         self._thread.start()
         self.run(self._start())

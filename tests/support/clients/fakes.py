@@ -159,7 +159,7 @@ class ServingStreams:
         self.server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(descriptor.full_name, handlers),))
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
-    async def __aenter__(self) -> "ServingStreams":
+    async def __aenter__(self) -> ServingStreams:
         await self.server.start()
         return self
 

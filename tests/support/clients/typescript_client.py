@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 
 PACKAGE: Final = "client/typescript"
 BUILD_OUTPUTS: Final = ("node_modules", "dist")
-NODE_VERSION_MIN: Final = 20
+NODE_VERSION_MIN: Final = 26
 COMMAND_S_MAX: Final = 240
 INSTALL_OPTIONS: Final = ("--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline")
 
@@ -64,7 +64,7 @@ def _compile(folder: Path) -> None:
 
 def _run_unchecked(
     folder: Path, command: tuple[str, ...], environment: Mapping[str, str]
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         command,
         cwd=folder,

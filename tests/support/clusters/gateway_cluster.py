@@ -39,7 +39,7 @@ def read_events(response: httpx.Response) -> Iterator[dict[str, Any]]:
 class GatewayCluster:
     """A running `up --http`."""
 
-    def __init__(self, folder: Path, process: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, folder: Path, process: subprocess.Popen[bytes]) -> None:
         self.folder, self.process = folder, process
 
     def state(self) -> dict[str, Any]:

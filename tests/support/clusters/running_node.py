@@ -136,7 +136,7 @@ async def running_node(
             await asyncio.wait_for(serving, WAIT_S_MAX)
 
 
-async def _until_ready(channel: grpc.aio.Channel, serving: "asyncio.Task[None]") -> None:
+async def _until_ready(channel: grpc.aio.Channel, serving: asyncio.Task[None]) -> None:
     """Wait until the group has its settings and answers a linearizable read."""
     node = Node("", channel)
     for _ in range(int(WAIT_S_MAX / 0.02)):

@@ -43,7 +43,7 @@ class Row(NamedTuple):
     words: Words
     requested: Words
     is_last_leg: bool
-    chain: "Chain | None"
+    chain: Chain | None
     sides: tuple[int, int]
     expected_return: Words
 

@@ -68,7 +68,7 @@ class Site:
             done, expected = self.attempt(line), EXPECTED_EXIT.search(line)
             assert done.returncode == (int(expected[1]) if expected else 0), f"{line}\n{done.stdout}"
 
-    def attempt(self, line: str) -> "subprocess.CompletedProcess[str]":
+    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run one shell line, whatever its exit code. `stdout` includes the error output."""
         process = run_line(line, self.folder, self.environment, WAIT_S_MAX)
         process.stdout += process.stderr

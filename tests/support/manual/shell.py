@@ -16,7 +16,7 @@ _PLAIN_COMMAND: Final = re.compile(r"""posting-engine ([\w\s.,:=/+@%'"-]+)(?: #.
 
 def run_line(
     line: str, folder: Path, environment: Mapping[str, str], timeout_s: float
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a line in `folder`, whatever its exit code.
 
     A plain `posting-engine` command is forked, because its imports cost several times as much as its work. Bash runs

@@ -28,7 +28,7 @@ class Paying:
         self.paid: list[tuple[bytes, int, int]] = []
         self._ended = threading.Event()
 
-    def __enter__(self) -> "Paying":
+    def __enter__(self) -> Paying:
         self._threads = [threading.Thread(target=self._pay, args=(number,)) for number in range(CALLERS)]
         for thread in self._threads:
             thread.start()

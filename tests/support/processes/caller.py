@@ -103,18 +103,18 @@ class Caller:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
             await asyncio.gather(*(self._post_batches(stub, stopped, batch) for _ in range(tasks)))
 
-    async def until_acknowledged(self, load: "asyncio.Task[None]", *, begun_s: float) -> None:
+    async def until_acknowledged(self, load: asyncio.Task[None], *, begun_s: float) -> None:
         """Wait until a transfer sent after `begun_s` is acknowledged, ignoring responses that were already in flight.
 
         `load` is the posting task. If it fails, its exception is raised here.
         """
         await self._until(lambda: self.answered_begun_s >= begun_s, load)
 
-    async def until_called(self, load: "asyncio.Task[None]") -> None:
+    async def until_called(self, load: asyncio.Task[None]) -> None:
         """Wait until a call is in flight, because killing an idle cluster tests nothing."""
         await self._until(lambda: self.calls_open > 0, load)
 
-    async def _until(self, met: Callable[[], bool], load: "asyncio.Task[None]") -> None:
+    async def _until(self, met: Callable[[], bool], load: asyncio.Task[None]) -> None:
         async with asyncio.timeout(HEAL_S_MAX):
             while not met():
                 if load.done():

@@ -30,14 +30,14 @@ SERVES: Final = re.compile(r'"message":"(serving|router serves at )')
 COMMAND: Final = (sys.executable, "-m", "cli")
 
 
-def run(*arguments: str, timeout_s: float = STOP_S_MAX) -> "subprocess.CompletedProcess[str]":
+def run(*arguments: str, timeout_s: float = STOP_S_MAX) -> subprocess.CompletedProcess[str]:
     """Run a `posting-engine` command to completion."""
     return forked_servers.run(*arguments, timeout_s=timeout_s)
 
 
 def started(
     arguments: list[str], output: Path, environment: Mapping[str, str], before: Sequence[str] = ()
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start `posting-engine` as a new program with extra environment variables, appending its output to a file.
 
     `before` is an optional wrapper command that runs the program.
@@ -83,7 +83,7 @@ class Cluster:
             self.path.write_bytes(msgspec.yaml.encode(self.config))
 
     @classmethod
-    def of(cls, folder: Path) -> "Cluster":
+    def of(cls, folder: Path) -> Cluster:
         """Return the cluster that a folder's existing cluster.yml describes."""
         cluster = cls.__new__(cls)
         cluster.folder, cluster.path = folder, folder / "cluster.yml"
@@ -161,11 +161,11 @@ class Cluster:
 
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
-    ) -> "subprocess.Popen[bytes] | Forked":
+    ) -> subprocess.Popen[bytes] | Forked:
         """Start a `posting-engine` command as the process with the given name."""
         return Forked(arguments, self.folder / f"{name}.txt", environment)
 
-    def ask(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def ask(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `posting-engine` command from a place that can reach the cluster."""
         return run(*arguments)
 

@@ -106,7 +106,7 @@ class Forked:
 
 def run(
     *arguments: str, timeout_s: float, environment: Mapping[str, str] | None = None, release: Path | None = None
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a `posting-engine` command to completion. On timeout, kill it and raise `subprocess.TimeoutExpired`."""
     with tempfile.TemporaryDirectory(dir=_OUTPUT.name) as folder:
         output, errors = Path(folder) / "output", Path(folder) / "errors"

@@ -4,7 +4,7 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 
@@ -32,8 +32,6 @@ CALL_S: Final = 60.0
 DRAIN_S_MAX: Final = 300.0
 ASK_EVERY_S: Final = 0.1
 ORDINARY: Final = 100
-
-T = TypeVar("T")
 
 
 class Stage:
@@ -90,7 +88,7 @@ class Stage:
         await self.channel.close()
 
 
-def on_stage(
+def on_stage[T](
     folder: Path, act: Callable[[Stage], Awaitable[T]], *, groups: int, replicas: int = 1, people: int = 0
 ) -> T:
     """Start a cluster, create the accounts, split the purse account, and run `act`.

@@ -47,7 +47,7 @@ class MemoryDisk(Disk):
         """The paths of all files, sorted."""
         return sorted(self._names)
 
-    def crash(self, source: random.Random) -> "MemoryDisk":
+    def crash(self, source: random.Random) -> MemoryDisk:
         """Return the disk as a restart would find it after a power failure. Do not use this instance afterwards."""
         return MemoryDisk(self.trace.random_image(self.trace.now, source.getrandbits(32)), source.getrandbits(32))
 

@@ -57,7 +57,7 @@ class Pair:
         self.sides = {"a": one, "b": other}
         self.ends = {name: AsyncioTransport(name, addresses, None, (security or {}).get(name)) for name in "ab"}
 
-    async def __aenter__(self) -> "Pair":
+    async def __aenter__(self) -> Pair:
         for name, end in self.ends.items():
             await end.start(self.sides[name], self.sides[name])
         return self

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import Words, as_words
@@ -15,7 +15,6 @@ from tests.simulation.virtual_loop import virtually
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
 
-T = TypeVar("T")
 FINE = Weather()
 STORM = Weather(lost=0.1, answer_lost=0.1, twice=0.2, late_s_max=0.05)
 FUNDS = 1_000
@@ -37,7 +36,7 @@ def as_request_rows(packed: bytes) -> Words:
     return as_words(memoryview(bytes(3) + packed)[3:])
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     return virtually(work, to_the_end=True)
 
 

@@ -6,7 +6,7 @@ of `tests.equality.acts`. All times are virtual.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from engine.core.cross_group.states import Step
 from engine.core.split.buckets import BucketReport
@@ -27,8 +27,6 @@ NO_ANSWER: Final = "no answer"
 ATTEMPTS_MAX: Final = 12
 RETRY_PAUSE_S: Final = 0.05
 CALL_TIMEOUT_S: Final = 10.0
-
-T = TypeVar("T")
 
 
 class Call(NamedTuple):
@@ -149,7 +147,7 @@ class SplitCluster:
         return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), b"")
 
 
-def run_scenario(
+def run_scenario[T](
     homes: dict[str, int],
     history: str,
     scenario: Callable[[SplitCluster], Awaitable[T]],

@@ -24,7 +24,7 @@ def heard(address: str, says: bytes, tls: ssl.SSLContext | None) -> bytes:
             with tls.wrap_socket(raw, server_hostname=host) as connection:
                 connection.sendall(says)
                 return connection.recv(100)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return b""
 
 

@@ -75,6 +75,6 @@ class NatsServer:
         while True:
             try:
                 return await nats.connect(self.url, allow_reconnect=False)
-            except (OSError, nats.errors.Error):
+            except OSError, nats.errors.Error:
                 assert time.monotonic() < until_s, (self.folder / "log.txt").read_text()
                 await asyncio.sleep(0.05)

@@ -66,7 +66,7 @@ class PostgresServer:
             process.send_signal(signal.SIGQUIT)
             process.wait(START_S_MAX)
 
-    def connect(self) -> "psycopg.Connection[Any]":
+    def connect(self) -> psycopg.Connection[Any]:
         return psycopg.connect(self.url, autocommit=True, connect_timeout=10)
 
     def rows(self, query: str) -> list[Any]:

@@ -21,7 +21,7 @@ START_S_MAX = 90.0
 
 
 @contextmanager
-def s3_server(folder: Path, address: str) -> Iterator["subprocess.Popen[bytes]"]:
+def s3_server(folder: Path, address: str) -> Iterator[subprocess.Popen[bytes]]:
     """Serve a new `folder` until the block exits. The first write creates the bucket."""
     program = shutil.which(ROOT / ".build/conda/bin/weed") or shutil.which("weed")
     if program is None:

@@ -27,7 +27,7 @@ class SilentProxy:
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: list[asyncio.StreamWriter] = []
 
-    async def __aenter__(self) -> "SilentProxy":
+    async def __aenter__(self) -> SilentProxy:
         host, port = self.address.rsplit(":", 1)
         self._server = await asyncio.start_server(self._serve, host, int(port))
         return self

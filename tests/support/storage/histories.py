@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -21,7 +21,6 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.ids.index import IdIndexLimits
 from engine.storage.recovery import StoreLimits, open_state_machine
 
-T = TypeVar("T")
 Rows: TypeAlias = Any
 """An array of structured records, typed as Any because NumPy's field types are too loose to help."""
 
@@ -253,7 +252,7 @@ class History:
         self.next_id += 1
         return number_id(self.next_id - 1)
 
-    def _one_of(self, things: list[T]) -> T:
+    def _one_of[T](self, things: list[T]) -> T:
         """Pick a random item, favoring recent ones."""
         if self.rng.random() < 0.5:
             things = things[-8:]

@@ -101,7 +101,7 @@ class SmallTraffic:
             return self._transfer(sides[0], flags=Flag.BALANCING_DEBIT)
         flags = [Flag.LINKED] * (len(sides) - 1) + [Flag.NONE]
         kinds = self._random.choices((Kind.POST, Kind.RESERVE), (3, 2), k=len(sides))
-        return b"".join(map(self._transfer, sides, kinds, flags))
+        return b"".join(map(self._transfer, sides, kinds, flags, strict=True))
 
     def _dependents(self, originals: bytes) -> bytes:
         """Return a chain that commits, releases or reverses each leg of `originals`."""

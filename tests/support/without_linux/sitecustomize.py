@@ -46,7 +46,7 @@ def stat(path, *, real_stat=os.stat, **options):
 for module, names in HIDDEN_NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
-os.process_cpu_count = os.cpu_count  # Python 3.13 and later define it in this way if `sched_getaffinity` is missing.
+os.process_cpu_count = os.cpu_count  # Python defines it in this way if `sched_getaffinity` is missing.
 forking.IS_FORK_SAFE = False
 sys.addaudithook(audit)
 os.stat = stat

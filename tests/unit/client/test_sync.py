@@ -41,7 +41,7 @@ class Background:
         self._stop, self._gate = asyncio.Event(), asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._serve(),))
 
-    def __enter__(self) -> "Background":
+    def __enter__(self) -> Background:
         self._thread.start()
         assert self._ready.wait(WAIT_S_MAX)
         return self

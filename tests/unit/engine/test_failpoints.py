@@ -20,7 +20,7 @@ print(os.environ.get("POSTING_ENGINE_FAILPOINT"))
 """
 
 
-def run(failpoint: str | None) -> "subprocess.CompletedProcess[str]":
+def run(failpoint: str | None) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, **({FAILPOINT_VARIABLE: failpoint} if failpoint else {})}
     return subprocess.run(
         [sys.executable, "-c", PASSES], env=environment, capture_output=True, text=True, timeout=60, check=False

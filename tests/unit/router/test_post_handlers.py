@@ -50,7 +50,7 @@ def placement(epoch: int, boundary: int = 2048) -> Placement:
 class Client:
     """A group that posts what it is sent, unless it was placed by an old epoch, or the group is down."""
 
-    def __init__(self, directory: "Directory", group: int) -> None:
+    def __init__(self, directory: Directory, group: int) -> None:
         self.directory, self.group = directory, group
         self.sent: list[int] = []
         self.left_s: list[float] = []

@@ -134,7 +134,7 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
     return steps
 
 
-def _words_to_int(words: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> int:
+def _words_to_int(words: np.ndarray[tuple[int], np.dtype[np.uint64]]) -> int:
     return int(words[0]) | int(words[1]) << 64
 
 
@@ -230,7 +230,7 @@ class StepModel(VariableLegRules, Model):
                 self.bound_ids |= legs
 
     def _encode_journal_payload(
-        self, record: StepRecord, changed: "np.ndarray[tuple[int], np.dtype[np.bool_]]", expired_count: int
+        self, record: StepRecord, changed: np.ndarray[tuple[int], np.dtype[np.bool_]], expired_count: int
     ) -> bytes:
         """Encode, for the journal, the two-phase commit steps that changed a transaction's state, with their final
         amounts.

@@ -94,7 +94,7 @@ class RunRequest(NamedTuple):
         groups = np.ascontiguousarray(self.runs).view(np.uint16)[:, 4:6]
         return np.repeat(groups, (self.runs[:, 0] & LOW_32_MASK).astype(np.int64), axis=0)
 
-    def select_rows(self, is_kept: npt.NDArray[np.bool_]) -> "RunRequest":
+    def select_rows(self, is_kept: npt.NDArray[np.bool_]) -> RunRequest:
         """Return the request with all settlements, but only with the transfers that the mask selects."""
         run_numbers = np.arange(len(self.runs)).repeat((self.runs[:, 0] & LOW_32_MASK).astype(np.int64))
         kept_runs, counts = np.unique(run_numbers[is_kept], return_counts=True)

@@ -103,7 +103,7 @@ class RecoverableTransaction(NamedTuple):
         return self.deadline_ns
 
     @classmethod
-    def from_stored(cls, stored: OpenTransaction) -> "RecoverableTransaction":
+    def from_stored(cls, stored: OpenTransaction) -> RecoverableTransaction:
         """Convert the store's description of an open transaction."""
         return cls(stored.position, stored.deadline_ns, stored.stored_state, stored.overdue_legs, stored.caller)
 

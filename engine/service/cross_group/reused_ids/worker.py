@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -283,8 +283,6 @@ def format_reused_id_warning(pair: ReusedId) -> str:
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
-M = TypeVar("M", bound=Message)
-
 
 class RpcGroupLookup:
     """Implements `GroupLookup` with the local store and RPC calls to group leaders."""
@@ -303,7 +301,7 @@ class RpcGroupLookup:
         """
         try:
             return ReadReusedIdsResponse.FromString(self._file.read_bytes())
-        except (FileNotFoundError, DecodeError):
+        except FileNotFoundError, DecodeError:
             return ReadReusedIdsResponse()
 
     async def save(self, findings: bytes) -> None:
@@ -346,7 +344,7 @@ class RpcGroupLookup:
         request = ReadReusedIdsRequest(cluster_id=self._cluster_id, group=self._group)
         return await self._call_leader(self._group, PEER_SERVICE + "ReadReusedIds", request, ReadReusedIdsResponse)
 
-    async def _call_leader(self, group: int, method: str, request: Message, response_type: type[M]) -> M:
+    async def _call_leader[M: Message](self, group: int, method: str, request: Message, response_type: type[M]) -> M:
         client = self._group_clients.client(group)
         return response_type.FromString(
             await client.call(method, request.SerializeToString(), time.monotonic() + ADAPTIVE_TIMEOUT_S_MAX)

@@ -150,7 +150,7 @@ class RunList:
         index = self.count_before(lambda run: run.end_position > position)
         return self[index] if index < len(self) else None
 
-    def from_position(self, position: int) -> "RunList":
+    def from_position(self, position: int) -> RunList:
         """Return the list without the runs that start before a journal position."""
         if not position:
             return self

@@ -209,7 +209,7 @@ class ViewStore:
             yield partial(self._environment.copyfd, compact=True, txn=transaction)
 
     @contextmanager
-    def open_reader(self) -> Iterator["ViewRunReader"]:
+    def open_reader(self) -> Iterator[ViewRunReader]:
         """Open an LMDB read transaction on the statement index. Its arrays are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
             yield ViewRunReader(

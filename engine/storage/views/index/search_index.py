@@ -207,18 +207,18 @@ class SearchEntries(NamedTuple):
         """Return the earliest booking time, or `NEVER_NS` if there are no entries."""
         return int(self.times.min(initial=np.uint64(NEVER_NS)))
 
-    def sorted_by_hash(self) -> "SearchEntries":
+    def sorted_by_hash(self) -> SearchEntries:
         """Return the search index entries sorted by search term hash, then booking time, then journal position."""
         words = np.sort(self.words)
         times = np.empty(1 + int(_row_offsets(words).max(initial=0)), np.uint64)
         times[_row_offsets(self.words)] = self.times  # All entries of one row share its time.
         return SearchEntries(words, times[_row_offsets(words)])._sort_by_time()
 
-    def select(self, indexes: npt.NDArray[np.int64]) -> "SearchEntries":
+    def select(self, indexes: npt.NDArray[np.int64]) -> SearchEntries:
         """Return the entries of one term, given their `indexes` in journal order, sorted by time."""
         return SearchEntries(self.words[indexes], self.times[indexes])._sort_by_time()
 
-    def _sort_by_time(self) -> "SearchEntries":
+    def _sort_by_time(self) -> SearchEntries:
         """Reorder search index entries that share a term hash by booking time instead of journal position.
 
         The two orders differ only for cross-group transfers that another group decided earlier.
@@ -276,7 +276,7 @@ def concatenate_ranges(starts: npt.NDArray[np.int64], ends: npt.NDArray[np.int64
     """Return the concatenation of the half-open integer ranges from each start to its end."""
     is_nonempty = ends > starts
     return np.concatenate(
-        [np.empty(0, np.int64), *map(np.arange, starts[is_nonempty].tolist(), ends[is_nonempty].tolist())]
+        [np.empty(0, np.int64), *map(np.arange, starts[is_nonempty].tolist(), ends[is_nonempty].tolist(), strict=True)]
     )
 
 

@@ -84,7 +84,7 @@ class Movements(NamedTuple):
     That happens if another group decided the transfer.
     """
 
-    def first(self, count: int) -> "Movements":
+    def first(self, count: int) -> Movements:
         """Return the first `count` posted transfers, without copying the arrays."""
         return Movements._make(values[:count] for values in self)
 
@@ -316,13 +316,13 @@ class ViewsTail:
         self.end_position += block.header.row_count
         return True
 
-    def freeze(self) -> "ViewsTail":
+    def freeze(self) -> ViewsTail:
         """Return a read-only tail with the rows indexed so far, which shares this tail's arrays."""
         prefix = copy(self)
         prefix._search_entries = copy(self._search_entries)
         return prefix
 
-    def drop_prefix(self, prefix: "ViewsTail") -> None:
+    def drop_prefix(self, prefix: ViewsTail) -> None:
         """Drop the rows of a tail that `freeze` returned, after they have become a run. Snapshots stay valid."""
         row_count, self.first_position = prefix.end_position - self.first_position, prefix.end_position
         movements = Movements._make(column[prefix._count : self._count].copy() for column in self._movements)

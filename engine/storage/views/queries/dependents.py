@@ -68,7 +68,7 @@ class IndexedRows(NamedTuple):
     positions: U64Array
     times: U64Array
 
-    def in_time_order(self) -> "IndexedRows":
+    def in_time_order(self) -> IndexedRows:
         """Return the rows without repeats, sorted by booking time and then by position."""
         positions, first_indexes = np.unique(self.positions, return_index=True)
         times = self.times[first_indexes]

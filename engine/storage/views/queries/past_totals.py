@@ -60,7 +60,7 @@ class PastTotals(NamedTuple):
     is_computed: Mask
 
     @classmethod
-    def allocate(cls, count: int) -> "PastTotals":
+    def allocate(cls, count: int) -> PastTotals:
         """Return the totals of `count` points, none of which is computed."""
         return cls(np.zeros((count, 4), np.uint64), np.zeros(count, np.bool_), np.zeros(count, np.bool_))
 

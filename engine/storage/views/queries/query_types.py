@@ -65,7 +65,7 @@ class StatementCursor(NamedTuple):
         return _CURSOR_STRUCT.pack(self.time_ns, self.position, self.end_position, *sums)
 
     @classmethod
-    def unpack(cls, data: bytes) -> "StatementCursor":
+    def unpack(cls, data: bytes) -> StatementCursor:
         """Decode a cursor that `pack` encoded. Raises `ValueError` if the length is wrong."""
         if len(data) != _CURSOR_STRUCT.size:
             raise ValueError(
@@ -142,7 +142,7 @@ class ViewsSnapshot(NamedTuple):
         """Return the indexes in `search_entries` of the distinct hashed terms, ascending for each term."""
         return self.by_term.select(term_hashes >> np.uint64(32))
 
-    def from_position(self, position: int) -> "ViewsSnapshot":
+    def from_position(self, position: int) -> ViewsSnapshot:
         """Return a snapshot without the journal rows before `position`, which must be that of a resharding cutover.
 
         No stored index run spans a cutover, and neither does the in-memory index once indexing has passed the cutover.

@@ -61,15 +61,15 @@ class StatementLines(NamedTuple):
     times: U64Array
     """The time by which each of the `n` statement lines is ordered: its booking time or its value time. Shape (n,)."""
 
-    def concatenate(self, other: "StatementLines") -> "StatementLines":
+    def concatenate(self, other: StatementLines) -> StatementLines:
         """Return these lines with `other` appended."""
         return StatementLines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
 
-    def first(self, count: int) -> "StatementLines":
+    def first(self, count: int) -> StatementLines:
         """Return at most the first `count` lines."""
         return StatementLines._make(values[:count] for values in self)
 
-    def sorted_by_time(self, *, newest_first: bool) -> "StatementLines":
+    def sorted_by_time(self, *, newest_first: bool) -> StatementLines:
         """Return the lines sorted by time and then by position."""
         order = np.lexsort((self.positions, self.times))[:: -1 if newest_first else 1]
         return StatementLines._make(values[order] for values in self)

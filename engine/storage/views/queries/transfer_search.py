@@ -204,11 +204,11 @@ class _CandidateList(NamedTuple):
     times: U64Array | None
     """The booking times of the candidate transfers, or None if they equal the timestamps of their journal rows."""
 
-    def sublist(self, first: int, end: int) -> "_CandidateList":
+    def sublist(self, first: int, end: int) -> _CandidateList:
         """Return the candidates from index `first` up to `end`."""
         return _CandidateList(self.positions[first:end], None if self.times is None else self.times[first:end])
 
-    def clip(self, start: SortKey, end: SortKey) -> "_CandidateList":
+    def clip(self, start: SortKey, end: SortKey) -> _CandidateList:
         """Return the candidates that sort from `start` up to but excluding `end`. The list must have times."""
         if self.times is None or not len(self.times):
             return self
@@ -218,7 +218,7 @@ class _CandidateList(NamedTuple):
             bounds.append(first + int(self.positions[first:last].searchsorted(np.uint64(max(0, position)))))
         return self.sublist(*bounds)
 
-    def intersect(self, other: "_CandidateList") -> "_CandidateList":
+    def intersect(self, other: _CandidateList) -> _CandidateList:
         """Return the candidates that are also in `other`."""
         is_shared = np.isin(self.positions, other.positions)
         return _CandidateList(self.positions[is_shared], None if self.times is None else self.times[is_shared])
@@ -315,7 +315,7 @@ class TransferSearcher:
         return page.build_page(self._snapshot.covered)._replace(may_miss_undecided=dependents.may_have_undecided)
 
     def _narrow_by_pairs(
-        self, candidate_lists: list[_CandidateList], segment: _Segment, pair_hashes: U64Array, page: "_PageCollector"
+        self, candidate_lists: list[_CandidateList], segment: _Segment, pair_hashes: U64Array, page: _PageCollector
     ) -> list[_CandidateList]:
         """Keep the candidates that the index also lists under each pair of metadata, and drop the empty lists."""
         for pair_hash in pair_hashes:

@@ -37,7 +37,7 @@ SHORT = ("--rate", "100", "--duration", "1", "--warm-up", "0.5", "--accounts", "
 @contextlib.contextmanager
 def start_bench(
     *arguments: object, stdin: int = subprocess.DEVNULL, program: Sequence[str] = ()
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     # A test run that was started in the background ignores these signals, and the command would inherit that.
     command = ["env", "--default-signal=INT,HUP", *(program or [executable()]), "bench", *map(str, arguments)]
     pipes = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

@@ -37,7 +37,7 @@ START_S_MAX = 60.0
 COMMAND = (sys.executable, "-m", "cli", "node")
 
 
-def start(path: Path, replica: str = "a") -> "subprocess.Popen[str]":
+def start(path: Path, replica: str = "a") -> subprocess.Popen[str]:
     return subprocess.Popen(
         [*COMMAND, "--config", str(path), "--replica", replica],
         stderr=subprocess.PIPE,
@@ -48,7 +48,7 @@ def start(path: Path, replica: str = "a") -> "subprocess.Popen[str]":
 
 
 @contextmanager
-def process(path: Path) -> Iterator["subprocess.Popen[str]"]:
+def process(path: Path) -> Iterator[subprocess.Popen[str]]:
     running = start(path)
     try:
         yield running

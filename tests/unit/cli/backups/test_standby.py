@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -40,7 +40,6 @@ from tests.support.storage.archives import CLUSTER, PART_BYTES, back_up
 from tests.support.storage.cold_history import drop_released, move_history
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
 
-T = TypeVar("T")
 RECORDS = make_records(6, 60)
 FIRST, SECOND = 30, 45
 """So many are in the archive of which the standby is made, and so many at first when it is promoted."""
@@ -345,7 +344,7 @@ def test_promote_refuses_an_archive_older_than_the_standby(machine: StateMachine
 def replica_of(machine: StateMachine) -> Any:
     """What a standby needs of a replica."""
 
-    async def run(job: Callable[[], T]) -> T:
+    async def run[T](job: Callable[[], T]) -> T:
         try:
             return job()
         except EngineStopped as stopped:

@@ -320,7 +320,7 @@ def endless_gathering(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathering, "RETURN_WAIT_FRACTION", 1e6)
 
 
-def start_posts(client: AsyncClient, count: int, timeout_s: float = 600) -> "list[asyncio.Task[Result]]":
+def start_posts(client: AsyncClient, count: int, timeout_s: float = 600) -> list[asyncio.Task[Result]]:
     return [asyncio.create_task(client.post(A, B, 5, ledger=1, timeout_s=timeout_s)) for _ in range(count)]
 
 

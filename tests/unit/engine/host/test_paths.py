@@ -33,7 +33,7 @@ EXEMPT_SOURCES = (
 
 @pytest.fixture
 def unreadable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a folder whose entries cannot be examined even by root, and make `Path` behave as in Python 3.14."""
+    """Return a folder whose entries cannot be examined even by root."""
     (folder := tmp_path / "data").mkdir()
     real_stat = os.stat
 
@@ -43,8 +43,6 @@ def unreadable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return real_stat(path, **options)
 
     monkeypatch.setattr(os, "stat", stat)
-    for name, probe in (("exists", os.path.exists), ("is_dir", os.path.isdir), ("is_file", os.path.isfile)):
-        monkeypatch.setattr(Path, name, probe)
     return folder
 
 

@@ -100,7 +100,7 @@ async def test_stop_finishes_submitted_jobs() -> None:
 
 
 @pytest.fixture
-def pace(monkeypatch: pytest.MonkeyPatch) -> "Clock":
+def pace(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """A clock that the test moves, for `DiskSpeedTracker`."""
     clock = Clock()
     monkeypatch.setattr(worker_module, "time", clock)

@@ -27,7 +27,7 @@ class Behind:
         self.voters = tuple("abc")
         self.peers = [ReplicaStatus(one, Role.FOLLOWER, 9, 9.0 if one == "c" else 0.0) for one in self.voters]
 
-    def status(self) -> "Behind":
+    def status(self) -> Behind:
         return self
 
     def applied_through(self, handed_index: int) -> int:

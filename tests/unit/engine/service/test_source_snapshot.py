@@ -48,7 +48,7 @@ class Site:
         parts: Any = self
         self.copier = SourceSnapshotCopier(replica, parts, parts, parts, 0)
 
-    def client(self, _: int) -> "Site":
+    def client(self, _: int) -> Site:
         return self
 
     def status(self) -> SimpleNamespace:

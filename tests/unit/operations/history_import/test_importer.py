@@ -340,7 +340,11 @@ def test_column_of_amounts_is_parsed_at_once_only_if_that_is_exact(cells, amount
 
 @pytest.mark.parametrize("offsets", [("", "", ""), ("Z", "+02", "-05:30"), ("", "Z", ""), ("Z", "", "")])
 def test_column_of_iso_times_equals_the_times_of_its_cells(offsets) -> None:
-    cells = list(map(str.__add__, ("2026-03-29 03:30", "2026-10-25T02:30:00.000001", "1994-01-01 00:00:00"), offsets))
+    cells = list(
+        map(
+            str.__add__, ("2026-03-29 03:30", "2026-10-25T02:30:00.000001", "1994-01-01 00:00:00"), offsets, strict=True
+        )
+    )
     column = TimeColumn(mock.Mock(layout=mock.Mock(sources={})), "booked_at", BERLIN)
     assert column.parse(cells).tolist() == column.parse([*cells, ""]).tolist()[:-1]
 

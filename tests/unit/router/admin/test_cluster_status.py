@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -27,7 +27,6 @@ from tests.equality.cluster import Layout, config_of
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually
 
-T = TypeVar("T")
 LEADER, FOLLOWER = messages.REPLICA_ROLE_LEADER, messages.REPLICA_ROLE_FOLLOWER
 DEADLINE_S = 15.0
 
@@ -92,7 +91,7 @@ class Group:
         return GetTransfersResponse(transfers=answers).SerializeToString()
 
 
-def surveyed(
+def surveyed[T](
     ask: Callable[[ClusterStatusReader, CallerContext], Coroutine[Any, Any, T]], *groups: Group
 ) -> tuple[T, float]:
     """Ask in virtual time: the answer, and how long it took, seconds."""

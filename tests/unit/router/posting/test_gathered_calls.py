@@ -71,14 +71,14 @@ class Harness:
 
     def start(
         self, amount: int, caller: str = "shop", timeout_s: float = 100.0, *, is_packed: bool = False, **fields: Any
-    ) -> "asyncio.Task[bytes]":
+    ) -> asyncio.Task[bytes]:
         request = PostTransfersRequest(transfers=[transfer(amount + 1, identity(1), identity(2), amount, **fields)])
         if is_packed:
             request = PostTransfersRequest(packed=read_batch(request.SerializeToString()).words.tobytes())
         post = self.gatherer.post(request.SerializeToString(), time.monotonic() + timeout_s, cast(Any, Caller(caller)))
         return asyncio.create_task(post)
 
-    def make_busy(self, caller: str = "shop") -> "Harness":
+    def make_busy(self, caller: str = "shop") -> Harness:
         self.blockers += [self.start(BLOCKED, caller) for _ in range(SEPARATE_CALLS_MAX)]
         return self
 

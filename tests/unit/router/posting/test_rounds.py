@@ -71,7 +71,7 @@ class Router:
         self.merged_fault: Fault | None = None
         self.alone_fault: Fault | None = None
 
-    def post(self, rows: list[bytes]) -> "asyncio.Task[BatchResults]":
+    def post(self, rows: list[bytes]) -> asyncio.Task[BatchResults]:
         dispatcher = BatchDispatcher(
             as_request_rows(b"".join(rows)),
             self.network,

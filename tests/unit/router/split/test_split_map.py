@@ -4,7 +4,7 @@ import asyncio
 import random
 import struct
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -22,7 +22,6 @@ from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_groups import id_of
 from tests.support.router.fake_network import HASH_SEED, group_of_slot, names_in
 
-T = TypeVar("T")
 NAMES = [name for group in range(3) for name in names_in(group, 3, 3, "account")]
 HOMES = {name: number // 3 for number, name in enumerate(NAMES)}
 SLOTS = group_of_slot(3)
@@ -138,5 +137,5 @@ async def test_refreshing_the_split_account_list_fails_unless_it_includes_the_re
     assert account in await buckets.fetch_map([account], 0.0)
 
 
-async def _soon(found: T) -> T:
+async def _soon[T](found: T) -> T:
     return found

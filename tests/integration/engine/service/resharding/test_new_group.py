@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 from unittest.mock import AsyncMock
 
@@ -47,8 +47,6 @@ from tests.support.clusters.running_node import Node, channel_to, identity, runn
 from tests.support.fake_time import let_pass
 from tests.support.ports import free_address
 from tests.support.storage.histories import GENESIS_NS, apply_all, change_record, opened, settings_record
-
-T = TypeVar("T")
 
 
 def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
@@ -108,10 +106,10 @@ class Idle:
         self.pending_cutover = update_pending_cutover(self.pending_cutover, change, self.logged)
 
     @property
-    def ledger_state(self) -> "Idle":
+    def ledger_state(self) -> Idle:
         return self
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         return job()
 
 
@@ -290,7 +288,7 @@ class Told:
     async def describe(self, *_: object) -> None:
         """It is of this cluster."""
 
-    def stream(self, *_: object) -> "Told":
+    def stream(self, *_: object) -> Told:
         return self
 
     def cancel(self) -> None:

@@ -549,7 +549,7 @@ class Outages:
     def __len__(self) -> int:
         return 1
 
-    def choose(self, **_: object) -> "Outages":
+    def choose(self, **_: object) -> Outages:
         return self
 
     def fail_over(self, _: object) -> None:

@@ -34,7 +34,7 @@ class Told:
         self.answers: list[SubscribeResponse] = []
         self.next = -1
 
-    async def until(self, count: int) -> "Told":
+    async def until(self, count: int) -> Told:
         """Read until so many events were told."""
         async with asyncio.timeout(WAIT_S_MAX):
             while len(self.events) < count:

@@ -40,7 +40,7 @@ async def test_client_follows_the_leader_hint_from_a_follower() -> None:
 
     async with node(lead) as leader:
 
-        async def follow(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+        async def follow(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
             await faults.abort(context, faults.unavailable(Reason.NOT_LEADER, "ask the leader", leader=leader))
             return b""
 
@@ -63,7 +63,7 @@ async def test_unreachable_replica_is_skipped() -> None:
 async def test_non_retryable_fault_is_not_retried() -> None:
     calls = 0
 
-    async def refuse(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def refuse(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         nonlocal calls
         calls += 1
         await faults.abort(context, faults.invalid(Reason.BATCH_EMPTY, "no transfers"))
@@ -79,7 +79,7 @@ async def test_non_retryable_fault_is_not_retried() -> None:
 
 
 async def test_deadline_error_names_the_group() -> None:
-    async def late(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def late(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         await faults.abort(context, faults.deadline_passed("too late"))
         return b""
 
@@ -95,7 +95,7 @@ async def test_attempt_timeout_is_retried_until_the_caller_deadline(monkeypatch:
     monkeypatch.setattr(group_client, "ATTEMPT_S_MAX", 0.2)
     calls = 0
 
-    async def catch_up(request: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def catch_up(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         nonlocal calls
         calls += 1
         if calls == 1:
@@ -113,7 +113,7 @@ async def test_attempt_timeout_is_retried_until_the_caller_deadline(monkeypatch:
 async def test_read_only_call_is_not_limited_by_the_attempt_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     left_s = list[float | None]()
 
-    async def answer(request: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def answer(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         left_s.append(context.time_remaining())
         return request
 
@@ -146,7 +146,7 @@ async def test_call_interrupted_by_a_reconnect_is_retried_on_the_new_channel(mon
 
 
 async def test_group_blocked_by_another_group_is_not_suspected_as_unresponsive() -> None:
-    async def waits(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def waits(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         await faults.abort(context, faults.deadline_passed("group 3 has not decided")._replace(group=3))
         return b""
 
@@ -174,7 +174,7 @@ async def test_later_error_does_not_hide_that_an_earlier_attempt_may_have_been_c
 ) -> None:
     told = [faults.outcome_unknown("it is on its way"), second]
 
-    async def tell(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def tell(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         await faults.abort(context, told.pop(0) if told else second)
         return b""
 
@@ -191,7 +191,7 @@ async def test_later_error_does_not_hide_that_an_earlier_attempt_may_have_been_c
 async def test_write_with_outdated_routing_is_not_resent_after_a_lost_attempt(rejection: Fault) -> None:
     responses = [faults.outcome_unknown("it is on its way"), rejection, faults.invalid(Reason.BATCH_EMPTY, "resent")]
 
-    async def respond(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+    async def respond(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         await faults.abort(context, responses.pop(0))
         return b""
 

@@ -38,7 +38,7 @@ class Holding:
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Service", handlers),))
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
 
-    async def __aenter__(self) -> "Holding":
+    async def __aenter__(self) -> Holding:
         await self._server.start()
         return self
 

@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import numpy as np
 import pytest
@@ -32,8 +31,6 @@ from engine.storage.cross_group.open_transactions import (
 from engine.storage.journal.rows import allocate_stored_rows
 from tests.simulation.virtual_loop import virtually
 
-T = TypeVar("T")
-
 
 class _Here:
     """A book whose jobs run at once, and that ends a chain after so many looks."""
@@ -42,14 +39,14 @@ class _Here:
         self.ledger_state, self.looks = _ledger_state(), looks
         self.driven, self.record_arrived = list[int](), asyncio.Event()
 
-    async def run(self, job: Callable[[], T], is_short: bool = False) -> T:
+    async def run[T](self, job: Callable[[], T], is_short: bool = False) -> T:
         return job()
 
     @property
     def open_queries(self):
         return self
 
-    def check_still_open(self, references: OpenReferences) -> "np.ndarray[tuple[int], np.dtype[np.bool_]]":
+    def check_still_open(self, references: OpenReferences) -> np.ndarray[tuple[int], np.dtype[np.bool_]]:
         self.looks -= 1
         if self.looks == 0:
             self.ledger_state.tables.transactions[0, 15] = 0
@@ -67,7 +64,7 @@ class _Journal:
     def __init__(self, ledger_state: LedgerState) -> None:
         self._ledger_state, self.read = ledger_state, 0
 
-    def stored_rows_at(self, positions: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> object:
+    def stored_rows_at(self, positions: np.ndarray[tuple[int], np.dtype[np.uint64]]) -> object:
         self.read += len(positions)
         stored = allocate_stored_rows(len(positions))
         assert positions.tolist() == [40, 41, 42]

@@ -33,7 +33,7 @@ class Bench(PipelineBench):
         self.role = Role.LEADER
         self.log.status = lambda: SimpleNamespace(role=self.role, leader="b")
 
-    def post(self, *rows: Words, caller: Caller = CALLER) -> "asyncio.Task[Transfers]":
+    def post(self, *rows: Words, caller: Caller = CALLER) -> asyncio.Task[Transfers]:
         return self.loop.create_task(self.pipeline.post(np.array(rows), caller, self.loop.time() + 60))
 
     async def list_logged_ids(self) -> list[int]:

@@ -47,7 +47,7 @@ def rows(count: int, *, first: int = 1, linked: int = 0) -> Words:
 class Bench(PipelineBench):
     """Posts rows; the position of each is its id."""
 
-    def post(self, words: Words, caller: Caller = ME, within_s: float = 60) -> "asyncio.Task[Transfers]":
+    def post(self, words: Words, caller: Caller = ME, within_s: float = 60) -> asyncio.Task[Transfers]:
         return self.loop.create_task(self.pipeline.post(words, caller, self.loop.time() + within_s))
 
     def answer_next(self) -> None:
@@ -59,7 +59,7 @@ class Bench(PipelineBench):
         self.pipeline.respond([RecordResults(index, TERM, results)])
 
 
-async def answered(bench: Bench, *tasks: "asyncio.Task[Transfers]") -> list[Transfers]:
+async def answered(bench: Bench, *tasks: asyncio.Task[Transfers]) -> list[Transfers]:
     while not all(task.done() for task in tasks):
         await bench.settle()
         if bench.log.proposed:
@@ -67,7 +67,7 @@ async def answered(bench: Bench, *tasks: "asyncio.Task[Transfers]") -> list[Tran
     return [await task for task in tasks]
 
 
-async def refused(post: "asyncio.Task[Transfers]") -> CallFailed:
+async def refused(post: asyncio.Task[Transfers]) -> CallFailed:
     with pytest.raises(CallFailed) as failed:
         await post
     return failed.value

@@ -55,11 +55,11 @@ def steps(kind: Step, *numbers: int, amounts: tuple[int, ...] = (), legs: int = 
 class Bench(PipelineBench):
     """Takes steps, and posts."""
 
-    def step(self, record: StepRecord, within_s: float = 60) -> "asyncio.Task[Steps]":
+    def step(self, record: StepRecord, within_s: float = 60) -> asyncio.Task[Steps]:
         submission = wrap_steps(record, ROUTER, self.loop.time() + within_s)
         return self.loop.create_task(self.pipeline.submit(submission))
 
-    def post(self, count: int) -> "asyncio.Task[Transfers]":
+    def post(self, count: int) -> asyncio.Task[Transfers]:
         words = np.ones((count, 16), np.uint64)
         words[:, 15] = 0
         return self.loop.create_task(self.pipeline.post(words, ROUTER, self.loop.time() + 60))
@@ -93,7 +93,7 @@ def positions(submission: Steps) -> list[int]:
     return answers.entries["position"].tolist()
 
 
-async def refused(task: "asyncio.Task[Steps]") -> Fault:
+async def refused(task: asyncio.Task[Steps]) -> Fault:
     with pytest.raises(CallFailed) as failed:
         await task
     return failed.value.fault

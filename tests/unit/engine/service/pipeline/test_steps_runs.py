@@ -47,7 +47,7 @@ def read_request(record: LogRecord) -> RunRequest:
 class Bench(PipelineBench):
     """Submits runs and settlements to a pipeline, and applies its log records."""
 
-    def submit(self, *parts: Run | Settlement, caller: Caller = ROUTER, timeout_s: float = 60) -> "asyncio.Task[Runs]":
+    def submit(self, *parts: Run | Settlement, caller: Caller = ROUTER, timeout_s: float = 60) -> asyncio.Task[Runs]:
         request = build_request(*parts)
         submission = wrap_runs(request, request.settled_count, caller, self.loop.time() + timeout_s)
         return self.loop.create_task(self.pipeline.submit(submission))
@@ -61,7 +61,7 @@ class Bench(PipelineBench):
         return record
 
 
-async def read_fault(task: "asyncio.Task[Runs]") -> Fault:
+async def read_fault(task: asyncio.Task[Runs]) -> Fault:
     with pytest.raises(CallFailed) as failure:
         await task
     return failure.value.fault

@@ -175,7 +175,7 @@ def test_unflushed_journal_rows_stay_readable_even_if_they_exceed_the_cache_size
         unsaved = machine.loader.stored_rows_at(rows)
         assert machine.synced_log_index == 0
         machine.save()
-        assert all(map(np.array_equal, unsaved, machine.loader.stored_rows_at(rows)))
+        assert all(map(np.array_equal, unsaved, machine.loader.stored_rows_at(rows), strict=True))
         assert machine.store.journal.recent.start > 0
 
 

@@ -51,7 +51,7 @@ class _Journal:
     def __init__(self) -> None:
         self.rows = np.zeros((1, 16), np.uint64)
 
-    def stored_rows_at(self, positions: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> StoredRows:
+    def stored_rows_at(self, positions: np.ndarray[tuple[int], np.dtype[np.uint64]]) -> StoredRows:
         assert (positions[1:] > positions[:-1]).all()
         return allocate_stored_rows(len(positions))._replace(rows=self.rows[positions])
 

@@ -52,7 +52,9 @@ def test_span_has_the_rows_payloads_and_step_details_of_its_blocks(tmp_path: Pat
         encoded = [bytes(data) for _, data in journal.raw_blocks_after(0, 0)]
         span, blocks = scan_blocks(b"".join(encoded)), list(map(decode_block, encoded))
         expected = journal.read(np.arange(span.end_position), with_details=True)
-    assert all(map(np.array_equal, span.read_details(), expected)) and np.array_equal(span.rows, expected.rows)
+    assert all(map(np.array_equal, span.read_details(), expected, strict=True)) and np.array_equal(
+        span.rows, expected.rows
+    )
     assert span.extras(np.arange(len(span))) == [block.extra for block in blocks]
     assert span.timestamps_ns.tolist() == [block.header.timestamp_ns for block in blocks]
 

@@ -115,7 +115,7 @@ def compare_forms(folder: Path, blocks: list[PackedBlock]) -> None:
         for count in (5, 3000):
             positions = np.random.default_rng(count).integers(0, blocks[-1].first_position, count)
             outputs = (store.journal.read(positions, with_details=True) for store in (packed, full))
-            assert all(map(np.array_equal, *outputs))
+            assert all(map(np.array_equal, *outputs, strict=True))
         assert scrub_journal(packed.journal, folder, ScrubCursor(9), 1 << 30).log_index == blocks[-1].log_index
 
 

@@ -106,7 +106,7 @@ def test_journal_row_reader_uses_only_the_pages_it_reports_for_checksum_verifica
     expected, pages = read(data, [index])
     is_reported = np.isin((np.arange(len(data)) + PAGE_HEADER_BYTES) // PAGE_BYTES, pages)
     output, _ = read(np.where(is_reported, np.frombuffer(data, np.uint8), 0xA5).tobytes(), [index])
-    assert all(map(np.array_equal, output, expected))
+    assert all(map(np.array_equal, output, expected, strict=True))
     assert is_reported.mean() < 0.1
 
 
@@ -122,7 +122,7 @@ def test_journal_row_reader_never_reads_out_of_bounds_on_a_corrupt_block(payload
             for padding in (bytes(1 << 15), b"\xff" * (1 << 15))
         )
         malformed_count += first is None
-        assert first is second is None or all(map(np.array_equal, first, second))
+        assert first is second is None or all(map(np.array_equal, first, second, strict=True))
     assert malformed_count > 50
     assert [read(data[:length], [0])[0] for length in (0, 7, 127, len(data) - 8)] == [None] * 4
 

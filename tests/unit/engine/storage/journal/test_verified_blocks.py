@@ -73,7 +73,7 @@ def test_third_read_has_the_same_rows_and_locates_only_small_and_large_blocks(ma
             reads.append(journal.read(positions, with_details=True))
         counts.append(locate.call_count)
     assert np.array_equal(reads[0].rows, rows[positions])
-    assert all(map(np.array_equal, reads[0], reads[2]))
+    assert all(map(np.array_equal, reads[0], reads[2], strict=True))
     assert 0 < 2 * counts[2] < counts[0]
 
 
