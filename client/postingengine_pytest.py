@@ -29,7 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.fixture(scope="session")
-def posting_engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+def posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
     """A running engine that all tests of a session share. Get a client with `posting_engine.client()`.
 
     The ledger keeps what earlier tests posted, so create accounts and payments with `new_id()`. A test that needs an
@@ -41,7 +41,7 @@ def posting_engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def clean_posting_engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+def clean_posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
     """A running engine with an empty ledger, for a single test. It takes a few seconds to start."""
     with _running(request) as engine:
         yield engine
@@ -61,7 +61,7 @@ def _choose_groups(request: pytest.FixtureRequest) -> int:
 
 
 @contextmanager
-def _running(request: pytest.FixtureRequest) -> Iterator[Engine]:
+def _running(request: pytest.FixtureRequest) -> "Iterator[Engine]":
     # Imported late, because every pytest run loads this module and few runs need gRPC.
     from postingengine.testing import Engine  # noqa: PLC0415
 

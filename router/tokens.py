@@ -61,11 +61,11 @@ class _KeySet(msgspec.Struct):
 
 
 class _SigningKey(NamedTuple):
-    """A public key with the signature algorithms that it may be used for."""
+    """A public key with one signature algorithm that it may be used for."""
 
     id: str | None
-    public: Any
-    algorithms: tuple[str, ...]
+    public: jwt.Key
+    algorithm: str
 
 
 class TokenVerifier:
@@ -117,7 +117,7 @@ class TokenVerifier:
                 f"{self._path} is not a valid JWKS ({error}): replace the file with the JSON Web Key Set of your "
                 "token issuer"
             ) from error
-        self._replace_keys([key for entry in entries if (key := _parse_key(entry)) is not None], data)
+        self._replace_keys([key for entry in entries for key in _parse_keys(entry)], data)
         if entries and not self._keys:
             return f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}"
         return ""
@@ -174,7 +174,7 @@ class TokenVerifier:
                 claims: dict[str, Any] = jwt.decode(
                     token,
                     key.public,
-                    algorithms=key.algorithms,
+                    algorithms=[key.algorithm],
                     audience=self._audience,
                     leeway=CLOCK_SKEW_S,
                     options={"require": ["sub", "aud", "exp"]},
@@ -209,14 +209,14 @@ def _is_access_token(header: dict[str, Any], claims: dict[str, Any]) -> bool:
     )
 
 
-def _parse_key(entry: dict[str, Any]) -> _SigningKey | None:
-    """Parse one JWKS entry, or return None if the key is invalid or of an unsupported type."""
+def _parse_keys(entry: dict[str, Any]) -> list[_SigningKey]:
+    """Return a JWKS entry's key once per algorithm, or nothing if the key is invalid or of an unsupported type."""
     try:
         key = jwt.PyJWK.from_dict(entry)
+        names = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
+        return [_SigningKey(key.key_id, jwt.Key.load(key.key, name), name) for name in names if name in ALGORITHMS]
     except jwt.PyJWTError, ValueError, TypeError, KeyError:
-        return None
-    algorithms = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
-    return _SigningKey(key.key_id, key.key, algorithms) if algorithms[0] in ALGORITHMS else None
+        return []
 
 
 def _invalid_token_fault(message: str) -> Fault:

@@ -37,7 +37,7 @@ def build_debt_fault(account: bytes) -> InvalidItem:
 
 
 async def check_debts(
-    client: Queries, destinations: Sequence[Destination], payment: Id, timeout_s: float | None = None
+    client: "Queries", destinations: Sequence[Destination], payment: Id, timeout_s: float | None = None
 ) -> None:
     """Raise `InvalidItem` if a new payment would overpay a debt, as far as the caller may read the accounts."""
     if not (debts := list_debts(destinations)):

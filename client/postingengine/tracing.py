@@ -53,12 +53,12 @@ class ClientTracing:
 
         self._tracer, self._api = tracer, trace
 
-    def current(self) -> SpanContext | None:
+    def current(self) -> "SpanContext | None":
         """Return the context of the caller's current span, or None if it is not sampled."""
         context = self._api.get_current_span().get_span_context()
         return context if context.is_valid and context.trace_flags.sampled else None
 
-    def begin(self, path: str, caller_spans: Sequence[SpanContext]) -> RequestSpan:
+    def begin(self, path: str, caller_spans: "Sequence[SpanContext]") -> RequestSpan:
         """Start the span for a call to `path`, which has the form `/service/method`.
 
         The new span is a child of the first span in `caller_spans`, and links to the others.

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import click
 import grpc
@@ -608,5 +608,5 @@ def _with_stale_consistency[Request: Message](request: Request) -> Request:
         return request
     stale_request = type(request)()
     stale_request.CopyFrom(request)
-    stale_request.MergeFrom(type(request)(consistency=STALE))
+    cast(Any, stale_request).consistency.MergeFrom(STALE)
     return request if stale_request == request else stale_request

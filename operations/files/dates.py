@@ -60,7 +60,8 @@ def parse_time(text: str, order: str) -> datetime:
     if not rest:
         return datetime.combine(day, time.min)
     match = _TIME_OF_DAY.fullmatch(rest.upper())
-    if match is None or (match["half"] and not 1 <= int(match["hour"]) <= 12):
+    # `time.fromisoformat` reads 24:00 as 00:00, which would move the time back by a whole day.
+    if match is None or int(match["hour"]) > 23 or (match["half"] and not 1 <= int(match["hour"]) <= 12):
         raise ValueError(
             f"{text!r} has an unknown time of day or zone: write it as in 14:30:00+02:00, or pass a pattern as --dates"
         )

@@ -114,9 +114,7 @@ def _pair_sides(sides: npt.NDArray[np.void]) -> Iterator[tuple[int, int]]:
     candidates = np.flatnonzero(is_open & np.isin(payments, shared))
     candidates = candidates[np.lexsort([sides[name][candidates] for name in ("number", "time", "payment")])]
     for _, group in groupby(candidates, payments.item):
-        unpaired: list[tuple[int, int, bool]] = [
-            (int(index), *sides[["time", "is_debit"]].item(index)) for index in group
-        ]
+        unpaired = [(int(index), int(sides["time"][index]), bool(sides["is_debit"][index])) for index in group]
         for distance_ns in (0, MIRROR_DAYS * DAY_NS):
             waiting, paired = defaultdict[bool, deque[tuple[int, int]]](deque), set[int]()
             for index, time_ns, is_debit in unpaired:

@@ -29,6 +29,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.messages.texts import Texts
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
@@ -116,9 +117,7 @@ class InDoubtResolver:
         if toggles_freeze:
             # If a cancelled call ended the pauses, the buckets could pay again just before its record is committed
             # (`test_buckets_stay_paused_while_the_record_of_an_abandoned_block_can_still_commit`).
-            posting = asyncio.create_task(self._post_freezes(rows, use, caller, deadline_s))
-            posting.add_done_callback(lambda task: task.cancelled() or task.exception())
-            return await asyncio.shield(posting)
+            return await join_shared_task(start_shared_task(self._post_freezes(rows, use, caller, deadline_s)))
         if is_marked:
             write = await self._post_marked(rows, caller, deadline_s, b"")
         else:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any, Final
 
 from engine.core.split.marks import encode_marks
+from engine.host.shared_tasks import join_shared_task
 from engine.service.recall.needs import Needs
 from engine.service.recall.rounds import SLOW_GROUP_GRACE_S, RoundResult, Rounds, Seat
 
@@ -133,4 +134,4 @@ async def _log_in_turn[T](
     seat.is_logging = True
     logging_task = asyncio.create_task(log(encode_marks(marks)))
     logging_task.add_done_callback(end)
-    return await asyncio.shield(logging_task)
+    return await join_shared_task(logging_task)

@@ -21,6 +21,7 @@ from engine.core.settings_change import (
     apply_settings_change,
     encode_change,
 )
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.service.activity import sleep_aligned
@@ -123,13 +124,13 @@ async def log_cutover(
     if change.cut.source != replica.identity.group:
         pause.reported_new_group = new_group
     if pause.cutover_task is None or pause.cutover_task.done():
-        pause.cutover_task = asyncio.create_task(
+        pause.cutover_task = start_shared_task(
             _drain_and_log_cutover(replica, change, identity, not_before_ns, attempt_ns, timeout_s)
         )
         pause.cutover_group = new_group
     elif pause.cutover_group != new_group:
         raise CallFailed(overloaded("accounts are moving to a different new group; retry shortly"))
-    await asyncio.shield(pause.cutover_task)
+    await join_shared_task(pause.cutover_task)
     return _require_same_cutover(replica, change)
 
 

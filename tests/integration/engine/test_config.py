@@ -65,7 +65,11 @@ def test_exponentially_expanding_yaml_aliases_are_rejected() -> None:
     assert "YAML aliases expand to more than" in refused("\n".join(["a0: &a0 {x: 1}", *merged]))
 
 
-@pytest.mark.parametrize("deep", ["a: " + "[" * 100_000, "- " * 100_000 + "a", "{a: " * 100_000])
+def test_yaml_that_is_too_deep_for_the_scanner_is_rejected_without_crashing() -> None:
+    assert "exceeded maximum nesting depth" in refused("a: " + "[" * 100_000)
+
+
+@pytest.mark.parametrize("deep", ["a: " + "[" * 500, "- " * 100_000 + "a", "{a: " * 100_000])
 def test_deeply_nested_yaml_is_rejected_without_crashing(deep: str) -> None:
     assert "line 1: lists and sections are nested more than 32 deep" in refused(deep)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import grpc
+import jwt
 import msgspec
 import pytest
 from click.testing import CliRunner
@@ -31,7 +32,7 @@ from tests.support.ports import free_address
 from tests.support.security.expiry_clock import ExpiryClock
 from tests.support.security.roles import FOR_TOOLS, NODES_ONLY, served_at
 from tests.support.security.secure_cluster import TOKEN_ISSUER, secured, shop
-from tests.support.security.tokens import OURS, THEIRS, jwt, token, write_keys
+from tests.support.security.tokens import OURS, THEIRS, token, write_keys
 
 WAIT_S = 60.0
 
@@ -160,7 +161,7 @@ def test_only_access_tokens_are_accepted(
     tokens: TokenVerifier, declared_type: str | None, claims: dict[str, Any], is_accepted: bool
 ) -> None:
     payload = jwt.decode(token(**claims), options={"verify_signature": False})
-    header = f"Bearer {jwt.encode(payload, OURS, 'ES256', headers={'typ': declared_type})}"
+    header = f"Bearer {jwt.encode(payload, jwt.Key.load(OURS, 'ES256'), 'ES256', headers={'typ': declared_type})}"
     with nullcontext() if is_accepted else pytest.raises(CallFailed, match="not an access token"):
         assert tokens.verify(header).name == "pay.example"
 
@@ -274,5 +275,5 @@ def test_rsa_key_without_an_algorithm_verifies_both_rs_and_ps_tokens(tmp_path: P
     known = TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
     claims = {"sub": "pay.example", "iss": TOKEN_ISSUER, "aud": CLUSTER_ID, "exp": time.time() + 3600}
     for algorithm in ("RS256", "PS384"):
-        shown = jwt.encode(claims, key, algorithm, headers={"kid": "azure"})
+        shown = jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm, headers={"kid": "azure"})
         assert known.verify(f"Bearer {shown}").name == "pay.example"

@@ -28,7 +28,7 @@ OTHER_ISSUER = "https://idp.example/other-tenant"
 
 def signed_token(issuer: object, audience: str = CLUSTER_ID) -> str:
     claims = {"sub": "shop", "aud": audience, "exp": time.time() + 3600} | ({} if issuer is None else {"iss": issuer})
-    return jwt.api_jws.encode(json.dumps(claims).encode(), SIGNING_KEY, "ES256")
+    return jwt.api_jws.encode(json.dumps(claims).encode(), jwt.Key.load(SIGNING_KEY, "ES256"), "ES256")
 
 
 def write_key_set(folder: Path, **members: str) -> None:

@@ -5,14 +5,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-import pytest
+import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from router.tokens import KEYS_FILE
 from tests.support.clusters.running_node import CLUSTER_ID
 from tests.support.security.secure_cluster import TOKEN_ISSUER
 
-jwt = pytest.importorskip("jwt", reason="an environment from before there were tokens")
 OURS, THEIRS = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
@@ -21,7 +20,11 @@ def token(key: Any = OURS, kid: str | None = "one", **claims: Any) -> str:
     said = {"sub": "pay.example", "iss": TOKEN_ISSUER, "aud": CLUSTER_ID, "exp": time.time() + 3600} | claims
     headers = {} if kid is None else {"kid": kid}
     algorithm = "HS256" if isinstance(key, str) else "ES256"
-    return str(jwt.encode({k: v for k, v in said.items() if v is not None}, key, algorithm, headers=headers))
+    return str(
+        jwt.encode(
+            {k: v for k, v in said.items() if v is not None}, jwt.Key.load(key, algorithm), algorithm, headers=headers
+        )
+    )
 
 
 def write_keys(folder: Path, *keys: dict[str, Any]) -> None:
