@@ -17,6 +17,10 @@ BUILD_OUTPUTS: Final = ("node_modules", "dist")
 NODE_VERSION_MIN: Final = 26
 COMMAND_S_MAX: Final = 240
 INSTALL_OPTIONS: Final = ("--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline")
+SERVER_STREAM_TYPES: Final = """export {};
+declare module "node:http2" { interface Http2Stream { respond(headers?: object, options?: object): void } }
+"""
+"""Lets an earlier release's mock servers compile, because Node's types now omit this method of their streams."""
 
 
 def run(folder: Path, *command: str, environment: Mapping[str, str] | None = None) -> str:
@@ -51,6 +55,7 @@ def build_client(folder: Path, tests: Path | None = None) -> Path:
         for replaced in ("test", "dist"):
             shutil.rmtree(package / replaced)
         shutil.copytree(tests, package / "test")
+        (package / "test/http2.d.ts").write_text(SERVER_STREAM_TYPES)
         run(package, "npm", "run", "build")
     return package
 
