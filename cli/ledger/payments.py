@@ -64,6 +64,7 @@ from postingengine.amounts import unsigned
 from postingengine.debts import build_debt_fault, is_filled_beyond_zero
 from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
+from postingengine.refunds import needs_earlier_attempt
 from postingengine.sync import run_without_loop
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetChainRequest
 
@@ -408,8 +409,9 @@ def refund(
         refund_backwards if backwards else refund_in_proportion, amount=units, refunded_before=before, scale=scale
     )
     earlier_attempt = list[StoredTransfer]()
-    # The lookup of an unused id needs every group, so it runs only if an earlier attempt could have other legs.
-    if submission.given_id is not None and any(leg.reversed for leg in legs):
+    if submission.given_id is not None and needs_earlier_attempt(
+        legs, partial(build_refund, id=submission.given_id), before
+    ):
         earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
     submission.post(
         legs[0].transfer.debit,

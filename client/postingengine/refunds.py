@@ -31,7 +31,7 @@ itself changes those amounts, so a retry must not compute its legs from them:
 
 import uuid
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from postingengine.amounts import AMOUNT_ALL, Amount, whole_units
@@ -97,6 +97,25 @@ def refund_backwards(
     again is replayed if you pass `earlier_attempt` or `refunded_before`. Otherwise it may get a conflict.
     """
     return _build_refund(legs, amount, id, refunded_before, scale, earlier_attempt, is_backward=True)
+
+
+def needs_earlier_attempt(
+    legs: Sequence[StoredTransfer],
+    build_refund: Callable[[Sequence[StoredTransfer]], list[Transfer]],
+    refunded_before: Amount,
+) -> bool:
+    """Return whether a refund depends on `earlier_attempt`, whose lookup needs every group if the id is unused.
+
+    Remaining amounts only shrink. If the legs that follow from a stated total fit now, every earlier attempt has
+    therefore used them.
+    """
+    if not any(leg.reversed for leg in legs):
+        return False
+    if not refunded_before:
+        return True
+    remaining = {as_id(leg.transfer.id): leg.moved - (leg.reversed or 0) for leg in legs}
+    reversals = build_refund([leg._replace(reversed=0) for leg in legs])
+    return any(reversal.amount > remaining[as_id(reversal.followed)] for reversal in reversals)
 
 
 def _build_refund(

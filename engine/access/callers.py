@@ -26,12 +26,14 @@ from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fa
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER
 from engine.rpc.grpc.server import Context, Handlers, Server, deadline_s
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
-from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tls.certificates import Security, read_certificate_expiry
 from engine.rpc.tls.mixed_tls_port import PEER_ADDRESS_SEPARATOR
 from engine.telemetry.tracing import TRACEPARENT
 from postingengine.read_frames import STREAM_READS
 from postingengine.v1.transfer_pb2 import Transfer
+
+if TYPE_CHECKING:
+    from engine.rpc.streams import NumberedBatch, PostBatch  # That module loads Numba, which commands do not need.
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
 

@@ -22,13 +22,14 @@ from typing import TYPE_CHECKING, Final
 from engine.redaction import redact_address, redact_address_parts
 from engine.rpc.faults import CODES, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tcp_transport.frames import Metadata
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.id_generator import IdGenerator
     from opentelemetry.trace import Span as OtelSpan
+
+    from engine.rpc.streams import NumberedBatch, PostBatch  # That module loads Numba, which commands do not need.
 
 
 LOG: Final = logging.getLogger(__name__)

@@ -6,6 +6,7 @@ earlier reversals, so its retry repeats the stored chain.
 
 import asyncio
 from decimal import Decimal
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -33,6 +34,7 @@ from postingengine import (
     split_by_percentages,
     split_by_shares,
 )
+from postingengine.refunds import needs_earlier_attempt
 
 REFUND_WAIT_S_MAX: Final = 10.0
 _refund_turns: Final = WeakValueDictionary[object, asyncio.Lock]()
@@ -92,10 +94,10 @@ async def _post_refund(
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
     if any(leg.reversed is None for leg in legs if leg.transfer.kind is not Kind.RELEASE):
         raise request_error(503, "NOT_READY", "a group did not respond: resend the request later with the same id")
-    earlier_attempt = await find_earlier_attempt(call, id) if any(leg.reversed for leg in legs) else []
-    reversals = (refund_backwards if body.backwards else refund_in_proportion)(
-        legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale, earlier_attempt=earlier_attempt
-    )
+    refund = refund_backwards if body.backwards else refund_in_proportion
+    build_refund = partial(refund, amount=amount, id=id, refunded_before=refunded_before, scale=ledger.scale)
+    needs_lookup = needs_earlier_attempt(legs, build_refund, refunded_before)
+    reversals = build_refund(legs, earlier_attempt=await find_earlier_attempt(call, id) if needs_lookup else [])
     postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]
     return await post_derived_chain(call, postings, body)
 

@@ -84,7 +84,6 @@ def test_unauthenticated_console_refuses_a_non_loopback_address(tmp_path: Path) 
     assert "loopback" in str(done.exception)
 
 
-@pytest.mark.long
 def test_console_does_not_import_numba() -> None:
     """They would take more memory than all else in it."""
     look = "import sys, apps.console.server; sys.exit('numba' in sys.modules)"

@@ -15,6 +15,7 @@ blanks count as one blank. The comment `<!-- clock: 2026-11-30T09:00Z -->` resta
 
 import io
 import re
+import sqlite3
 from collections.abc import Mapping
 from contextlib import redirect_stdout
 from datetime import datetime
@@ -88,7 +89,7 @@ def run_examples(examples: list[Example], cluster: ExampleCluster, environment: 
                 differences.append(f"{example.code}\nThe page shows:\n{example.output}\nThe output is:\n{actual}")
     finally:
         for value in namespace.values():
-            if isinstance(value, Client):
+            if isinstance(value, Client | sqlite3.Connection):
                 value.close()
     return differences
 

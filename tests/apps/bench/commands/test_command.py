@@ -150,7 +150,6 @@ def test_bench_merge_rejects_result_files_that_are_not_from_the_same_benchmark(
     assert message in str(merged.exception)
 
 
-@pytest.mark.long
 def test_bench_command_does_not_import_numba() -> None:
     script = "import sys, bench.commands.command; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", script], check=False, timeout=120).returncode == 0

@@ -5,6 +5,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
@@ -141,7 +142,8 @@ async def test_resharding_cutover_drains_prepared_transfer_batches_and_holds_bac
 async def test_cross_group_batch_sent_with_a_stale_group_map_is_rejected_without_a_log_write(
     cluster: RunningGroups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Replica, "placement_epoch", EPOCH + 1)
+    state = cluster.replica.machine.ledger_state
+    monkeypatch.setattr(state, "settings", msgspec.structs.replace(state.settings, placement_epoch=EPOCH + 1))
     with pytest.raises(CallFailed) as failure:
         await cluster.reserve(cluster.groups.chain(1))
     assert failure.value.fault.reason == Reason.PLACEMENT_STALE
