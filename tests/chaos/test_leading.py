@@ -3,6 +3,7 @@ has space.
 """
 
 import json
+import time
 
 import msgspec
 import pytest
@@ -35,7 +36,10 @@ def test_replica_with_a_full_disk_does_not_lead_if_another_has_space(cluster: Cl
         Server(cluster.router, float(WAIT_S)) as router,
         pytest.raises(EngineStopped, match="cannot become the leader"),
     ):
-        router.call(router.admin.TransferLeadership, TransferLeadershipRequest(replica="a"))
+        deadline_s = time.monotonic() + float(WAIT_S)
+        while time.monotonic() < deadline_s:  # The leader learns of the full disk a moment after `describe` shows it.
+            router.call(router.admin.TransferLeadership, TransferLeadershipRequest(replica="a"))
+            time.sleep(0.2)
     posted = run("post", "name:a", "name:b", "1.00", *server)
     assert posted.returncode == 0, posted.stderr + cluster.outputs()
     assert cluster.leader() != "a"
