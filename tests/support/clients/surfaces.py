@@ -42,8 +42,8 @@ def unpack_release(commit: str, path: str, folder: Path) -> Path:
 def find_go_breaks(commit: str, folder: Path) -> set[str]:
     """Return the lost facts, and the new methods that a struct would inherit by embedding a released type."""
     source = unpack_release(commit, "client/go", folder / "src/released")
-    for path in source.glob("*.go"):
-        path.write_text(path.read_text().replace('"postingengine/internal/', '"released/internal/'))
+    for path in source.rglob("*.go"):
+        path.write_text(re.sub(r'"postingengine/(internal/|v1")', r'"released/\1', path.read_text()))
     released, today = _describe_go(folder, "released"), _describe_go(folder, "postingengine")
     types = {line.split()[1] for line in released if line.startswith("type ")}
     # No interface of the standard library can match a method of the client that takes a context.

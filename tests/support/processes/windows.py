@@ -4,6 +4,7 @@ Run it as `python -m tests.support.processes.windows KEY_FILE COMMAND...`, where
 each command's exit code. The libraries are imported first, because their Linux builds need the hidden names.
 """
 
+import asyncio
 import importlib
 import mmap
 import os
@@ -13,7 +14,9 @@ import socket
 import sys
 import time
 
-LIBRARIES = "asyncio click cryptography.x509 getpass grpc.aio lmdb multiprocessing numba prometheus_client rich.console"
+LIBRARIES = (
+    "click cryptography.x509 getpass grpc.aio lmdb multiprocessing numba prometheus_client rich.console zoneinfo"
+)
 UNIX_MODULES = "fcntl grp pwd resource termios uvloop"
 UNIX_PREFIXES = {
     os: "fchmod fdatasync fork geteuid getuid killpg O_CLOEXEC O_DIRECTORY O_NO pread register_at sched_ sysconf uname",
@@ -27,6 +30,7 @@ UNIX_PREFIXES = {
 def hide_unix() -> None:
     for name in LIBRARIES.split():
         importlib.import_module(name)
+    asyncio.new_event_loop().close()  # The first loop chooses the platform's type of loop.
     for module, prefixes in UNIX_PREFIXES.items():
         for name in [name for name in vars(module) if name.startswith(tuple(prefixes.split()))]:
             delattr(module, name)
