@@ -32,7 +32,6 @@ from operations.cluster_watch.watch import open_poller
 from operations.common.chart import ChartOfAccounts
 from operations.common.cluster_file import FILE_NAME, load_folder_config
 from operations.common.target import ClusterTarget
-from router.tokens import KEYS_FILE, load_tokens
 
 # Authentication for a secure cluster's console. Each visitor must present a certificate or a token.
 
@@ -173,6 +172,8 @@ async def serve(
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
+            from router.tokens import KEYS_FILE, load_tokens  # noqa: PLC0415 - its libraries take 10 MB
+
             tokens = load_tokens(secure, security) if exists(security.folder / KEYS_FILE) else None
             visitors = VisitorAuthenticator(secure.cluster_id, security, tokens)
             background += [visitors.reload_roles_forever(poller.reader), security.watch_files()]
