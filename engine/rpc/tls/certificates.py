@@ -13,11 +13,9 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import grpc
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
@@ -25,6 +23,9 @@ from engine.host.paths import exists
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.tls.tls_tunnel import TlsTunnels
 from postingengine.certificates import REVOKED, context_of, read_key, read_pem, tried, why
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -387,6 +388,9 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
     invalid list. A list that is overdue for renewal is still used, because ignoring it would admit revoked
     certificates.
     """
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -415,15 +419,21 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
 
 def read_certificate_serial(certificate: bytes) -> int:
     """Return the serial number of a PEM certificate. Raises ValueError."""
+    from cryptography import x509
+
     return x509.load_pem_x509_certificate(certificate).serial_number
 
 
 def read_certificate_expiry(certificate: bytes) -> float:
     """Return the expiry of a PEM certificate, in seconds since 1970. Raises ValueError."""
+    from cryptography import x509
+
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
 
 
 def _has_signed(authority: x509.Certificate, crl: x509.CertificateRevocationList) -> bool:
+    from cryptography.exceptions import InvalidSignature
+
     if authority.subject != crl.issuer:
         return False
     try:
