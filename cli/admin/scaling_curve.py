@@ -6,8 +6,8 @@ import numpy as np
 
 CURVE: Final[dict[int, tuple[tuple[float, float], ...]]] = {
     # groups: (crossing share, throughput ratio) of the partitioned, the tuned and the untuned layout
-    2: ((0.0, 1.51), (0.06, 0.77), (0.63, 0.40)),
-    4: ((0.0, 2.37), (0.10, 0.70), (0.84, 0.42)),
+    2: ((0.0, 1.86), (0.06, 1.33), (0.63, 0.63)),
+    4: ((0.0, 3.04), (0.09, 1.66), (0.85, 0.63)),
 }
 """The wallet mix's throughput relative to one group of the same build, by the share of transfers that cross groups.
 
