@@ -52,6 +52,7 @@ from postingengine import (
     leg_id,
     legs_from_sources,
     legs_to_destinations,
+    needs_earlier_attempt,
     read_hold,
     refund_backwards,
     refund_in_proportion,
@@ -64,7 +65,6 @@ from postingengine.amounts import unsigned
 from postingengine.debts import build_debt_fault, is_filled_beyond_zero
 from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
-from postingengine.refunds import needs_earlier_attempt
 from postingengine.sync import run_without_loop
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetChainRequest
 

@@ -57,7 +57,7 @@ from postingengine.ledger_codes import LedgerCodes
 from postingengine.metadata import Metadata
 from postingengine.periods import parse_period
 from postingengine.reading import Consistency
-from postingengine.refunds import refund_backwards, refund_in_proportion
+from postingengine.refunds import needs_earlier_attempt, refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, id_for, is_second_part, key_legs, leg_id, split_by_percentages, split_by_shares
 from postingengine.sources import (
@@ -180,6 +180,7 @@ __all__ = [
     "list_all_controls",
     "list_changed_controls",
     "minor_units",
+    "needs_earlier_attempt",
     "new_id",
     "original_of",
     "parse_named_id",

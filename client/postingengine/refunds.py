@@ -106,8 +106,9 @@ def needs_earlier_attempt(
 ) -> bool:
     """Return whether a refund depends on `earlier_attempt`, whose lookup needs every group if the id is unused.
 
-    Remaining amounts only shrink. If the legs that follow from a stated total fit now, every earlier attempt has
-    therefore used them.
+    `build_refund` returns the refund's reversals for any stored legs, with the same `refunded_before`. If those
+    reversals fit the remaining amounts now, every earlier attempt has used them, because remaining amounts only shrink.
+    Pass `earlier_attempt=[]` if the result is False.
     """
     if not any(leg.reversed for leg in legs):
         return False

@@ -29,12 +29,12 @@ from postingengine import (
     Outcome,
     StoredTransfer,
     as_id,
+    needs_earlier_attempt,
     refund_backwards,
     refund_in_proportion,
     split_by_percentages,
     split_by_shares,
 )
-from postingengine.refunds import needs_earlier_attempt
 
 REFUND_WAIT_S_MAX: Final = 10.0
 _refund_turns: Final = WeakValueDictionary[object, asyncio.Lock]()
