@@ -84,6 +84,7 @@ def test_a_freeze_that_overtakes_a_rename_is_not_undone(monkeypatch: pytest.Monk
     [
         ({}, "frozen"),
         ({"overdraft_limit": uint128(50)}, "frozen"),
+        ({"overdraft_limit": uint128(OVERDRAFT_UNCHANGED)}, "frozen"),  # An unfreeze through a router of 0.4.0.
         ({"new_overdraft_limit": uint128(70)}, "new_overdraft_limit"),
     ],
 )

@@ -138,11 +138,11 @@ def _check_intent(update: AccountUpdate, account: _Settings) -> Fault | None:
     if update.expected_version != account.version or update.closed or account.flags & AccountFlag.CLOSED:
         return None
     if account.flags & AccountFlag.FROZEN and not update.HasField("frozen"):
-        if update.HasField("overdraft_limit"):
-            may_mean_unfreeze = unsigned(update.overdraft_limit) != OVERDRAFT_UNCHANGED
-        else:
-            may_mean_unfreeze = _FIELDS_WITHOUT_EFFECT.issuperset(field.name for field, _ in update.ListFields())
-        if may_mean_unfreeze:
+        # A router of release 0.4.0 drops `frozen` if it is false, so an unfreeze through it seems to change nothing.
+        stated_fields = {field.name for field, _ in update.ListFields()}
+        if unsigned(update.overdraft_limit) == OVERDRAFT_UNCHANGED:
+            stated_fields.remove("overdraft_limit")
+        if "overdraft_limit" in stated_fields or stated_fields <= _FIELDS_WITHOUT_EFFECT:
             return _UNCLEAR_FREEZE
     has_limit = account.flags & _BALANCE_LIMITS or update.add_balance_limit
     return None if has_limit or read_stated_overdraft(update) in (None, 0, account.overdraft) else _UNENFORCED_OVERDRAFT
