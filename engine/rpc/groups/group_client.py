@@ -1007,6 +1007,8 @@ LIMITED_CALLER: Final = ("limited-caller", "yes")
 """Marks an event stream that a router opens for a caller who may not read all accounts."""
 SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
 """The metadata entry by which a router states that it knows of chain routing (`router.cross_group.original_search`)."""
+FORWARDS_UNFREEZE: Final = ("forwards-unfreeze", "yes")
+"""The metadata entry by which a router states that it keeps `frozen` if it is false, unlike a router of 0.4.0."""
 ROW_CALLERS_KEY: Final = "postingengine-row-callers"
 """The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces.
 

@@ -19,7 +19,7 @@ complete rows, which replicas of every release apply alike, and a crash leaves n
 The rename is refused with ACCOUNT_VERSION_DIFFERS, and does not unfreeze the account.
 
 The same read rejects two updates that would not do what their sender wants: an overdraft limit that limits nothing, and
-an update of a frozen account that a client of release 0.4.0 may have meant as an unfreeze.
+an update of a frozen account that may have been an unfreeze before a client or router of release 0.4.0 encoded it.
 """
 
 from collections import defaultdict
@@ -57,6 +57,12 @@ _UNCLEAR_FREEZE: Final = invalid(
     "it: set `frozen` to true or false with a client or stub of a later release",
     field="frozen",
 )
+_FREEZE_THROUGH_OLD_ROUTER: Final = invalid(
+    Reason.REQUEST_INVALID,
+    "the account is frozen, and the update came through a router of release 0.4.0, which drops `frozen` if it is "
+    "false: set `frozen` to true to keep the freeze, or send the update through an upgraded router",
+    field="frozen",
+)
 _UNENFORCED_OVERDRAFT: Final = invalid(
     Reason.REQUEST_INVALID,
     "overdraft_limit would limit nothing, because the account has no balance limit: add one in the same update",
@@ -73,9 +79,17 @@ class _Settings(NamedTuple):
 
 
 async def post_updates(
-    updates: Sequence[AccountUpdate], replica: Replica, commands: AccountCommands, caller: Caller, deadline_s: float
+    updates: Sequence[AccountUpdate],
+    may_drop_unfreeze: bool,
+    replica: Replica,
+    commands: AccountCommands,
+    caller: Caller,
+    deadline_s: float,
 ) -> BatchResponse:
-    """Complete and post the commands that encode `updates`, inside a `WriteScope`. Raises `CallFailed`."""
+    """Complete and post the commands that encode `updates`, inside a `WriteScope`. Raises `CallFailed`.
+
+    `may_drop_unfreeze` is that of the call's `RequestMetadata`.
+    """
     if not any(map(_depends_on_account, updates)):
         return await post_commands(replica, commands, caller, deadline_s)
     faults = index_faults_by_item(find_item_faults(commands.rows, commands.faults))
@@ -86,7 +100,8 @@ async def post_updates(
         for index, (item, row, (account, stored)) in enumerate(zip(items, unpack(rows.tobytes()), states, strict=True)):
             update = updates[item]
             # An update that overtook an update without an outcome would be refused permanently.
-            if fault := fault_by_account.get(update.account) or (None if stored else _check_intent(update, account)):
+            intent_fault = None if stored else _check_intent(update, account, may_drop_unfreeze)
+            if fault := fault_by_account.get(update.account) or intent_fault:
                 round_faults.append(with_item_index(fault, index))
             rows[index] = as_words(pack(_complete_row(update, row, account, stored)))[0]
         part = AccountCommands(rows, round_faults, commands.texts, [commands.tagged[item] for item in items])
@@ -133,12 +148,13 @@ def _read_states(replica: Replica, rows: Words) -> list[tuple[_Settings, Event |
     return [(settings.get(index, _Settings()), stored.get(index)) for index in range(len(rows))]
 
 
-def _check_intent(update: AccountUpdate, account: _Settings) -> Fault | None:
+def _check_intent(update: AccountUpdate, account: _Settings, may_drop_unfreeze: bool) -> Fault | None:
     """Return the fault of a new update that could take effect, but not as its sender intends."""
     if update.expected_version != account.version or update.closed or account.flags & AccountFlag.CLOSED:
         return None
     if account.flags & AccountFlag.FROZEN and not update.HasField("frozen"):
-        # A router of release 0.4.0 drops `frozen` if it is false, so an unfreeze through it seems to change nothing.
+        if may_drop_unfreeze:
+            return _FREEZE_THROUGH_OLD_ROUTER
         stated_fields = {field.name for field, _ in update.ListFields()}
         if unsigned(update.overdraft_limit) == OVERDRAFT_UNCHANGED:
             stated_fields.remove("overdraft_limit")
