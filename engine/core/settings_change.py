@@ -18,7 +18,7 @@ import msgspec
 
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.accounts.metadata import SetAccountMetadata
-from engine.core.books import SetChart, SetPeriodLock, apply_books_change, describe_books
+from engine.core.books import PeriodLock, SetChart, SetPeriodLock, apply_books_change, describe_books
 from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.roles import ChangeGrants, Roles, describe_roles, plan_grant_changes, rebind_roles_to_cluster
@@ -322,6 +322,16 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
     else:
         new_settings = _apply_ledger_or_role_change(settings, change)
     return None if new_settings == settings or check_change(settings, new_settings) is not None else new_settings
+
+
+def find_earliest_time_ns(change: SettingsChange) -> int:
+    """Return the earliest log time at which a change takes effect, because a day must end before it is made final."""
+    match change:
+        case CloseDay(day) | SetPeriodLock(PeriodLock(through=day)):
+            return day.cut_ns + 1
+        case CloseDays(days):
+            return max(day.cut_ns for day in days) + 1
+    return 0
 
 
 def record_change_position(before: Settings | None, after: Settings, position: int) -> Settings:

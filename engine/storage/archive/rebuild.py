@@ -18,6 +18,7 @@ from engine.core.settings_change import (
     RequireUniqueIds,
     SettingsChange,
     encode_change,
+    find_earliest_time_ns,
     plan_role_changes,
 )
 from engine.exit_codes import EngineStopped, ExitCode
@@ -225,12 +226,12 @@ def append_settings_changes(
     """Append settings changes to a restored store, and return the new end of its journal and its settings.
 
     The records continue the group's own time, because this machine's clock may be wrong, and a forward jump would
-    expire reservations. The group takes the current time after its start. Raises `EngineStopped`.
+    expire reservations. They advance that time only past the end of a closed or locked day, which another group has
+    reached. The group takes the current time after its start. Raises `EngineStopped`.
     """
     machine = _open_machine(folder, group, limits)
     for change in changes:
-        day_end_ns = change.closed.cut_ns if isinstance(change, CloseDay) else 0  # Another group has logged that time.
-        time_ns = max(machine.ledger_state.last_timestamp_ns, day_end_ns) + 1
+        time_ns = max(machine.ledger_state.last_timestamp_ns + 1, find_earliest_time_ns(change))
         record = encode_log_record(
             RecordKind.CHANGE, b"", timestamp_ns=time_ns, callers=[caller], extra=encode_change(change)
         )
