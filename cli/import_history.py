@@ -15,6 +15,7 @@ import msgspec
 from click.core import ParameterSource
 
 from engine.formatting import escape_for_terminal
+from operations.common.chart import assign_codes, read_chart_file
 from operations.common.cluster_file import ClusterShape, parse_ledgers
 from operations.common.output import json_option, print_json, print_line
 from operations.files.amounts import DECIMAL_SEPARATORS
@@ -94,6 +95,11 @@ def _report(message: str) -> None:
 @_files_option("--holds", "open reservations, with the columns of transfers and optionally expires_at")
 @_files_option("--balances", "the old system's final balances, which must match: account and balance")
 @click.option("--mapping", type=click.Path(dir_okay=False, path_type=Path), help="TOML file that maps other columns.")
+@click.option(
+    "--chart",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Chart of accounts for the new cluster, as for `chart set`. An account's code may then be its account number.",
+)
 @click.option(
     "--zone", callback=_parse_zone, help="Zone of times without an offset.  [default: as in the previous run, or UTC]"
 )
@@ -175,7 +181,12 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     shape = ClusterShape(
         options["groups"], options["replicas"], options["routers"], options["port"], unique_ids=options["unique_ids"]
     )
-    with open_import(folder, ledgers, shape, _report) as importer:
+    chart_lines = read_chart_file(options["chart"]) if options["chart"] else {}
+    chart = assign_codes(chart_lines)
+    with open_import(folder, ledgers, shape, _report, chart) as importer:
+        _require_same(
+            "chart", "--chart", (chart.codes, chart.details) == (importer.chart.codes, importer.chart.details)
+        )
         _require_same("ledgers", "--ledger", ledgers == importer.ledgers)
         _require_same("groups", "--groups", shape.groups == len(importer.layout))
         _require_same("replicas", "--replicas", shape.replicas == len(importer.layout[0]))

@@ -14,17 +14,25 @@ from google.protobuf.message import Message
 from engine.access.callers import denied_read, get_owner_scope
 from engine.access.owner_rules import hide_balances
 from engine.config import LimitsConfig
+from engine.core.business_days import decode_days
 from engine.core.formats.records import ID, Words, copy_word_pairs
 from engine.core.roles import Role
 from engine.messages.message_codec import ID_BYTES
 from engine.messages.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
 from engine.messages.responses import BatchResponse
-from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.peer.v1.peer_service_pb2 import (
+    ChangeLedgersRequest,
+    ChangeLedgersResponse,
+    SumAccountsRequest,
+    SumAccountsResponse,
+)
 from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_balances
 from engine.rpc.faults import CallFailed, parse_request
 from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.read_batches.queue import LOOKUPS
+from engine.settings.ledgers import CHANGE_LEDGERS
+from engine.settings.report_days import resolve_period
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
@@ -88,7 +96,7 @@ class DerivedReads:
         """Create the reads on top of the router's read `handlers`, by RPC name."""
         self._handlers, self._directory, self._limits = handlers, directory, limits
         self._fan_out, self._batches = GroupFanOut(directory.client, directory.replicas), BatchRouter(directory, limits)
-        self._totals = TotalsHandler(self.read, self._sum_groups)
+        self._totals = TotalsHandler(self.read, self._sum_groups, self._resolve_period)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
@@ -107,6 +115,15 @@ class DerivedReads:
         """Serve GetTotals."""
         deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         return (await self._totals.get_totals(parse_request(GetTotalsRequest, request), deadline_s)).SerializeToString()
+
+    async def _resolve_period(self, query: GetTotalsRequest, deadline_s: float) -> tuple[int, int]:
+        """Resolve a period by the calendar of the first group, which orders its changes. Implements `ResolvePeriod`."""
+        group = min(self._directory.placement.groups)
+        request = ChangeLedgersRequest(cluster_id=self._directory.config.cluster_id, group=group, omits_roles=True)
+        data = await self._fan_out.call_leader(
+            group, CHANGE_LEDGERS, request.SerializeToString(), CallerContext(deadline_s)
+        )
+        return resolve_period(decode_days(ChangeLedgersResponse.FromString(data).days), query)
 
     async def _sum_groups(self, request: SumAccountsRequest, deadline_s: float) -> list[SumAccountsResponse]:
         """Return the sums of all groups, read under one placement. Implements `SumGroups`."""

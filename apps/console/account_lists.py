@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from apps.console.forms import parse_choice, parse_number
-from operations.common.chart import CODE_MAX
+from operations.common.chart import ChartOfAccounts
 from operations.common.values import parse_balance
 from postingengine.amounts import int128
 from postingengine.v1.finding_pb2 import AccountStatus, ListAccountsRequest
@@ -42,13 +42,13 @@ class AccountListQuery(NamedTuple):
         """Return the query of a URL, without validating it."""
         return cls(*(parameters.get(name, "").strip() for name in cls._fields))
 
-    def build_request(self, ledgers: Mapping[int, Ledger]) -> ListAccountsRequest:
+    def build_request(self, ledgers: Mapping[int, Ledger], chart: ChartOfAccounts) -> ListAccountsRequest:
         """Build the search, given the ledgers that the visitor may read. Raises ValueError for an invalid query."""
         if self.status:
             parse_choice(self.status, "status", tuple(filter(None, STATUS_CHOICES)))
         request = ListAccountsRequest(
             ledger=parse_number(self.ledger, "a ledger's number", (1 << 32) - 1) if self.ledger else 0,
-            codes=[parse_number(self.code, "an account code", CODE_MAX)] if self.code else [],
+            codes=[chart.parse_code(self.code)] if self.code else [],
             owners=[self.owner] if self.owner else [],
             statuses=STATUS_CHOICES[self.status][1],
             overdrawn=self.status == "overdrawn",

@@ -58,8 +58,7 @@ from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import STALE
 from operations.common.financial_report import (
     REPORT_NAMES,
-    UNCLASSIFIED_ADVICE,
-    has_unclassified,
+    list_chart_problems,
     list_rows,
     render_financial_csv,
 )
@@ -123,8 +122,7 @@ class Console:
             lines_max=DISPLAYED_LINES_MAX,
             chart=chart,
             list_rows=list_rows,
-            has_unclassified=has_unclassified,
-            unclassified_advice=UNCLASSIFIED_ADVICE,
+            list_chart_problems=list_chart_problems,
         )
         self._fragment_names = HEALTH_FRAGMENTS if only_health else (*HEALTH_FRAGMENTS, *ACCOUNT_FRAGMENTS)
         self._audit_lock, self._cached_audit = asyncio.Lock(), cast(AuditReport | None, None)
@@ -285,9 +283,7 @@ class Console:
 
     async def _report_download(self, page: ReportPage, request: Request) -> Response:
         query = ReportQuery.from_parameters(page, request.query_params)
-        # Links of earlier releases name no calendar, and programs that keep such a link must get the same figures.
-        calendar = query.calendar or ("" if page is FINANCIAL_STATEMENTS else "utc")
-        report = await self._read_report(page, query._replace(calendar=calendar), request)
+        report = await self._read_report(page, query, request)
         if report.has_more_lines:  # The sum of a column would be wrong.
             raise ValueError(
                 f"the report by level has more than {LEVELS_MAX:,} lines, which is too many for a CSV file: select "
@@ -364,7 +360,7 @@ class Console:
         }
         found, problem, status = None, "", 200
         try:
-            search, consistency = query.build_request(ledgers), _choose_consistency(result)
+            search, consistency = query.build_request(ledgers, self._chart.current), _choose_consistency(result)
             found = await asyncio.to_thread(self._queries.list_accounts, visitor, server, search, consistency)
         except ValueError as error:
             problem, status = str(error), 400

@@ -27,6 +27,10 @@ class LiveChart:
         """Return the entry of a code, or the default entry."""
         return self.current.look_up(code)
 
+    def format_code(self, code: int) -> str:
+        """Return a code's account number."""
+        return self.current.format_code(code)
+
     async def refresh(self, server: Server, age_s_max: float = CHART_AGE_S_MAX) -> BookSettings | None:
         """Read the cluster's settings if the chart is older than `age_s_max`, and return them if they were read.
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from apps.console.forms import parse_choice
 from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
-from operations.common.report_calendar import CALENDAR_NAMES, AmbiguousValueDates, ReportCalendar
+from operations.common.report_calendar import CALENDAR_NAMES, ReportCalendar
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 DATE_MAX: Final = date(2261, 12, 31)
@@ -38,44 +38,36 @@ class PeriodQuery(NamedTuple):
     end: str = ""
     """The last day of the period, inclusive."""
     calendar: str = ""
-    """The name of the calendar. The default is the business calendar, unless it cannot separate value dates."""
+    """The name of the calendar. The default is the business calendar."""
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> PeriodQuery:
         """Return the dates of a URL, without validating them."""
         return cls(*(parameters.get(name, "") for name in cls._fields))
 
-    def resolve(self, server: Server, basis: str = "booked") -> Period:
+    def resolve(self, server: Server, basis: str = "booked", *, starts_with_year: bool = False) -> Period:
         """Return the period. This blocks while it reads the business days.
 
+        With `starts_with_year`, a period without a start begins with the year in which it ends.
         Raises ValueError for an invalid query, and `EngineStopped` if the business days cannot be read.
         """
         parse_choice(self.calendar, "calendar", CALENDAR_NAMES)
         first, last = (_parse_date(text) if text else None for text in (self.start, self.end))
         if first and last and first > last:
             raise ValueError(f"the period starts on {first}, after its end on {last}: swap the dates")
-        if not (first or last):
+        if not (first or last or starts_with_year):
             return Period()
-        if self.calendar == "utc":
-            return _build_period(ReportCalendar(), first, last, basis)
         try:
-            days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
-            return _build_period(ReportCalendar(days), first, last, basis)
+            days = None if self.calendar == "utc" else server.call(server.admin.ReadDays, ReadDaysRequest()).days
         except EngineStopped as error:
             message = f"the business calendar cannot be read ({error}): try again, or choose UTC days"
             raise EngineStopped(error.code, message) from error
-        except AmbiguousValueDates:
-            if self.calendar:
-                raise
-        period = _build_period(ReportCalendar(), first, last, basis)
-        reason = "because the cutoffs of the business calendar do not separate value dates"
-        return period._replace(description=f"{period.description}, {reason}")
-
-
-def _build_period(calendar: ReportCalendar, first: date | None, last: date | None, basis: str) -> Period:
-    from_ns = calendar.resolve_date(first, basis) if first else 0
-    to_ns = calendar.resolve_date(last + timedelta(days=1), basis) if last else 0
-    return Period(from_ns, to_ns, calendar.name, calendar.describe())
+        calendar = ReportCalendar(days)
+        from_ns = calendar.resolve_date(first, basis) if first else 0
+        to_ns = calendar.resolve_date(last + timedelta(days=1), basis) if last else 0
+        if starts_with_year and not first:
+            from_ns = calendar.resolve_year_start(to_ns - 1 if to_ns else None, basis)
+        return Period(from_ns, to_ns, calendar.name, calendar.describe())
 
 
 def _parse_date(text: str) -> date:

@@ -13,7 +13,6 @@ from apps.console.visitors import Visitor
 from engine.core.roles import ALL_LEDGERS, Role
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_reads import is_statement_ledger
-from operations.common.chart import CODE_MAX
 from operations.common.connection import Server
 from operations.common.totals_report import LedgerReport, ReportGrouping, build_reports, read_totals, reporting_faults
 from postingengine import AsyncClient, Basis, BookSettings, FinancialStatements
@@ -121,16 +120,17 @@ class ReportReader:
         grouping = cast(ReportGrouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
         grouping = "metadata" if query.key else grouping
         basis = parse_choice(query.basis, "basis", ("booked", "value"))
-        codes = [parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
         ledger = parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
         # Other accounts are not read at all, because the error for too many accounts would reveal their number.
         owners_by_ledger = _select_accounts(visitor, grouping, ledger)
-        period = await asyncio.to_thread(query.dates.resolve, server, basis)
+        has_statements = page is FINANCIAL_STATEMENTS
+        period = await asyncio.to_thread(query.dates.resolve, server, basis, starts_with_year=has_statements)
         at_ns = period.to_ns - 1 if period.to_ns else None
         from_ns = min(period.from_ns, at_ns or period.from_ns)  # A weekend starts and ends at the same time.
         reports, has_more_lines = list[LedgerReport](), False
         reads_names = bool(query.prefix) or grouping in ("level", "metadata")
         statements, settings = list[FinancialStatements](), await self._chart.refresh(server, 0)
+        codes = [self._chart.current.parse_code(query.code)] if query.code else []
         is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
         try:
             with reporting_faults("or show one line per code or level"):
@@ -147,11 +147,11 @@ class ReportReader:
                             ledger=ledger,
                             owners=owners,
                             at=at_ns,
-                            from_time=from_ns,
+                            from_time=max(from_ns, has_statements),  # The engine would replace 0 by the year's start.
                             basis=Basis[basis.upper()],
                             accounts_max=REPORT_ACCOUNTS_MAX,
                             metadata_key=query.key,
-                            with_statements=page is FINANCIAL_STATEMENTS,
+                            with_statements=has_statements,
                             timeout_s=REPORT_TIMEOUT_S if is_slow else None,
                         )
                         totals = await read_totals(select, grouping, REPORT_ACCOUNTS_MAX)
@@ -164,7 +164,7 @@ class ReportReader:
         except TimeoutError:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
-        if page is FINANCIAL_STATEMENTS:
+        if has_statements:
             reports = [report for report in reports if not is_statement_ledger(report.summary.total.ledger.code)]
         return Report(reports, grouping, period, totals.at, basis, has_more_lines, statements, settings)
 

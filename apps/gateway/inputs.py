@@ -5,6 +5,7 @@ from typing import Annotated, ClassVar, Final, Literal, get_args
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from apps.gateway.schema_types import (
+    AccountNumber,
     Amount,
     AmountOrAll,
     BalanceLimit,
@@ -83,6 +84,8 @@ class NewAccount(Input, kw_only=True):
     """How far the account may go beyond its `limit`. Without a `limit`, a positive value implies `debits`."""
     code: Code = 0
     """A category from your chart of accounts."""
+    code_number: AccountNumber | None = None
+    """The code's account number in the chart, in place of `code`."""
     name: Text | None = None
     """Display name. If the id is `name:TEXT`, the default is TEXT."""
     reference: Reference | None = None
@@ -468,6 +471,8 @@ class AccountQuery(PageQuery, kw_only=True):
     """Only accounts whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     code: list[Code] = []
     """Only accounts with one of these codes."""
+    code_number: list[AccountNumber] = []
+    """Further codes, by their account numbers in the chart."""
     owner: list[Owner] = []
     """Only accounts with one of these owners. If your `read` role is limited to owners, the default is those."""
     status: list[StatusName] = []
@@ -495,7 +500,7 @@ class PeriodQuery(PageQuery, kw_only=True):
     to_time: TimeOrDate | None = field(default=None, name="to")
     """End of the period, exclusive."""
     calendar: CalendarName | None = None
-    """Allows dates in `from` and `to`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
+    """Whether a date starts at the previous cutoff (`business`, the default) or at midnight (`utc`)."""
 
 
 class StatementQuery(PeriodQuery, kw_only=True):
@@ -568,7 +573,7 @@ class BalanceQuery(ReadQuery, kw_only=True):
     at: TimeOrDate
     """The time of the balance, inclusive."""
     calendar: CalendarName | None = None
-    """Allows dates in `at`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
+    """Whether a date starts at the previous cutoff (`business`, the default) or at midnight (`utc`)."""
     basis: BasisName = "booked"
     """Whether `at` refers to the booking time or the value date."""
 
@@ -580,6 +585,8 @@ class TotalsQuery(Input):
     """Only accounts with this name, or with this prefix if it ends in an asterisk. Case and accents matter."""
     code: list[Code] = []
     """Only accounts with one of these codes."""
+    code_number: list[AccountNumber] = []
+    """Further codes, by their account numbers in the chart."""
     ledger: LedgerCode | None = None
     """Only accounts of this ledger."""
     owner: list[Owner] = []
@@ -589,11 +596,11 @@ class TotalsQuery(Input):
     from_time: TimeOrDate | None = field(default=None, name="from")
     """Start of a period, inclusive. Earlier entries form the opening balance."""
     through: Date | None = None
-    """The last day to include, in place of `at`. Days are in UTC unless you choose a `calendar`."""
+    """The last day to include, in place of `at`."""
     period: Text = ""
     """A month (`2026-11`), quarter (`2026-Q4`) or year (`2026`), in place of `from` and `at`."""
     calendar: CalendarName | None = None
-    """Allows dates in `at` and `from`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
+    """Whether a date starts at the previous cutoff (`business`, the default) or at midnight (`utc`)."""
     basis: BasisName = "booked"
     """Whether the times refer to the booking time or the value date."""
     by: Literal["ledger", "code"] = "ledger"
@@ -617,6 +624,10 @@ class ChartCodeInput(Input):
     """The side on which the accounts normally have their balance. The type sets the default."""
     parent: Code | None = None
     """The code under which reports list this code."""
+    number: AccountNumber | None = None
+    """The account number that people type and see in place of the code."""
+    closing: bool | None = None
+    """For an equity code, whether the chains that touch it are closing entries, which income statements leave out."""
 
 
 class ChartChange(Input):

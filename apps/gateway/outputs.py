@@ -274,7 +274,7 @@ class PastBalance(Struct):
     credits_posted: Amount
     """Total of all posted credits."""
     dates: list[ResolvedDate] | None
-    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    """The start of each date in the request, or null if it has none."""
     is_unordered: bool | UnsetType = UNSET
     """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
@@ -307,6 +307,8 @@ class CodeTotal(LedgerTotal):
     """The account code."""
     name: str | None
     """The code's name in the cluster's chart of accounts, or null."""
+    number: str
+    """The code's account number in the chart, or else the code as text."""
 
 
 class MetadataTotal(LedgerTotal):
@@ -322,7 +324,7 @@ class FinancialLine(Struct):
     """One account code in a statement. Assets and expenses are debits minus credits, and other types the opposite."""
 
     type: str
-    """The code's type, or `unclassified` if the chart gives it none."""
+    """The section: a type, or `unclassified`. An overdraft on a liability is an `asset`, and the other way round."""
     code: int
     """The account code."""
     name: str
@@ -333,6 +335,8 @@ class FinancialLine(Struct):
     """The amount of the accounts with exactly this code."""
     subtotal: AmountSum
     """`amount` plus the amounts of all codes below this code."""
+    number: str
+    """The code's account number in the chart, or else the code as text."""
 
 
 class FinancialStatements(Struct):
@@ -360,6 +364,8 @@ class FinancialStatements(Struct):
     """The expenses in the period."""
     result: AmountSum
     """Income minus expenses in the period."""
+    suspected_closing_numbers: list[str]
+    """The equity codes that seem to have closing entries, but have no `closing` in the chart, by account number."""
 
 
 class ChartCode(Struct):
@@ -375,6 +381,10 @@ class ChartCode(Struct):
     """The side on which the accounts normally have their balance: `debit` or `credit`."""
     parent: int | None
     """The code under which reports list this code, or null."""
+    number: str
+    """The account number, which is the code as text unless the chart has another."""
+    closing: bool | None
+    """Whether the chains that touch this equity code are closing entries, or null if the chart does not say."""
 
 
 class BookSettings(Struct):
@@ -400,7 +410,7 @@ class Totals(Struct):
     codes: list[CodeTotal] | None
     """With `by=code`, one total for each ledger and account code, in ascending order of both. Otherwise null."""
     dates: list[ResolvedDate] | None
-    """With `calendar`, `through` or `period`, the start of each date that bounds the totals. Otherwise null."""
+    """The start of each date that bounds the totals, or null if only times do."""
     is_unordered: bool
     """Whether the groups' times are too far apart to share a cutoff, so that a transfer may count on only one side."""
     statements: list[FinancialStatements] | None
@@ -833,7 +843,7 @@ class TransferList(Page):
     data: list[Transfer]
     """The transfers."""
     dates: list[ResolvedDate] | None
-    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    """The start of each date in the request, or null if it has none."""
     is_unordered: bool | UnsetType = UNSET
     """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
@@ -844,7 +854,7 @@ class EntryList(Page):
     data: list[Entry]
     """The entries, oldest first unless the request has `newest_first`."""
     dates: list[ResolvedDate] | None
-    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    """The start of each date in the request, or null if it has none."""
     is_unordered: bool | UnsetType = UNSET
     """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 

@@ -30,9 +30,10 @@ AmountSum: TypeAlias = Annotated[str, _string(r"-?[0-9]+(\.[0-9]+)?", "12.50")]
 Time: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date-time"}, examples=["2026-01-31T12:00:00Z"])]
 Date: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date"}, examples=["2026-01-30"])]
 TimeOrDate: TypeAlias = Annotated[str, Meta(examples=["2026-01-31T12:00:00Z"])]
-"""An RFC 3339 time, or a date if the request names a calendar."""
+"""An RFC 3339 time, or a date, which means its start."""
 LedgerCode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["EUR"])]
 Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
+AccountNumber: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["411000"])]
 Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
 Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 BlockReason: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, examples=["Court order 17"])]

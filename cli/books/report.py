@@ -15,8 +15,7 @@ from operations.common.financial_report import (
     INCOME_STATEMENT,
     REPORT_NAMES,
     TRIAL_BALANCE,
-    UNCLASSIFIED_ADVICE,
-    has_unclassified,
+    list_chart_problems,
     list_rows,
     render_financial_csv,
 )
@@ -55,7 +54,8 @@ def report(
     REPORT is trial-balance, balance-sheet or income-statement. The default is all three, read at one point in time.
     Each ledger has its own reports. The account codes get their types from the cluster's chart (`chart set`).
 
-    The balance sheet includes the result so far, so it balances without a closing entry.
+    The balance sheet includes the result so far, so it balances without a closing entry. Without a start, the
+    period begins on 1 January of the year in which it ends, and earlier years' results appear separately.
 
     Example: `posting-engine report --month 2026-11 --basis value`
     """
@@ -65,10 +65,12 @@ def report(
     with target.connect() as server, server.build_client() as client, reporting_faults("or choose a --ledger"):
         dates = DateOptions.from_server(calendar, server, basis)
         from_ns, at = dates.resolve_bound(period.start), period.end and dates.resolve_point(period.end)
+        if not period.start:
+            from_ns = dates.resolve_year_start(at.last_ns if at else None)
         totals = client.totals(
             ledger=0 if ledger is None else server.ledger(ledger).number,
             at=at.last_ns if at else None,
-            from_time=min(from_ns, at.last_ns) if at and from_ns == at.written_ns else from_ns,
+            from_time=min(from_ns, at.last_ns) if at and from_ns == at.written_ns else max(from_ns, 1),
             basis=Basis[basis.upper()],
             with_statements=True,
         )
@@ -97,8 +99,8 @@ def report(
     dates.print_calendar(is_for_programs=as_csv or as_json)
     if not trial_balances:
         print_note("no account existed at that time; for backdated transfers, add --basis value")
-    if has_unclassified(totals.statements) and set(names) != {TRIAL_BALANCE}:
-        note_incomplete(UNCLASSIFIED_ADVICE)
+    for problem in list_chart_problems(totals.statements) if set(names) != {TRIAL_BALANCE} else ():
+        note_incomplete(problem)
     if totals.is_unordered:
         note_incomplete(UNORDERED_WARNING)
     if not all(statements.is_balanced for statements in totals.statements):
@@ -113,7 +115,7 @@ def _print_statement(statements: FinancialStatements, name: str, coverage: str) 
     print_line(f"{name.replace('-', ' ').capitalize()} in {statements.ledger.code}, {coverage}")
     rows = [
         (
-            "" if row.code is None else str(row.code),
+            row.number,
             "  " * (row.depth + bool(row.type)) + row.name,
             format_amount(row.subtotal, statements.ledger.scale),
         )

@@ -211,7 +211,8 @@ def calendar(
 ) -> None:
     """Show or change the business calendar.
 
-    A change applies from the next day to be closed. Weekends and holidays belong to the following business day.
+    A change applies to the days that are neither closed nor locked. Weekends and holidays belong to the following
+    business day.
 
     Amounts already counted toward today's velocity limits stay counted. If accounts have such limits, a calendar is
     refused if it would put the present in another month, or in a day that has already ended.

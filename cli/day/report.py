@@ -12,7 +12,7 @@ from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import format_unmatched_row, unmatched_to_json
 from engine.formatting import escape_for_terminal
 from operations.common.account_names import with_names
-from operations.common.chart import ChartOfAccounts, on_side
+from operations.common.chart import NO_CHART, ChartOfAccounts, on_side
 from operations.common.output import print_line, print_table
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.spreadsheet import escape_cell
@@ -21,7 +21,6 @@ from postingengine import DayReport, GroupCutoff, Kind, LateTransfer, Ledger, Tr
 COLUMNS: Final = ("ledger", "code", "opening", "debits", "credits", "closing")
 CHART_COLUMNS: Final = ("name", "type", "balance", "side")
 """The trial balance's last columns if the cluster has a chart. `balance` is `closing` on the code's normal side."""
-NO_CHART: Final = ChartOfAccounts()
 LATE_TRANSFERS_SHOWN_MAX: Final = 20
 """Maximum number of backdated transfers listed in the text report of a business day.
 
@@ -45,7 +44,7 @@ def print_report(
     if report.known_at != report.date:
         print_line("")
         print_line(f"restated as known at the end of {report.known_at}:")
-        print_table(RESTATED_COLUMNS, format_restated_rows(report), numbers=RESTATED_COLUMNS[1:])
+        print_table(RESTATED_COLUMNS, format_restated_rows(report, chart), numbers=RESTATED_COLUMNS[1:])
     for title, transfers, count in list_late_sections(report):
         print_line("")
         print_line(f"{title}: {count}")
@@ -71,21 +70,21 @@ def format_period(report: DayReport) -> str:
     return f"from {start} to {format_timestamp(report.until)}"
 
 
-def format_balance_row(line: TrialBalanceLine) -> tuple[str, ...]:
+def format_balance_row(line: TrialBalanceLine, chart: ChartOfAccounts = NO_CHART) -> tuple[str, ...]:
     """Format a trial balance line as table cells, in major units."""
     scale = line.ledger.scale
-    return line.ledger.code, str(line.code), *(format_amount(amount, scale) for amount in line[2:6])
+    return line.ledger.code, chart.format_code(line.code), *(format_amount(amount, scale) for amount in line[2:6])
 
 
 def _format_chart_cells(line: TrialBalanceLine, chart: ChartOfAccounts) -> tuple[str, ...]:
     entry = chart.look_up(line.code)
     balance = format_amount(on_side(line.closing, entry.normal), line.ledger.scale)
-    return (entry.name, entry.type, balance, str(entry.normal)) if chart.entries else ()
+    return (entry.name, entry.type, balance, entry.normal) if chart.entries else ()
 
 
 def _build_trial_balance(report: DayReport, chart: ChartOfAccounts) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Return the columns and the rows of the trial balance."""
-    rows = [format_balance_row(line) + _format_chart_cells(line, chart) for line in report.lines]
+    rows = [format_balance_row(line, chart) + _format_chart_cells(line, chart) for line in report.lines]
     return COLUMNS + CHART_COLUMNS * bool(chart.entries), rows
 
 
@@ -143,10 +142,10 @@ def list_late_sections(report: DayReport) -> list[tuple[str, Sequence[LateTransf
     return sections
 
 
-def format_restated_rows(report: DayReport) -> list[tuple[str, ...]]:
+def format_restated_rows(report: DayReport, chart: ChartOfAccounts = NO_CHART) -> list[tuple[str, ...]]:
     """Format a table row for each balance that later backdated bookings changed."""
     return [
-        (line.ledger.code, str(line.code), *(format_amount(amount, line.ledger.scale) for amount in sums))
+        (line.ledger.code, chart.format_code(line.code), *(format_amount(amount, line.ledger.scale) for amount in sums))
         for line in report.lines
         if line.restatement
         for sums in [(line.closing, line.closing + line.restatement, line.restatement)]
@@ -188,7 +187,7 @@ def report_to_json(
     """Convert the report to JSON output."""
     restatement = {
         "known_at": report.known_at,
-        "differences": [dict(zip(RESTATED_COLUMNS, row, strict=True)) for row in format_restated_rows(report)],
+        "differences": [dict(zip(RESTATED_COLUMNS, row, strict=True)) for row in format_restated_rows(report, chart)],
         "transfers": [_late_transfer_to_json(transfer) for transfer in report.later],
         "count": report.later_count,
     }
@@ -236,7 +235,7 @@ def format_report_csv(report: DayReport, chart: ChartOfAccounts = NO_CHART) -> s
     writer.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated, *CHART_COLUMNS * bool(chart.entries)))
     for index, line in enumerate(report.lines):
         restated_cells = [format_amount(line.closing + line.restatement, line.ledger.scale)] * is_restated
-        ledger, *numbers = format_balance_row(line)
+        ledger, *numbers = format_balance_row(line, chart)
         chart_cells = _format_chart_cells(line, chart)
         last_cells = (*restated_cells, *map(escape_cell, chart_cells[:1]), *chart_cells[1:])
         writer.writerow((report.date, escape_cell(ledger), *numbers, None if index else report.duplicates, *last_cells))
@@ -282,7 +281,7 @@ def render_report_html(
         f"<h1>{_escape_html(title)} <small>{_escape_html(format_period(report))}</small></h1>",
         _render_section("Trial balance", _render_table(*_build_trial_balance(report, chart))),
         *(
-            _render_section(f"Moved in {ledger.code}, by account code", _render_turnover_chart(report, ledger))
+            _render_section(f"Moved in {ledger.code}, by account code", _render_turnover_chart(report, ledger, chart))
             for ledger in _find_active_ledgers(report)
         ),
         _render_section(
@@ -296,7 +295,7 @@ def render_report_html(
         blocks.append(
             _render_section(
                 f"Restated as known at the end of {report.known_at}",
-                _render_table(RESTATED_COLUMNS, format_restated_rows(report)),
+                _render_table(RESTATED_COLUMNS, format_restated_rows(report, chart)),
             )
         )
     for heading, transfers, count in list_late_sections(report):
@@ -337,10 +336,12 @@ def _find_active_ledgers(report: DayReport) -> list[Ledger]:
     return [*{line.ledger.ledger: line.ledger for line in report.lines if line.debits or line.credits}.values()]
 
 
-def _render_turnover_chart(report: DayReport, ledger: Ledger) -> str:
+def _render_turnover_chart(report: DayReport, ledger: Ledger, chart: ChartOfAccounts) -> str:
     lines = [line for line in report.lines if line.ledger.ledger == ledger.ledger]
     turnovers = [(line.code, line.debits + line.credits) for line in lines]
-    return _render_bars([(str(code), format_amount(units, ledger.scale), units) for code, units in turnovers])
+    return _render_bars(
+        [(chart.format_code(code), format_amount(units, ledger.scale), units) for code, units in turnovers]
+    )
 
 
 def _render_count_chart(counts: Mapping[str, int]) -> str:

@@ -31,6 +31,7 @@ from operations.common.account_reads import (
     read_available_buckets,
     require_all_available,
 )
+from operations.common.chart import read_chart_for_display
 from operations.common.cluster_reader import build_cluster_reader
 from operations.common.connection import (
     LimitedListing,
@@ -50,9 +51,9 @@ from operations.common.output import json_option, print_json, print_json_list, p
 from operations.common.references import Reference, format_reference
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
+from operations.options.codes import code_option, parse_codes, resolve_codes
 from operations.options.common import (
     BASIS_BY_NAME,
-    CODE_MAX,
     ID,
     basis_option,
     build_account_refusal,
@@ -149,7 +150,7 @@ def _print_table(
     accounts, columns = [answer.state.account for answer in answers], list(COLUMNS)
     rows = [list(_format_account_row(server, answer.state)) for answer in answers]
     codes, references = (
-        [str(account.code or "") for account in accounts],
+        [read_chart_for_display(server).format_code(account.code) if account.code else "" for account in accounts],
         [format_reference(account) for account in accounts],
     )
     remaining_limits = {
@@ -404,9 +405,7 @@ def accounts() -> None:
     help="How far past zero the account may go, in major units. Without --limit, it implies --limit debits.",
 )
 @_add_velocity_limit_options
-@click.option(
-    "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Account code from your own chart of accounts."
-)
+@code_option("The account's code")
 @reference_option("Your business reference")
 @description_option
 @metadata_option
@@ -424,7 +423,7 @@ def create(
     ledger: str,
     limit: str | None,
     overdraft: str | None,
-    code: int,
+    code: str | None,
     reference: Reference,
     description: str,
     metadata: dict[str, str],
@@ -446,11 +445,12 @@ def create(
     Example: `posting-engine accounts create name:alice --ledger EUR --limit debits`
     """
     ledger_info = server.ledger(ledger)
+    (account_code,) = (0,) if code is None else resolve_codes(server, code)
     flags = [BALANCE_LIMIT_FLAGS[limit]] if limit else []
     new_account = Account(
         id=account,
         ledger=ledger_info.number,
-        code=code,
+        code=account_code,
         flags=[*flags, AccountFlag.ACCOUNT_FLAG_FROZEN] if frozen else flags,
         overdraft_limit=uint128(_parse_limit_amount(overdraft, ledger_info.scale)),
         **reference._asdict(),
@@ -491,13 +491,7 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
 
 @accounts.command(name="list")
 @click.option("--ledger", help="Show only accounts in this ledger (code or number).")
-@click.option(
-    "--code",
-    "codes",
-    type=click.IntRange(0, CODE_MAX),
-    multiple=True,
-    help="Show only accounts with this code. May be repeated.",
-)
+@code_option("Show only accounts with this code", multiple=True)
 @search_reference_option("Show only accounts with this reference")
 @build_metadata_option("Show only accounts with this pair in their metadata. If it is repeated, all must match.")
 @click.option(
@@ -528,7 +522,7 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
 def list_accounts(
     server: Server,
     ledger: str | None,
-    codes: tuple[int, ...],
+    codes: tuple[str, ...],
     references: tuple[Reference, ...],
     metadata: dict[str, str],
     name: str,
@@ -552,6 +546,7 @@ def list_accounts(
         dict[int, ReadPoint](),
     )
     unavailable: list[AccountAnswer] = []
+    account_codes = parse_codes(codes, read_chart_for_display(server)) if codes else ()
     lowest_balance = _parse_balance_bound(server, ledger_number, balance_min, "--balance-min")
     highest_balance = _parse_balance_bound(server, ledger_number, balance_max, "--balance-max")
 
@@ -559,7 +554,7 @@ def list_accounts(
         for reference in references:
             request = ListAccountsRequest(
                 ledger=ledger_number,
-                codes=codes,
+                codes=account_codes,
                 **reference._asdict(),
                 name=name.removeprefix(NAME_PREFIX),
                 metadata=metadata,

@@ -10,7 +10,7 @@ from unicodedata import normalize
 import click
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.chart import CODE_MAX, choose_chart, load_chart
+from operations.common.chart import choose_chart, load_chart
 from operations.common.connection import UNORDERED_WARNING
 from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_table
@@ -32,6 +32,7 @@ from operations.common.totals_report import (
     reporting_faults,
 )
 from operations.common.values import format_timestamp, id_text
+from operations.options.codes import code_option, parse_codes
 from operations.options.common import basis_option, chart_option, server_options
 from operations.options.dates import DateOptions, PeriodBounds, calendar_option, period_options
 from operations.options.owners import owners_option
@@ -42,9 +43,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 
 @click.command()
 @click.option("--name", default="", help="Only accounts with exactly this name, or this prefix if it ends in *.")
-@click.option(
-    "--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only this account code. May be repeated."
-)
+@code_option("Only this account code", multiple=True)
 @click.option("--ledger", help="Only this ledger, by code or number.")
 @owners_option
 @period_options
@@ -78,7 +77,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 def totals(
     target: ClusterTarget,
     name: str,
-    codes: tuple[int, ...],
+    codes: tuple[str, ...],
     ledger: str | None,
     owners: tuple[str, ...],
     period: PeriodBounds,
@@ -112,6 +111,8 @@ def totals(
     with target.connect() as server:
         server.verify_cluster()
         ledger_number = 0 if ledger is None else server.ledger(ledger).number
+        chart = chart if chart_path else choose_chart(server, chart)
+        account_codes = parse_codes(codes, chart)
         dates = DateOptions.from_server(calendar, server, basis)
         from_ns, at = dates.resolve_bound(period.start), period.end and dates.resolve_point(period.end)
 
@@ -120,7 +121,7 @@ def totals(
             select = partial(
                 client.totals,
                 name=name,
-                codes=codes,
+                codes=account_codes,
                 ledger=ledger_number,
                 owners=owners,
                 at=at.last_ns if at else None,
@@ -134,9 +135,6 @@ def totals(
     with reporting_faults("or raise --accounts-max"):
         result = asyncio.run(read())
     _require_all_lines(result, accounts_max)
-    if chart_path is None:
-        with target.connect() as server:
-            chart = choose_chart(server, chart)
     reports = build_reports(result, grouping, chart, normalize("NFC", name).removesuffix(WILDCARD))
     if not reports:
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
@@ -196,8 +194,9 @@ def report_to_json(report: LedgerReport, grouping: ReportGrouping) -> dict[str, 
 
 
 def _line_to_json(line: ReportLine) -> dict[str, object]:
-    name, account, code = line.label
-    return {"name": name, "account": id_text(account) if account else None, "code": code} | _sums_to_json(line)
+    name, account, code, number = line.label
+    fields = {"name": name, "account": id_text(account) if account else None, "code": code, "number": number or None}
+    return fields | _sums_to_json(line)
 
 
 def _sums_to_json(line: ReportLine) -> dict[str, object]:

@@ -20,6 +20,10 @@ type ChartCode struct {
 	Normal string
 	// Parent is the code under which reports list this code, or nil.
 	Parent *uint16
+	// Number is the account number that people type and see in place of the code, such as "411000", or empty.
+	Number string
+	// Closing says whether the chains that touch this equity code are closing entries, which income statements leave out.
+	Closing *bool
 }
 
 // BookSettings holds the chart of accounts and the locked period of a cluster.
@@ -36,7 +40,7 @@ type BookSettings struct {
 // FinancialLine is one account code in a balance sheet or income statement. Assets and expenses are debits minus
 // credits, and other types are credits minus debits.
 type FinancialLine struct {
-	// Type is the code's type, or "unclassified" if the chart gives it none.
+	// Type is the section: a type, or "unclassified". An overdraft on a liability is an "asset", and the other way round.
 	Type string
 	Code uint16
 	Name string
@@ -44,6 +48,8 @@ type FinancialLine struct {
 	Depth int
 	// Amount covers the accounts with exactly this code. Subtotal also covers all codes below it.
 	Amount, Subtotal Money
+	// Number is the code's account number in the chart, or else the code as text.
+	Number string
 }
 
 // FinancialStatements holds the balance sheet and the income statement of one ledger, without lines of zero.
@@ -54,6 +60,8 @@ type FinancialStatements struct {
 	Assets, Liabilities, Equity, Unclassified, EarlierResult Money
 	// Result is Income minus Expenses in the period. EarlierResult is the same before the period.
 	Income, Expenses, Result Money
+	// SuspectedClosingNumbers lists the equity codes that seem to have closing entries, but no Closing in the chart.
+	SuspectedClosingNumbers []string
 }
 
 // BookSettings reads the chart of accounts and the locked period.
@@ -72,10 +80,12 @@ func (c *Client) SetChart(ctx context.Context, chart []ChartCode) (BookSettings,
 	request := new(pb.SetChartRequest)
 	for _, entry := range chart {
 		code := &pb.ChartCode{
-			Code:   uint32(entry.Code),
-			Name:   e.text("name", entry.Name),
-			Type:   e.text("type", entry.Type),
-			Normal: e.text("normal", entry.Normal),
+			Code:    uint32(entry.Code),
+			Name:    e.text("name", entry.Name),
+			Type:    e.text("type", entry.Type),
+			Normal:  e.text("normal", entry.Normal),
+			Number:  e.text("number", entry.Number),
+			Closing: entry.Closing,
 		}
 		if entry.Parent != nil {
 			parent := uint32(*entry.Parent)
@@ -138,6 +148,7 @@ func decodeBookSettings(message *pb.BookSettings) BookSettings {
 	settings := BookSettings{ChartVersion: message.GetChartVersion(), LockedThrough: message.GetLockedThrough()}
 	for _, entry := range message.GetChart() {
 		code := ChartCode{Code: uint16(entry.Code), Name: entry.Name, Type: entry.Type, Normal: entry.Normal}
+		code.Number, code.Closing = entry.Number, entry.Closing
 		if entry.Parent != nil {
 			parent := uint16(*entry.Parent)
 			code.Parent = &parent
@@ -161,7 +172,11 @@ func decodeFinancialStatements(message *pb.FinancialStatements) (statements Fina
 	decodeLines := func(messages []*pb.FinancialLine) (lines []FinancialLine) {
 		for _, line := range messages {
 			amount, subtotal := decode(line.Amount), decode(line.Subtotal)
-			lines = append(lines, FinancialLine{line.Type, uint16(line.Code), line.Name, int(line.Depth), amount, subtotal})
+			number := line.Number
+			if number == "" {
+				number = fmt.Sprint(line.Code)
+			}
+			lines = append(lines, FinancialLine{line.Type, uint16(line.Code), line.Name, int(line.Depth), amount, subtotal, number})
 		}
 		return lines
 	}
@@ -178,5 +193,6 @@ func decodeFinancialStatements(message *pb.FinancialStatements) (statements Fina
 		Expenses:        decode(message.Expenses),
 		Result:          decode(message.Result),
 	}
+	statements.SuspectedClosingNumbers = message.SuspectedClosingNumbers
 	return statements, err
 }

@@ -24,7 +24,8 @@ type TotalsQuery struct {
 	ByCode bool
 	// Owners selects the accounts that have one of these owners.
 	Owners []string
-	// Period is a month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of From and At.
+	// Period is a month ("2026-11"), quarter ("2026-Q4") or year ("2026") by the business calendar, in place of From
+	// and At.
 	Period string
 }
 

@@ -27,6 +27,10 @@ class ChartCode:
     """The code under which reports list this code."""
     normal: str = ""
     """The side on which the accounts normally have their balance, "debit" or "credit". The type sets the default."""
+    number: str = ""
+    """The account number that people type and see in place of the code, such as "411000". The default is the code."""
+    closing: bool | None = None
+    """For an equity code, whether the chains that touch it are closing entries, which income statements leave out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +55,7 @@ class FinancialLine:
     """
 
     type: str
-    """The code's type, or "unclassified" if the chart gives it none."""
+    """The section: a type, or "unclassified". An overdraft on a liability is an "asset", and the other way round."""
     code: int
     """The account code."""
     name: str
@@ -62,6 +66,8 @@ class FinancialLine:
     """The amount of the accounts with exactly this code."""
     subtotal: int
     """`amount` plus the amounts of all codes below this code."""
+    number: str = ""
+    """The code's account number in the chart, or else the code as text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +96,8 @@ class FinancialStatements:
     """The expenses in the period."""
     result: int
     """Income minus expenses in the period."""
+    suspected_closing_numbers: tuple[str, ...] = ()
+    """The account numbers of the equity codes that seem to have closing entries, but have no `closing` in the chart."""
 
     @property
     def is_balanced(self) -> bool:
@@ -101,7 +109,13 @@ def encode_chart_code(entry: ChartCode) -> chart_pb2.ChartCode:
     """Convert a code to its message. Raises `InvalidItem` if a field has the wrong type."""
     try:
         return chart_pb2.ChartCode(
-            code=entry.code, name=entry.name, type=entry.type, normal=entry.normal, parent=entry.parent
+            code=entry.code,
+            name=entry.name,
+            type=entry.type,
+            normal=entry.normal,
+            parent=entry.parent,
+            number=entry.number,
+            closing=entry.closing,
         )
     except AttributeError, TypeError, ValueError:
         message = f"the chart must hold ChartCode objects with codes from 0 to 65535; got {entry!r:.200}"
@@ -111,7 +125,15 @@ def encode_chart_code(entry: ChartCode) -> chart_pb2.ChartCode:
 def decode_book_settings(settings: admin_service_pb2.BookSettings) -> BookSettings:
     """Decode the chart and the lock of a response."""
     chart = tuple(
-        ChartCode(entry.code, entry.name, entry.type, entry.parent if entry.HasField("parent") else None, entry.normal)
+        ChartCode(
+            entry.code,
+            entry.name,
+            entry.type,
+            entry.parent if entry.HasField("parent") else None,
+            entry.normal,
+            entry.number,
+            entry.closing if entry.HasField("closing") else None,
+        )
         for entry in settings.chart
     )
     missing = tuple(group.group for group in settings.unreachable)
@@ -124,9 +146,11 @@ def decode_statements(statements: chart_pb2.FinancialStatements) -> FinancialSta
         Ledger(statements.ledger.ledger, statements.ledger.code, statements.ledger.scale),
         tuple(map(_decode_line, statements.balance_sheet)),
         tuple(map(_decode_line, statements.income_statement)),
-        *(int(getattr(statements, name)) for name in STATEMENT_SUMS),
+        **{name: int(getattr(statements, name)) for name in STATEMENT_SUMS},
+        suspected_closing_numbers=tuple(statements.suspected_closing_numbers),
     )
 
 
 def _decode_line(line: chart_pb2.FinancialLine) -> FinancialLine:
-    return FinancialLine(line.type, line.code, line.name, line.depth, int(line.amount), int(line.subtotal))
+    number = line.number or str(line.code)
+    return FinancialLine(line.type, line.code, line.name, line.depth, int(line.amount), int(line.subtotal), number)

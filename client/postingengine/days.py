@@ -57,6 +57,11 @@ class BusinessDays(Extended, _BusinessDays):
     """The ISO weekdays that are not business days. Saturday is 6."""
     holidays: tuple[str, ...] = ()
     """The dates that are not business days, such as "2026-12-25"."""
+    earlier_calendars: tuple[tuple[str, str, int, tuple[int, ...], tuple[str, ...]], ...] = ()
+    """The replaced calendars that still apply to locked days, oldest first.
+
+    Each is the last of those days, followed by its `time_zone`, `cutoff_minutes`, `weekend` and `holidays`.
+    """
 
 
 class TrialBalanceLine(NamedTuple):
@@ -185,6 +190,11 @@ def decode_days(days: admin_service_pb2.BusinessDays) -> BusinessDays:
     decoded = BusinessDays(tuple(closed), next_day, calendar.time_zone, missing)
     decoded.cutoff_minutes = calendar.ends
     decoded.weekend, decoded.holidays = tuple(calendar.weekend), tuple(calendar.holidays)
+    decoded.earlier_calendars = tuple(
+        (earlier.through, rules.time_zone, rules.ends, tuple(rules.weekend), tuple(rules.holidays))
+        for earlier in days.earlier_calendars
+        for rules in [earlier.calendar]
+    )
     return decoded
 
 

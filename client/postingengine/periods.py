@@ -6,8 +6,6 @@ from typing import Final
 
 YEAR_MIN: Final = 1971
 YEAR_MAX: Final = 2261
-_EPOCH: Final = date(1970, 1, 1)
-_DAY_NS: Final = 86_400 * 10**9
 _PERIOD: Final = re.compile(r"(?P<year>[0-9]{4})(-(?P<month>0[1-9]|1[0-2])|-Q(?P<quarter>[1-4]))?")
 
 
@@ -23,9 +21,3 @@ def parse_period(text: str) -> tuple[date, date]:
     month_count = 1 if parts["month"] else 3 if parts["quarter"] else 12
     next_start = date(year + last_month // 12, last_month % 12 + 1, 1)
     return date(year, last_month - month_count + 1, 1), next_start - timedelta(days=1)
-
-
-def resolve_period_ns(text: str) -> tuple[int, int]:
-    """Return the first and the last nanosecond of a month, quarter or year in UTC. Raises ValueError."""
-    first, last = parse_period(text)
-    return (first - _EPOCH).days * _DAY_NS, ((last - _EPOCH).days + 1) * _DAY_NS - 1

@@ -29,6 +29,7 @@ def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:
         is_unordered=response.is_unordered,
         statements=tuple(map(decode_statements, response.statements)),
         metadata_values=tuple(map(_decode_line, response.metadata_values)),
+        from_time=response.from_time,
     )
 
 

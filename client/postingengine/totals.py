@@ -171,6 +171,8 @@ class Totals:
     """With `with_statements`, the balance sheet and the income statement of each ledger."""
     metadata_values: Sequence[TotalLine] = ()
     """With `metadata_key`, a line per value, ledger and code. The value is the line's `name`, or "" without the key."""
+    from_time: int = 0
+    """The start of the period, inclusive, in nanoseconds since the Unix epoch, or 0 if it has none."""
 
 
 class _Sums(NamedTuple):

@@ -4,6 +4,7 @@ Each setting has a version, and a group adopts only a higher version. Repeated a
 harmless, and a restore can give every group the newest value. Both settings need format level 11.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 
@@ -14,9 +15,14 @@ from engine.core.business_days import NO_CLOSED_DAY, ClosedDay, format_day_ordin
 CHART_DEPTH_MAX: Final = 8
 """The most levels of parents and children in a chart."""
 
+NUMBER_CHARACTERS_MAX: Final = 32
+ACCOUNT_NUMBER: Final = re.compile(r"[0-9][0-9A-Za-z./-]*")
+"""The form of an account number. It starts with a digit, so that no spreadsheet takes it for a formula."""
+
 AccountType: TypeAlias = Literal["", "asset", "liability", "equity", "income", "expense"]
 """The section of the financial statements that lists a code. The empty text stands for a code without a type."""
 DEBIT_TYPES: Final = ("asset", "expense")
+RESULT_TYPES: Final = ("income", "expense")
 
 
 class ChartCode(msgspec.Struct, frozen=True, array_like=True):
@@ -30,12 +36,34 @@ class ChartCode(msgspec.Struct, frozen=True, array_like=True):
     parent: int | None = None
 
 
+class CodeDetails(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of an account code that need log record version 23."""
+
+    code: int
+    number: str = ""
+    """The account number that people use in place of the code, or empty."""
+    closing: bool | None = None
+    """Whether the chains that touch this equity code are closing entries, or None if the chart does not say."""
+
+
 class Chart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A cluster's chart of accounts. No ledger rule reads it."""
 
     version: int = 0
     codes: tuple[ChartCode, ...] = ()
     """The output of `complete_chart`."""
+    details: tuple[CodeDetails, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The details of the codes that have any, in order. The field is unset if there are none."""
+
+    @property
+    def needs_level_12(self) -> bool:
+        """Whether release 0.4.0 cannot read this chart."""
+        return bool(self.details)
+
+    def map_details(self) -> dict[int, CodeDetails]:
+        """Return the details of every code in the chart."""
+        empty = {entry.code: CodeDetails(entry.code) for entry in self.codes}
+        return empty | {details.code: details for details in self.details or ()}
 
 
 class PeriodLock(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,27 +96,77 @@ class SetPeriodLock(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag
 BooksChange: TypeAlias = SetChart | SetPeriodLock
 
 
-def complete_chart(codes: Iterable[ChartCode]) -> tuple[ChartCode, ...]:
-    """Return the codes in order, with inherited types and default sides. Raises ValueError if they conflict."""
+def build_chart(version: int, codes: Iterable[ChartCode], details: Iterable[CodeDetails] = ()) -> Chart:
+    """Complete a chart, and drop the details that say nothing. Raises ValueError if the chart is invalid."""
+    by_code = {entry.code: entry for entry in details}
+    completed = complete_chart(codes, {code: entry.number for code, entry in by_code.items()})
+    numbers, stated = set[str](), list[CodeDetails]()
+    for entry in completed:
+        own = by_code.get(entry.code, CodeDetails(entry.code))
+        if not ACCOUNT_NUMBER.fullmatch(number := own.number or str(entry.code)) or len(number) > NUMBER_CHARACTERS_MAX:
+            raise ValueError(
+                f"the account number {number[:40]!r} must start with a digit, and have up to "
+                f"{NUMBER_CHARACTERS_MAX} letters, digits, dots, hyphens and slashes"
+            )
+        if number in numbers:
+            raise ValueError(f"two codes have the account number {number}")
+        if own.closing is not None and entry.type != "equity":
+            raise ValueError(f"{number} has `closing`, but only an equity code can receive closing entries")
+        numbers.add(number)
+        own = CodeDetails(entry.code, "" if number == str(entry.code) else number, own.closing)
+        stated += [own] if own.number or own.closing is not None else []
+    return Chart(version, completed, tuple(stated) or msgspec.UNSET)
+
+
+def find_reclassified_codes(before: Chart, after: Chart) -> list[int]:
+    """Return the codes whose amounts a new chart would move within the statements of past periods.
+
+    A new type for a code without one does not count, and neither does a first `closing`, because reports call the
+    statements incomplete until the chart has them.
+    """
+    entries, old_details, new_details = (
+        {entry.code: entry for entry in after.codes},
+        *map(Chart.map_details, (before, after)),
+    )
+    return [
+        old.code
+        for old in before.codes
+        if old.type
+        and (
+            (new := entries.get(old.code)) is None
+            or (new.type, new.normal) != (old.type, old.normal)
+            or old_details[old.code].closing not in (None, new_details[old.code].closing)
+        )
+    ]
+
+
+def complete_chart(codes: Iterable[ChartCode], numbers: Mapping[int, str] = {}) -> tuple[ChartCode, ...]:
+    """Return the codes in order, with inherited types and default sides.
+
+    Raises ValueError if they conflict. The message names a code by its account number in `numbers`, if it has one.
+    """
     by_code = dict[int, ChartCode]()
     for entry in codes:
         if by_code.setdefault(entry.code, entry) is not entry:
             raise ValueError(f"code {entry.code} is listed twice")
-    return tuple(_complete_code(by_code[code], by_code) for code in sorted(by_code))
+    return tuple(_complete_code(by_code[code], by_code, numbers) for code in sorted(by_code))
 
 
-def _complete_code(entry: ChartCode, by_code: Mapping[int, ChartCode]) -> ChartCode:
+def _complete_code(entry: ChartCode, by_code: Mapping[int, ChartCode], numbers: Mapping[int, str]) -> ChartCode:
+    def name(own: ChartCode) -> str:
+        return f"code {numbers.get(own.code) or own.code}"
+
     lineage = [entry]
     while (parent := lineage[-1].parent) is not None:
         if parent not in by_code:
-            raise ValueError(f"code {lineage[-1].code} has the parent {parent}, which is not in the chart")
+            raise ValueError(f"{name(lineage[-1])} has the parent {parent}, which is not in the chart")
         if len(lineage) == CHART_DEPTH_MAX:
-            raise ValueError(f"the parents of code {entry.code} form a loop, or more than {CHART_DEPTH_MAX} levels")
+            raise ValueError(f"the parents of {name(entry)} form a loop, or more than {CHART_DEPTH_MAX} levels")
         lineage.append(by_code[parent])
     root = lineage[-1]
     if entry.type not in ("", root.type):
         raise ValueError(
-            f"code {entry.code} has the type {entry.type}, but is listed under code {root.code}, which has "
+            f"{name(entry)} has the type {entry.type}, but is listed under {name(root)}, which has "
             f"{f'the type {root.type}' if root.type else 'no type'}"
         )
     normal = entry.normal or ("debit" if root.type in DEBIT_TYPES else "credit")
@@ -103,9 +181,11 @@ def apply_books_change(books: Books, change: BooksChange, time_ns: int) -> Books
     if isinstance(change, SetPeriodLock):
         is_valid = change.lock.version > books.lock.version and 0 <= change.lock.through.cut_ns < time_ns
         return Books(books.chart, change.lock) if is_valid else books
+    chart = change.chart
     try:
         is_valid = (
-            change.chart.version > books.chart.version and complete_chart(change.chart.codes) == change.chart.codes
+            chart.version > books.chart.version
+            and build_chart(chart.version, chart.codes, chart.details or ()) == chart
         )
     except ValueError:
         return books
@@ -137,13 +217,18 @@ def decode_books(data: bytes) -> Books:
 
 def describe_books(books: Books) -> dict[str, str]:
     """Return the lock and each code of the chart as text, keyed by setting name. Unset values are omitted."""
-    descriptions = {f"account code {entry.code}": _describe_code(entry) for entry in books.chart.codes}
+    details = books.chart.map_details()
+    descriptions = {
+        f"account code {entry.code}": _describe_code(entry, details[entry.code]) for entry in books.chart.codes
+    }
     if books.lock.version:
         day = books.lock.through.day
         descriptions["locked through"] = format_day_ordinal(day) if day else "no day"
     return descriptions
 
 
-def _describe_code(entry: ChartCode) -> str:
+def _describe_code(entry: ChartCode, details: CodeDetails) -> str:
     parent = "" if entry.parent is None else f"under {entry.parent}"
-    return ", ".join(filter(None, (entry.name, entry.type, entry.normal, parent)))
+    number = details.number and f"number {details.number}"
+    closing = {None: "", True: "closing entries", False: "no closing entries"}[details.closing]
+    return ", ".join(filter(None, (entry.name, entry.type, entry.normal, parent, number, closing)))

@@ -36,10 +36,40 @@ class Calendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The ISO weekdays that are not business days, in ascending order. Saturday is 6."""
     holidays: tuple[int, ...] = ()
     """The holidays as `date.toordinal` numbers, in ascending order."""
+    earlier: tuple[tuple[int, Calendar], ...] | msgspec.UnsetType = msgspec.UNSET
+    """The replaced calendars that still apply to locked days, oldest first, each after the last of its days.
+
+    The field is unset if there are none, because it needs log record version 23.
+    """
+
+    def find_rules(self, day: int) -> Calendar:
+        """Return the calendar that applies to the day with this ordinal."""
+        return next((rules for last_day, rules in self.earlier or () if day <= last_day), self)
 
     def is_business_day(self, day: int) -> bool:
         """Return whether the day with this ordinal is a business day."""
-        return day not in self.holidays and (day - 1) % 7 + 1 not in self.weekend
+        rules = self.find_rules(day)
+        return day not in rules.holidays and (day - 1) % 7 + 1 not in rules.weekend
+
+
+def keep_locked_days(before: Calendar, after: Calendar, locked_day: int) -> Calendar:
+    """Return the calendar `after`, except that the days up to the ordinal `locked_day` keep their ends in `before`."""
+
+    def restrict(rules: Calendar, days: range) -> Calendar:
+        return Calendar(0, rules.zone, rules.ends, rules.weekend, tuple(day for day in rules.holidays if day in days))
+
+    spans = list[tuple[range, Calendar]]()
+    for last_day, rules in (*(before.earlier or ()), (locked_day, before)):
+        if days := range(spans[-1][0].stop if spans else 1, min(last_day, locked_day) + 1):
+            spans.append((days, restrict(rules, days)))
+    while spans and spans[-1][1] == restrict(after, spans[-1][0]):
+        spans.pop()
+    earlier = list[tuple[int, Calendar]]()
+    for days, rules in spans:  # Calendars that differ only in their holidays are joined, which keeps the list short.
+        is_joined = earlier and restrict(earlier[-1][1], range(0)) == restrict(rules, range(0))
+        holidays = (*earlier.pop()[1].holidays, *rules.holidays) if is_joined else rules.holidays
+        earlier.append((days[-1], msgspec.structs.replace(rules, holidays=holidays)))
+    return msgspec.structs.replace(after, earlier=tuple(earlier) or msgspec.UNSET)
 
 
 class ClosedDay(msgspec.Struct, frozen=True, array_like=True):
@@ -197,17 +227,18 @@ def describe_days(days: CalendarState) -> dict[str, str]:
     """Return the calendar and the last closed day as text, keyed by setting name. Unset values are omitted."""
     descriptions = {}
     if days.calendar.version:
-        calendar = days.calendar
-        non_business_days = [WEEKDAYS[weekday - 1] for weekday in calendar.weekend] + [
-            format_day_ordinal(day) for day in calendar.holidays
-        ]
-        exceptions_text = f", without {', '.join(non_business_days)}" if non_business_days else ""
-        descriptions["business days"] = (
-            f"until {calendar.ends // 60:02}:{calendar.ends % 60:02} {calendar.zone}{exceptions_text}"
-        )
+        descriptions["business days"] = _describe_calendar(days.calendar)
+    for last_day, rules in days.calendar.earlier or ():
+        descriptions[f"business days through {format_day_ordinal(last_day)}"] = _describe_calendar(rules)
     if days.closed:
         descriptions["closed through"] = format_day_ordinal(days.closed[-1].day)
     return descriptions
+
+
+def _describe_calendar(calendar: Calendar) -> str:
+    days_off = [*(WEEKDAYS[weekday - 1] for weekday in calendar.weekend), *map(format_day_ordinal, calendar.holidays)]
+    exceptions_text = f", without {', '.join(days_off)}" if days_off else ""
+    return f"until {calendar.ends // 60:02}:{calendar.ends % 60:02} {calendar.zone}{exceptions_text}"
 
 
 def format_day_ordinal(day: int) -> str:

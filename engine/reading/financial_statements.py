@@ -2,6 +2,9 @@
 
 The balance sheet shows the closing balances of the income and expense accounts as two results: before the period, and
 in the period. It therefore covers every account, and balances without a closing entry.
+
+One customer's overdraft is not set off against another customer's deposit. The accounts of a liability that have a
+debit balance are therefore listed as assets, and the accounts of an asset that have a credit balance as liabilities.
 """
 
 from collections import Counter, defaultdict
@@ -9,36 +12,52 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
-from engine.core.books import DEBIT_TYPES, Chart, ChartCode
+from engine.core.books import DEBIT_TYPES, RESULT_TYPES, Chart, ChartCode
+from engine.reading.closing_entries import ClosingEntries
 from postingengine.days import STATEMENT_LEDGER_SUFFIX
 from postingengine.v1.chart_pb2 import FinancialLine, FinancialStatements
 from postingengine.v1.totals_pb2 import TotalLine
 
 UNCLASSIFIED: Final = "unclassified"
 BALANCE_TYPES: Final = ("asset", "liability", "equity", UNCLASSIFIED)
-RESULT_TYPES: Final = ("income", "expense")
+_GROSS_CODES: Final = (("asset", "debit"), ("liability", "credit"))
+"""The types and normal sides of the codes whose accounts are listed by the side of their balance.
+
+A contra code, such as an allowance for losses, has the other normal side, and stays in its own section.
+"""
 
 
 def build_statements(
-    trial_balance: Iterable[TotalLine], chart: Chart, pause: Callable[[], None] = lambda: None
+    trial_balance: Iterable[TotalLine], chart: Chart, closings: Mapping[int, ClosingEntries], pause: Callable[[], None]
 ) -> Iterator[FinancialStatements]:
-    """Yield each ledger's statements. `trial_balance` is ordered by ledger, and `pause` is called per line."""
+    """Yield each ledger's statements. `trial_balance` is ordered by ledger, and `pause` is called per line.
+
+    `closings` has the closing entries by ledger number.
+    """
     entries = {entry.code: entry for entry in chart.codes}
+    numbers = {details.code: details.number for details in chart.details or () if details.number}
     for ledger, lines in groupby(trial_balance, lambda line: line.total.ledger):
         if ledger.code.endswith(STATEMENT_LEDGER_SUFFIX):
             continue
         amounts, earlier_result = defaultdict[str, dict[int, int]](dict), 0
+        closing = closings.get(ledger.ledger, ClosingEntries())
         for line in lines:
-            section = entries.setdefault(line.code, ChartCode(line.code)).type or UNCLASSIFIED
-            opening = int(line.total.opening) if section in RESULT_TYPES else 0
-            earlier_result += opening
-            amounts[section][line.code] = (int(line.total.balance) - opening) * (-1 if section in DEBIT_TYPES else 1)
+            entry = entries.setdefault(line.code, ChartCode(line.code))
+            section = entry.type or UNCLASSIFIED
+            if (section, entry.normal) in _GROSS_CODES:
+                amounts["asset"][line.code] = int(line.total.debit_balance)
+                amounts["liability"][line.code] = int(line.total.credit_balance)
+            else:
+                opening = int(line.total.opening) if section in RESULT_TYPES else 0
+                earlier_result += opening
+                amount = int(line.total.balance) - opening + closing.corrections[line.code]
+                amounts[section][line.code] = -amount if section in DEBIT_TYPES else amount
             pause()
         totals = {section: sum(amounts[section].values()) for section in (*BALANCE_TYPES, *RESULT_TYPES)}
         yield FinancialStatements(
             ledger=ledger,
-            balance_sheet=_list_lines(BALANCE_TYPES, amounts, entries, pause),
-            income_statement=_list_lines(RESULT_TYPES, amounts, entries, pause),
+            balance_sheet=_list_lines(BALANCE_TYPES, amounts, entries, numbers, pause),
+            income_statement=_list_lines(RESULT_TYPES, amounts, entries, numbers, pause),
             assets=str(totals["asset"]),
             liabilities=str(totals["liability"]),
             equity=str(totals["equity"]),
@@ -47,6 +66,7 @@ def build_statements(
             income=str(totals["income"]),
             expenses=str(totals["expense"]),
             result=str(totals["income"] - totals["expense"]),
+            suspected_closing_numbers=[numbers.get(code, str(code)) for code in closing.suspected_codes],
         )
 
 
@@ -54,9 +74,17 @@ def _list_lines(
     sections: Sequence[str],
     amounts: Mapping[str, Mapping[int, int]],
     entries: Mapping[int, ChartCode],
+    numbers: Mapping[int, str],
     pause: Callable[[], None],
 ) -> Iterator[FinancialLine]:
-    """Yield a line for each code that has an amount and for its ancestors, with each code after its parent."""
+    """Yield a line for each code that has an amount and for its ancestors, with each code after its parent.
+
+    Account numbers are ordered as text, because their first digits name their class.
+    """
+
+    def order(path: tuple[int, ...]) -> list[tuple[str, int]]:
+        return [(numbers.get(code, str(code)) if numbers else "", code) for code in path]
+
     for section in sections:
         subtotals = Counter[tuple[int, ...]]()
         for code, amount in amounts[section].items():
@@ -66,7 +94,7 @@ def _list_lines(
             for depth in range(len(path) if amount else 0):
                 subtotals[path[: depth + 1]] += amount
             pause()
-        for path, subtotal in sorted(subtotals.items()):
+        for path in sorted(subtotals, key=order):
             entry = entries[path[-1]]
             yield FinancialLine(
                 type=section,
@@ -74,6 +102,7 @@ def _list_lines(
                 name=entry.name,
                 depth=len(path) - 1,
                 amount=str(amounts[section].get(entry.code, 0)),
-                subtotal=str(subtotal),
+                subtotal=str(subtotals[path]),
+                number=numbers.get(entry.code, str(entry.code)),
             )
             pause()

@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
@@ -21,6 +22,7 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.host.threads import TimeSlicer
 from engine.messages.texts import parse_metadata_filter
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.reading.closing_entries import ClosingEntryReader
 from engine.reading.financial_statements import build_statements
 from engine.reading.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
 from engine.reading.read_checks import find_owners_fault
@@ -31,11 +33,11 @@ from engine.rpc.read_batches.internal_reads import ReadRpc, read_when_admitted
 from postingengine import wire
 from postingengine.faults import Fault as ClientFault
 from postingengine.ids import as_id, new_id
-from postingengine.periods import resolve_period_ns
 from postingengine.reading import Reader, item_faults
 from postingengine.statements import Basis
-from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader
+from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader, name_matches
 from postingengine.v1 import totals_pb2, types_pb2
+from postingengine.v1.account_pb2 import Account
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.posting_service_pb2 import (
     GetTransfersRequest,
@@ -46,6 +48,8 @@ from postingengine.v1.posting_service_pb2 import (
 
 SumGroups: TypeAlias = Callable[[SumAccountsRequest, float], Awaitable[Sequence[SumAccountsResponse]]]
 """A function that sends SumAccounts to every group under one placement, by a deadline. It raises `CallFailed`."""
+ResolvePeriod: TypeAlias = Callable[[totals_pb2.GetTotalsRequest, float], Awaitable[tuple[int, int]]]
+"""A function that calls `engine.settings.report_days.resolve_period` with the cluster's calendar, by a deadline."""
 
 CONCURRENT_TOTALS_MAX: Final = 4
 """The number of totals that are computed at a time, because each may keep its accounts in memory. Other calls wait."""
@@ -88,8 +92,8 @@ class _ServerReader(Reader):
 class TotalsHandler:
     """Serves GetTotals for a server whose reads cover the whole cluster. Use it only on the event loop."""
 
-    def __init__(self, read: ReadRpc, sum_groups: SumGroups) -> None:
-        self._reader, self._sum_groups = _ServerReader(read), sum_groups
+    def __init__(self, read: ReadRpc, sum_groups: SumGroups, resolve_period: ResolvePeriod) -> None:
+        self._reader, self._sum_groups, self._resolve_period = _ServerReader(read), sum_groups, resolve_period
         self._permits = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
     async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
@@ -97,9 +101,13 @@ class TotalsHandler:
         query = _resolve_defaults(request)
         try:
             async with asyncio.timeout_at(deadline_s), self._permits:
-                if not query.with_accounts:
-                    return await self._add_up_in_groups(query, deadline_s)
-                return await self._read_each_account(query, deadline_s)
+                if query.period or (query.with_statements and not query.from_time):
+                    query.from_time, last_ns = await self._resolve_period(query, deadline_s)
+                    query.time = min(last_ns, _TIME_MAX)
+                read = self._read_each_account if query.with_accounts else self._add_up_in_groups
+                response = await read(query, deadline_s)
+                response.from_time = query.from_time
+                return response
         except TimeoutError:
             raise CallFailed(TOTALS_LATE) from None
         except ClientFault as fault:
@@ -134,17 +142,22 @@ class TotalsHandler:
         ledgers = await self._read_ledgers(deadline_s)
 
         def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:
-            totals = build_totals(query, list_group_sums(responses), ledgers, pause)
-            if query.with_statements:
-                chart = merge_books(map(decode_books, dict.fromkeys(part.books for part in responses))).chart
-                totals.statements.extend(build_statements(totals.codes, chart, pause))
-            return totals
+            return build_totals(query, list_group_sums(responses), ledgers, pause)
 
-        line_count = sum(len(part.lines) + len(part.buckets) for part in responses)
-        if line_count <= INLINE_LINES_MAX and not query.with_statements:
+        if sum(len(part.lines) + len(part.buckets) for part in responses) <= INLINE_LINES_MAX:
             response = build(lambda: None)
         else:  # The thread must pause, because payments need the GIL.
             response = await asyncio.to_thread(build, TimeSlicer().pause_if_due)
+        if query.with_statements:
+            copies = dict.fromkeys(part.books for part in responses)
+            chart = (await asyncio.to_thread(merge_books, map(decode_books, copies))).chart
+            is_selected = partial(_is_selected, query)
+            reader = ClosingEntryReader(
+                self._reader.read, request.query, chart, is_selected, request.cutoff, deadline_s
+            )
+            closings = await reader.read(response.codes)
+            statements = build_statements(response.codes, chart, closings, TimeSlicer().pause_if_due)
+            await asyncio.to_thread(response.statements.extend, statements)
         response.time, response.is_unordered = request.query.time, any(part.is_unordered for part in responses)
         _check_selection(query, sum(total.accounts for total in response.ledgers))
         return response
@@ -188,17 +201,21 @@ def _resolve_defaults(request: totals_pb2.GetTotalsRequest) -> totals_pb2.GetTot
             raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field=field))
     query = deepcopy(request)
     query.by_code |= query.with_statements
-    if query.period:
-        try:
-            query.from_time, query.time = resolve_period_ns(query.period)
-        except ValueError as error:
-            raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, str(error), field="period")) from None
     query.name, query.time = normalize_account_name(query.name), min(query.time or _TIME_MAX, _TIME_MAX)
     query.levels_max = min(query.levels_max or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
     if query.from_time > query.time:
         message = "the period starts after it ends: choose an earlier start or a later end"
         raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field="from_time"))
     return query
+
+
+def _is_selected(query: totals_pb2.GetTotalsRequest, account: Account) -> bool:
+    """Return whether an account of a selected ledger passes the other filters of a query."""
+    return (
+        name_matches(query.name, account.name)
+        and (not query.codes or account.code in query.codes)
+        and (not query.owners or account.owner in query.owners)
+    )
 
 
 def _check_selection(query: totals_pb2.GetTotalsRequest, account_count: int) -> None:

@@ -6,6 +6,8 @@
 
 An unavailable group catches up when an operator repeats the request, or makes any later change to the books.
 
+While days are locked, a new chart cannot move the amounts of a code that has accounts to another section.
+
 A lock is complete after step 3. The coordinator of a cross-group transaction checks the value dates of all legs when it
 decides, so no later decision can change a locked day. A read of totals waits for the earlier decisions.
 """
@@ -16,15 +18,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
+from msgspec.structs import asdict
 
 from engine.core.books import (
     Books,
     BooksChange,
     Chart,
     ChartCode,
+    CodeDetails,
     PeriodLock,
-    complete_chart,
+    build_chart,
     decode_books,
+    find_reclassified_codes,
     merge_books,
     plan_books_changes,
 )
@@ -47,14 +52,20 @@ _GROUP_OUT_OF_DATE: Final = overloaded(
 )
 
 
-def parse_chart(requested: Sequence[chart_pb2.ChartCode]) -> tuple[ChartCode, ...]:
-    """Validate the codes of a request, and complete them. Raises `CallFailed` if the chart is invalid."""
+def parse_chart(requested: Sequence[chart_pb2.ChartCode]) -> Chart:
+    """Validate the codes of a request, and return them as a chart of version 0. Raises `CallFailed`."""
     try:
+        if not requested:
+            raise ValueError("it has no codes, and would erase the current chart")
         if len(requested) > CHART_CODES_MAX:
             raise ValueError(f"it has {len(requested)} codes, and the limit is {CHART_CODES_MAX}")
         if (size := sum(len(entry.name.encode()) for entry in requested)) > CHART_NAME_BYTES_MAX:
             raise ValueError(f"its names have {size} bytes, and the limit is {CHART_NAME_BYTES_MAX}")
-        return complete_chart(map(_parse_code, requested))
+        details = (
+            CodeDetails(entry.code, entry.number, entry.closing if entry.HasField("closing") else None)
+            for entry in requested
+        )
+        return build_chart(0, map(_parse_code, requested), details)
     except ValueError as error:
         message = f"the chart of accounts is invalid, so nothing was changed: {error}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="chart")) from None
@@ -95,6 +106,9 @@ class BookChanges(SettingsCoordinator):
     """The first group's business days."""
     _outdated_group: int | None = None
     """A group that has reported that it cannot log these settings yet."""
+    _used_codes = frozenset[int]()
+    """The codes of the accounts of all groups that have responded. Only a change of the chart reads them."""
+    _has_all_groups = False
 
     async def read(self, _: messages.ReadBookSettingsRequest) -> messages.ReadBookSettingsResponse:
         """Return the newest settings of any group, and list the groups that are unavailable or not up to date."""
@@ -105,21 +119,40 @@ class BookChanges(SettingsCoordinator):
 
     async def set_chart(self, request: messages.SetChartRequest) -> messages.SetChartResponse:
         """Replace the chart of accounts, or finish an interrupted replacement."""
-        codes = parse_chart(request.chart)
+        chart, self._needs_used_codes = parse_chart(request.chart), True
 
         def update(books: Books) -> Books:
-            return books if books.chart.codes == codes else Books(Chart(books.chart.version + 1, codes), books.lock)
+            if msgspec.structs.replace(books.chart, version=0) == chart:
+                return books
+            self._require_locked_statements_kept(books, chart)
+            return Books(msgspec.structs.replace(chart, version=books.chart.version + 1), books.lock)
 
         return messages.SetChartResponse(settings=await self._change(update))
+
+    def _require_locked_statements_kept(self, books: Books, chart: Chart) -> None:
+        """Raise `CallFailed` if a new chart could change the amounts in the statements of locked days."""
+        for code in find_reclassified_codes(books.chart, chart) if books.lock.through.day else ():
+            if code in self._used_codes or not self._has_all_groups:
+                message = (
+                    f"nothing was changed, because the days through {format_day_ordinal(books.lock.through.day)} are "
+                    f"locked, and the new chart would remove {books.chart.map_details()[code].number or code} from "
+                    "their statements or change its type, `normal` or `closing`: keep that line as it is, or run "
+                    f"`posting-engine period unlock {format_day_ordinal(FIRST_DAY)}` first and lock the days again"
+                )
+                raise CallFailed(refused(Reason.DAY_NOT_NEXT, message))
 
     async def lock(self, request: messages.LockPeriodRequest) -> messages.LockPeriodResponse:
         """Lock all days through a date, or finish an interrupted lock."""
         day = parse_day(request.date, "date")
 
         def update(books: Books) -> Books:
-            if day <= books.lock.through.day:
+            # A concurrent change of the calendar may have moved the day's end before the lock was logged.
+            if day < books.lock.through.day:
                 return books
-            if (through := compute_lock_end(self._days, day)).cut_ns >= time.time_ns():
+            through = compute_lock_end(self._days, day)
+            if day == books.lock.through.day and through.cut_ns <= books.lock.through.cut_ns:
+                return books
+            if through.cut_ns >= time.time_ns():
                 message = f"{format_day_ordinal(day)} lasts until {format_timestamp(through.cut_ns + 1)}: lock it then"
                 raise CallFailed(refused(Reason.DAY_NOT_NEXT, message))
             return Books(books.chart, PeriodLock(books.lock.version + 1, through))
@@ -168,6 +201,7 @@ class BookChanges(SettingsCoordinator):
 
     async def _read_all_groups(self) -> dict[int, Books | Fault]:
         results = await asyncio.gather(*(self._change_group(group, None) for group in self._groups))
+        self._has_all_groups = not any(isinstance(result, Fault) for result in results)
         return dict(zip(self._groups, results, strict=True))
 
     async def _change_group(self, group: int, change: BooksChange | None) -> Books | Fault:
@@ -175,6 +209,7 @@ class BookChanges(SettingsCoordinator):
             return response
         if not (response.books and response.supports_grant_changes):
             self._outdated_group = group
+        self._used_codes = self._used_codes.union(response.used_codes)
         if group == self._first_group:
             self._days = decode_days(response.days)
         return decode_books(response.books)
@@ -185,9 +220,9 @@ def _merge(copies: Mapping[int, Books | Fault]) -> Books:
 
 
 def _build_settings(books: Books, copies: Mapping[int, Books | Fault]) -> messages.BookSettings:
-    locked_day = books.lock.through.day
+    locked_day, details = books.lock.through.day, books.chart.map_details()
     settings = messages.BookSettings(
-        chart=[chart_pb2.ChartCode(**msgspec.structs.asdict(entry)) for entry in books.chart.codes],
+        chart=[chart_pb2.ChartCode(**asdict(entry) | asdict(details[entry.code])) for entry in books.chart.codes],
         chart_version=books.chart.version,
         locked_through=format_day_ordinal(locked_day) if locked_day else "",
     )

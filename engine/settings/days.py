@@ -5,6 +5,8 @@ the other groups copy its result. A group accepts a close only after its own clo
 transfer that it decides afterwards belongs to a later day. A transfer that another group decides is booked at that
 group's time.
 
+A new calendar leaves the locked days as they are (`keep_locked_days`), because their reports must never change.
+
 An unavailable group catches up when an operator repeats the request or closes the next day.
 """
 
@@ -12,6 +14,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from datetime import time as time_of_day
 from functools import lru_cache
@@ -21,6 +24,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from engine.core.accounts.limit_zones import ZONE_NUMBERS
+from engine.core.books import decode_books
 from engine.core.business_days import (
     DAY_NS,
     HOLIDAYS_MAX,
@@ -35,6 +39,7 @@ from engine.core.business_days import (
     SetCalendar,
     decode_days,
     format_day_ordinal,
+    keep_locked_days,
 )
 from engine.core.settings_change import SettingsChange
 from engine.formatting import EPOCH, NS_PER_US, format_timestamp
@@ -56,6 +61,7 @@ from postingengine.v1.admin_service_pb2 import (
     BusinessDays,
     ChangeCalendarRequest,
     CloseDayRequest,
+    EarlierCalendar,
     UnreachableGroup,
 )
 
@@ -104,6 +110,32 @@ def day_message(closed: ClosedDay) -> BusinessDay:
     return BusinessDay(date=format_day_ordinal(closed.day), cut=closed.cut_ns)
 
 
+def days_message(days: CalendarState) -> BusinessDays:
+    """Convert the calendars and the closed days to a protobuf message, which has no next day."""
+    return BusinessDays(
+        calendar=calendar_message(days.calendar),
+        closed=map(day_message, days.closed),
+        earlier_calendars=[
+            EarlierCalendar(through=format_day_ordinal(last_day), calendar=calendar_message(rules))
+            for last_day, rules in days.calendar.earlier or ()
+        ],
+    )
+
+
+def read_days_message(days: BusinessDays) -> CalendarState:
+    """Convert a server's message back to the calendar and the closed days. The calendar has no version."""
+
+    def convert(rules: BusinessCalendar) -> Calendar:
+        holidays = tuple(parse_day(holiday, "holidays") for holiday in rules.holidays)
+        return Calendar(0, rules.time_zone, rules.ends, tuple(rules.weekend), holidays)
+
+    earlier = tuple((parse_day(part.through, "through"), convert(part.calendar)) for part in days.earlier_calendars)
+    return CalendarState(
+        msgspec.structs.replace(convert(days.calendar), earlier=earlier or msgspec.UNSET),
+        tuple(ClosedDay(parse_day(day.date, "date"), day.cut) for day in days.closed),
+    )
+
+
 def parse_day(text: str, field: str) -> int:
     """Parse an ISO date to its day ordinal. Raises `CallFailed` if the date is malformed or out of range."""
     try:
@@ -122,8 +154,9 @@ def compute_cutoff(calendar: Calendar, day: int) -> ClosedDay:
     If a daylight saving change repeats that local time, the first occurrence counts. If a change skips it, the offset
     from before the change is used.
     """
-    local_end = datetime.combine(date.fromordinal(day), time_of_day.min) + timedelta(minutes=calendar.ends)
-    since_epoch = local_end.replace(tzinfo=_load_zone(calendar.zone)) - EPOCH
+    rules = calendar.find_rules(day)
+    local_end = datetime.combine(date.fromordinal(day), time_of_day.min) + timedelta(minutes=rules.ends)
+    since_epoch = local_end.replace(tzinfo=_load_zone(rules.zone)) - EPOCH
     return ClosedDay(day, since_epoch // timedelta(microseconds=1) * NS_PER_US - 1)
 
 
@@ -134,6 +167,7 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
     The result covers the year before `year` until `YEARS_AHEAD` years after it. Raises `CallFailed` if this host does
     not know the time zone.
     """
+    calendar = msgspec.structs.replace(calendar, earlier=msgspec.UNSET)  # No velocity limit counts a locked day.
 
     def seconds(day: int) -> int:
         return (compute_cutoff(calendar, day).cut_ns + 1 - (day - EPOCH.toordinal()) * DAY_NS) // 10**9
@@ -231,6 +265,8 @@ class DayChanges(SettingsCoordinator):
         """The time at which the first group's log began, or 0 if unknown. It determines the first day to close."""
         self._has_limits = False
         """Whether any group that responded has accounts with velocity limits."""
+        self._locked_day = 0
+        """The ordinal of the first group's last locked day, or 0. Only a change of the calendar reads it."""
 
     async def read(self) -> BusinessDays:
         """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
@@ -287,14 +323,17 @@ class DayChanges(SettingsCoordinator):
 
         Raises `CallFailed` if the calendar is not acceptable.
         """
+        self._needs_books = True
         for _ in range(ROUNDS_MAX):
             days_by_group = await self._read_all_groups()
             days = self._merge_days(days_by_group)
-            calendar = parse_calendar(request.calendar, days.calendar.version)
+            requested = parse_calendar(request.calendar, days.calendar.version)
+            calendar = keep_locked_days(days.calendar, requested, self._locked_day)
             if calendar != days.calendar:
                 calendar = msgspec.structs.replace(calendar, version=calendar.version + 1)
                 if is_known_zone(days.calendar.zone):  # replacing an unknown zone must stay possible
                     self._require_next_day_closable(days, msgspec.structs.replace(days, calendar=calendar))
+                    self._require_day_after_lock(calendar)
                     self._require_limit_periods_unchanged(days.calendar, calendar)
             response = await self._propagate(msgspec.structs.replace(days, calendar=calendar), days_by_group)
             if response.calendar == calendar_message(calendar):
@@ -310,6 +349,21 @@ class DayChanges(SettingsCoordinator):
                 f"{format_timestamp(next_day.cut_ns + 1)}"
             )
             message = f"{problem}, before the last closed day ended: choose a later end of the business day"
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
+
+    def _require_day_after_lock(self, calendar: Calendar) -> None:
+        """Raise `CallFailed` if the first day of the new calendar would end before the last locked day."""
+        if not calendar.earlier:
+            return
+        last_day = calendar.earlier[-1][0]
+        last_business_day = next(filter(calendar.is_business_day, range(last_day, 0, -1)))
+        next_day = compute_cutoff(calendar, business_day_from(calendar, last_day + 1))
+        if next_day.cut_ns <= compute_cutoff(calendar, last_business_day).cut_ns:
+            message = (
+                f"with this calendar {format_day_ordinal(next_day.day)} would end at "
+                f"{format_timestamp(next_day.cut_ns + 1)}, before the last locked day ended: choose a later end of the "
+                "business day"
+            )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _require_limit_periods_unchanged(self, before: Calendar, calendar: Calendar) -> None:
@@ -433,7 +487,7 @@ class DayChanges(SettingsCoordinator):
             return response
         self._has_limits |= response.has_limits
         if group == self._first_group:
-            self._log_started_ns = response.begun
+            self._log_started_ns, self._locked_day = response.begun, decode_books(response.books).lock.through.day
         return decode_days(response.days)
 
     def _next_day_to_close(self, days: CalendarState) -> ClosedDay:
@@ -450,24 +504,23 @@ class DayChanges(SettingsCoordinator):
         The cutoff time is omitted if this host does not know the calendar's time zone. Reading the days must still work
         then, because the command that replaces the time zone reads them first.
         """
-        if is_known_zone(days.calendar.zone):
+        with suppress(CallFailed):
             return day_message(self._next_day_to_close(days))
-        in_utc = msgspec.structs.replace(days, calendar=msgspec.structs.replace(days.calendar, zone="UTC"))
+        calendar = msgspec.structs.replace(days.calendar, zone="UTC", earlier=msgspec.UNSET)
+        in_utc = msgspec.structs.replace(days, calendar=calendar)
         return BusinessDay(date=format_day_ordinal(self._next_day_to_close(in_utc).day))
 
     def _build_response(self, days: CalendarState, lagging_groups: Mapping[int, CalendarState | Fault]) -> BusinessDays:
         faults = {
             group: state if isinstance(state, Fault) else _GROUP_OUT_OF_DATE for group, state in lagging_groups.items()
         }
-        return BusinessDays(
-            calendar=calendar_message(days.calendar),
-            closed=[day_message(closed_day) for closed_day in days.closed],
-            next=self._next_message(days),
-            unreachable=[
-                UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
-            ],
-            supports_limit_exempt=True,  # The jobs of release 0.4.0 require it.
+        response = days_message(days)
+        response.next.CopyFrom(self._next_message(days))
+        response.unreachable.extend(
+            UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
         )
+        response.supports_limit_exempt = True  # The jobs of release 0.4.0 require it.
+        return response
 
 
 _GROUP_OUT_OF_DATE: Final = overloaded(

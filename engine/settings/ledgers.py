@@ -74,6 +74,7 @@ class SettingsCoordinator:
 
     _needs_roles = False
     _needs_books = False
+    _needs_used_codes = False
 
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, changed_by: str = ""
@@ -98,6 +99,7 @@ class SettingsCoordinator:
             changed_by=self._changed_by,
             omits_roles=not self._needs_roles,
             reads_books=self._needs_books,
+            reads_used_codes=self._needs_used_codes and change is None,
         )
         return await self._send_request(group, request)
 

@@ -14,7 +14,7 @@ from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
 from engine.service.clocks.shared_time import FOLLOWED_NS_MAX
-from engine.settings.days import calendar_message, day_message
+from engine.settings.days import days_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import cut_tail, extend_with_tails, read_tails
@@ -127,7 +127,7 @@ def read_archived_days(archive_root: Path) -> BusinessDays:
             for _, change in list_settings_changes(span):
                 if isinstance(change, CloseDay | CloseDays | SetCalendar):
                     days = apply_days_change(days, change, TIME_NS_MAX)
-    return BusinessDays(calendar=calendar_message(days.calendar), closed=map(day_message, days.closed))
+    return days_message(days)
 
 
 def _check_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int) -> int:

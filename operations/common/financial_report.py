@@ -34,6 +34,8 @@ class StatementRow(NamedTuple):
     """The amount without the rows below this row."""
     code: int | None = None
     depth: int = 0
+    number: str = ""
+    """The code's account number."""
 
 
 def list_rows(statements: FinancialStatements, report: str) -> list[StatementRow]:
@@ -69,12 +71,20 @@ def list_rows(statements: FinancialStatements, report: str) -> list[StatementRow
 def _list_section(lines: Iterable[FinancialLine], section: str) -> Iterator[StatementRow]:
     for line in lines:
         if line.type == section:
-            yield StatementRow(line.name, line.subtotal, line.type, line.amount, line.code, line.depth)
+            yield StatementRow(line.name, line.subtotal, line.type, line.amount, line.code, line.depth, line.number)
 
 
-def has_unclassified(all_statements: Iterable[FinancialStatements]) -> bool:
-    """Return whether any code without a type has a balance."""
-    return any(line.type == "unclassified" for statements in all_statements for line in statements.balance_sheet)
+def list_chart_problems(all_statements: Sequence[FinancialStatements]) -> list[str]:
+    """Return a sentence without a period for each reason why the chart makes the statements incomplete or wrong."""
+    lines = (line for statements in all_statements for line in statements.balance_sheet)
+    problems = [UNCLASSIFIED_ADVICE] if any(line.type == "unclassified" for line in lines) else []
+    if numbers := sorted({number for statements in all_statements for number in statements.suspected_closing_numbers}):
+        problems.append(
+            f"the income statement counts transfers with the equity code {', '.join(numbers)}, which look like closing "
+            "entries: add `closing = true` to that code in chart.toml to leave them out, or `closing = false` if they "
+            "are income or expenses, and run `posting-engine chart set`"
+        )
+    return problems
 
 
 def render_financial_csv(
@@ -101,7 +111,7 @@ def render_financial_csv(
                 "report": name,
                 "ledger": statements.ledger.code,
                 "type": row.type,
-                "code": "" if row.code is None else str(row.code),
+                "code": row.number,
                 "name": row.name,
                 "amount": format_amount(row.amount, statements.ledger.scale),
                 "side": "debit" if row.type in ("asset", "expense") else "credit",

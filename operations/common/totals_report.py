@@ -41,6 +41,8 @@ class LineLabel(NamedTuple):
     account: bytes = b""
     """The account's id, if the line is for a single account."""
     code: int | None = None
+    number: str = ""
+    """The code's account number."""
 
 
 class ReportLine(NamedTuple):
@@ -95,12 +97,13 @@ def build_reports(
     """Group the accounts of each ledger into lines. `prefix` is the start that all names share."""
     parts_by_ledger = _group(_list_parts(totals, grouping, prefix), lambda part: part.total.ledger.ledger)
     codes_by_ledger = _group(totals.codes, lambda part: part.total.ledger.ledger)
-    reports = []
+    codes = chart.sort_codes({part.code for part in totals.codes} | {account.code for account in totals.accounts})
+    reports, ranks = [], dict[int | None, int](zip(codes, range(len(codes)), strict=True))
     for total in totals.ledgers.values():
         parts = parts_by_ledger[total.ledger.ledger]
         groups = _group(parts, lambda part: _choose_label(part, grouping, chart))
         lines = [_build_line(label, _add_up(group), group, chart) for label, group in groups.items()]
-        lines.sort(key=lambda line: (line.label.code,) if grouping == "code" else _name_order(line.label))
+        lines.sort(key=lambda line: (ranks[line.label.code],) if grouping == "code" else _name_order(line.label))
         summary = _build_line(LineLabel(), total, codes_by_ledger[total.ledger.ledger] or parts, chart)
         reports.append(LedgerReport(lines, summary))
     return reports
@@ -126,8 +129,10 @@ def _choose_label(part: TotalLine, grouping: ReportGrouping, chart: ChartOfAccou
     if grouping == "ledger":
         return LineLabel()
     if grouping == "code":
-        return LineLabel(chart.look_up(part.code).name, code=part.code)
-    return LineLabel(part.name) if part.account is None else LineLabel(part.name, part.account, part.code)
+        return LineLabel(chart.look_up(part.code).name, code=part.code, number=chart.format_code(part.code))
+    if part.account is None:
+        return LineLabel(part.name)
+    return LineLabel(part.name, part.account, part.code, chart.format_code(part.code))
 
 
 def _add_up(parts: Sequence[TotalLine]) -> Total:
@@ -151,7 +156,7 @@ def format_cells(line: ReportLine) -> dict[str, str]:
     amounts = (line.opening, total.debits, total.credits, total.debit_balance, total.credit_balance, line.balance)
     return {
         "ledger": total.ledger.code,
-        "code": "" if label.code is None else str(label.code),
+        "code": label.number,
         "name": label.name,
         "value": label.name,
         "account": id_text(label.account) if label.account else "",

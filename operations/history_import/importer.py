@@ -25,6 +25,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.config import initial_settings, load_config, parse_config
+from engine.core.books import Books, Chart
 from engine.core.settings import Ledger, Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir
@@ -74,9 +75,16 @@ class _State(msgspec.Struct, forbid_unknown_fields=True):
 
 @contextmanager
 def open_import(
-    folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape, report: Callable[[str], None]
+    folder: Path,
+    ledgers: Sequence[Ledger],
+    shape: ClusterShape,
+    report: Callable[[str], None],
+    chart: Chart | None = None,
 ) -> Iterator[HistoryImport]:
-    """Lock a folder for an import. `ledgers` and `shape` apply only to a new cluster. Raises `EngineStopped`."""
+    """Lock a folder for an import. Raises `EngineStopped`.
+
+    `ledgers`, `shape` and `chart` apply only to a new cluster.
+    """
     work_folder, existed = folder / WORK_FOLDER, exists(folder)
     try:
         with translate_storage_errors(folder):
@@ -89,7 +97,7 @@ def open_import(
             with (work_folder / "lock").open("ab") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 try:
-                    yield HistoryImport(folder, _load_state(folder, ledgers, shape), report)
+                    yield HistoryImport(folder, _load_state(folder, ledgers, shape, chart or Chart()), report)
                 finally:
                     if not exists(work_folder / STATE_FILE):
                         shutil.rmtree(work_folder)
@@ -106,7 +114,7 @@ def open_import(
                 folder.rmdir()
 
 
-def _load_state(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) -> _State:
+def _load_state(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape, chart: Chart) -> _State:
     if exists(path := folder / WORK_FOLDER / STATE_FILE):
         try:
             return msgspec.json.decode(path.read_bytes(), type=_State)
@@ -120,7 +128,8 @@ def _load_state(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) ->
         group.group: {replica.id: str(Path(replica.folder).relative_to(folder)) for replica in group.replicas}
         for group in config.groups
     }
-    return _State(text, initial_settings(config), replicas)
+    books = Books(msgspec.structs.replace(chart, version=1)) if chart.codes else Books()
+    return _State(text, msgspec.structs.replace(initial_settings(config), books=books), replicas)
 
 
 class HistoryImport:
@@ -129,6 +138,7 @@ class HistoryImport:
     def __init__(self, folder: Path, state: _State, report: Callable[[str], None]) -> None:
         self._folder, self._state, self._report, self._config_path = folder, state, report, folder / FILE_NAME
         self.ledgers, self.unique_ids = state.settings.ledgers, state.settings.unique_ids
+        self.chart = state.settings.books.chart
         self.layout = {
             group: {name: folder / path for name, path in replicas.items()}
             for group, replicas in state.replicas.items()

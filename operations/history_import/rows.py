@@ -14,6 +14,7 @@ from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, Accoun
 from engine.core.formats.texts import encode_description, encode_reference_text
 from engine.core.roles import check_owner
 from engine.core.settings import Ledger, Settings
+from operations.common.chart import ChartOfAccounts
 from operations.common.values import id_text
 from operations.files.csv_tables import SIGN_BY_SIDE
 from operations.files.currencies import names_currency
@@ -94,12 +95,23 @@ class AccountDirectory:
         self.ledgers_by_number = {ledger.ledger: ledger for ledger in settings.ledgers}
         self._ledgers_by_code = {ledger.code.upper(): ledger for ledger in settings.ledgers}
         self._ledgers_by_code |= {ledger.code: ledger for ledger in settings.ledgers}
+        self._chart = ChartOfAccounts.from_chart(settings.books.chart)
+        self._codes_by_number = self._chart.map_codes()
         self.ledgers: dict[bytes, Ledger] = {}
         """The ledger of each account, by id."""
         self.names: dict[bytes, str] = {}
         """The names of this run's accounts, by id, for messages."""
         self.padded_numbers: dict[bytes, str] = {}
         """The account numbers that have leading zeros, by id."""
+
+    def find_code(self, text: str) -> int:
+        """Return the account code for a cell, which may be an account number in the chart. Raises `ValueError`."""
+        if (code := self._codes_by_number.get(text)) is not None:
+            return code
+        code = _parse_code(text, "list it in the file of --chart, or translate it with --mapping")
+        if (number := self._chart.format_code(code)).lstrip("0") != str(code).lstrip("0"):
+            raise ValueError(f"the code {text!r} is not in the chart, whose {number} is stored as {code}: add it there")
+        return code
 
     def add_account(self, account_id: bytes, text: str, ledger: Ledger) -> None:
         """Add the account whose id a file writes as `text`, unless it is known. Raises `ValueError`."""
@@ -299,7 +311,8 @@ class RowEncoder:
         else:
             rows[:, AMOUNT] = np.array(amounts, np.uint64)
         if chunk.has("code"):
-            fields["code"] = list(map(_parse_code, chunk.read("code")))
+            parse_code = self._directory.find_code if chunk.layout.kind is FileKind.ACCOUNTS else _parse_code
+            fields["code"] = list(map(parse_code, chunk.read("code")))
         return EncodedRows(rows, text_columns, row_texts)
 
 
@@ -355,9 +368,9 @@ def _clean_texts(cells: Column, field: str, bytes_max: int) -> Column:
     ]
 
 
-def _parse_code(text: str) -> int:
+def _parse_code(text: str, advice: str = "translate it with --mapping") -> int:
     if text and not (text.isdecimal() and int(text) <= CODE_MAX):
-        raise ValueError(f"the code {text!r} is not a number from 0 to {CODE_MAX}: translate it with --mapping")
+        raise ValueError(f"the code {text!r} is not a number from 0 to {CODE_MAX}: {advice}")
     return int(text) if text else 0
 
 

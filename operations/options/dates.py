@@ -1,12 +1,14 @@
 """The option `--calendar`, and the options such as `--at`, `--through` and `--month` whose dates it governs."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import date, timedelta
 from functools import cached_property, partial, wraps
 from typing import Any, Final, NamedTuple, Self
 
 import click
 
+from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
 from operations.common.output import print_line, print_note
 from operations.common.report_calendar import CALENDAR_NAMES, CalendarName, ReportCalendar
@@ -21,8 +23,8 @@ POINT_IN_TIME: Final = ParsedParamType("time", parse_point_in_time)
 calendar_option = click.option(
     "--calendar",
     type=click.Choice(CALENDAR_NAMES),
-    help="Start each date at midnight UTC (utc), or at the cutoff of the business day before it (business), as "
-    "`day report` does.  [default: utc]",
+    help="Start each date at the cutoff of the business day before it (business), as `day report` does, or at "
+    "midnight UTC (utc).  [default: business]",
 )
 
 
@@ -132,11 +134,24 @@ class DateOptions:
         """Return the value of `--from` or `--to` in nanoseconds. A date means its start."""
         if not isinstance(bound, date):
             return bound
+        with self._resolving():
+            return self._calendar.resolve_date(bound, self._basis)
+
+    def resolve_year_start(self, last_ns: int | None) -> int:
+        """Return the start of the year of a report's last nanosecond, or of this year for None."""
+        with self._resolving():
+            return self._calendar.resolve_year_start(last_ns, self._basis)
+
+    @contextmanager
+    def _resolving(self) -> Iterator[None]:
         self._has_dates = True
         try:
-            return self._calendar.resolve_date(bound, self._basis)
+            yield
         except ValueError as error:
             raise click.BadParameter(str(error), param_hint="--calendar") from error
+        except EngineStopped as error:
+            message = f"the business calendar cannot be read ({error}): try again, or pass --calendar utc"
+            raise EngineStopped(error.code, message) from error
 
     def resolve_point(self, at: date | PointInTime) -> PointInTime:
         """Return the value of `--at`. A date means its start, before the transfers of that day."""
@@ -152,9 +167,8 @@ class DateOptions:
         both streams.
         """
         if self._has_dates and (self.chosen or not is_for_programs):
-            hint = "" if self.chosen else "; `--calendar business` follows the business calendar"
-            (print_note if is_for_programs else print_line)(self._calendar.describe() + hint)
+            (print_note if is_for_programs else print_line)(self._calendar.describe())
 
     @cached_property
     def _calendar(self) -> ReportCalendar:
-        return ReportCalendar(self._read_days() if self.chosen == "business" else None)
+        return ReportCalendar(None if self.chosen == "utc" else self._read_days())

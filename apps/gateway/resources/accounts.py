@@ -1,6 +1,6 @@
 """Operations on accounts: creation, updates, balances, statements and search."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import filterfalse
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from apps.gateway.problems import (
     request_error,
     require_finished,
 )
+from apps.gateway.resources.books import resolve_numbers
 from apps.gateway.schema_types import BalanceLimit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
@@ -71,7 +72,7 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
 
     Creating the same account again succeeds, and the response says `replayed`.
     """
-    account = await _parse_account(call, body)
+    account = await _parse_account(call, body, await _read_codes(call, body))
     result = await call.session.client.create_account(account)
     if result.refused:
         (problem,) = await describe_refused_accounts(call.session.client, [(account, result)])
@@ -90,11 +91,12 @@ async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.Accou
     if call.request.header(b"idempotency-key") is not None:
         raise invalid_field(IDEMPOTENCY_KEY, "cannot identify the accounts of a batch: give each its own id instead")
     accounts = list[Account]()
+    codes = await _read_codes(call, *body.accounts)
     try:
         for fields in body.accounts:
             if fields.id is None:
                 raise invalid_field("id", "is required, so that the batch is safe to resend", "FIELD_MISSING")
-            accounts.append(await _parse_account(call, fields))
+            accounts.append(await _parse_account(call, fields, codes))
     except ProblemError as error:
         raise ProblemError(locate_in_item(error.problem, len(accounts), "accounts")) from None
     try:
@@ -117,13 +119,20 @@ async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.Accou
     return outputs.AccountBatchReceipt(items)
 
 
-async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
+async def _read_codes(call: Call, *bodies: inputs.NewAccount) -> dict[str, int]:
+    """Return the code of each account number that the new accounts name."""
+    return await resolve_numbers(call, [body.code_number for body in bodies if body.code_number])
+
+
+async def _parse_account(call: Call, body: inputs.NewAccount, codes: Mapping[str, int]) -> Account:
+    if body.code and body.code_number:
+        raise invalid_field("code_number", "cannot be combined with code: send only one of them")
     id, ledger = call.choose_account_id(body.id), await call.session.ledger_by_code(body.ledger)
     overdraft_limit = "0" if body.overdraft_limit is None else body.overdraft_limit
     return Account(
         id,
         ledger.ledger,
-        code=body.code,
+        code=codes[body.code_number] if body.code_number else body.code,
         flags=_FLAG_BY_LIMIT[body.limit],
         overdraft_limit=parse_amount(overdraft_limit, ledger, "overdraft_limit"),
         reference=parse_reference(body.reference),
@@ -195,7 +204,8 @@ async def get_account(call: Call, query: inputs.SingleAccountQuery) -> outputs.A
 
 async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.AccountList:
     """Search for accounts."""
-    search: AccountSearch = {"name": query.name, "codes": query.code, "page_accounts": query.limit}
+    codes = [*query.code, *(await resolve_numbers(call, query.code_number)).values()]
+    search: AccountSearch = {"name": query.name, "codes": codes, "page_accounts": query.limit}
     search["consistency"] = consistency = Consistency(query.consistency)
     if query.metadata:
         search["metadata"] = parse_metadata_filter(query.metadata)
@@ -243,7 +253,7 @@ async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> 
 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
     """Read an account's balance at a point in time."""
-    dates = await RequestDates.load(call.session, query.calendar, query.basis)
+    dates = await RequestDates.load(call.session, query.calendar, query.at, basis=query.basis)
     time_ns, basis = dates.parse_at(query.at), Basis[query.basis.upper()]
     totals = await call.session.client.balance_at(
         call.path_id, time_ns, basis=basis, consistency=Consistency(query.consistency)
@@ -258,7 +268,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
 
     Each entry has the running balance. A hold appears only after it is committed.
     """
-    dates = await RequestDates.load(call.session, query.calendar, query.basis)
+    dates = await RequestDates.load(call.session, query.calendar, query.from_time, query.to_time, basis=query.basis)
     pages = call.session.client.statement_pages(
         call.path_id,
         basis=Basis[query.basis.upper()],

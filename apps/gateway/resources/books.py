@@ -1,11 +1,14 @@
 """Operations on the chart of accounts and the period lock."""
 
+from collections.abc import Collection
 from typing import Final
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
+from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.values import parse_date
-from postingengine import BookSettings, ChartCode, Fault
+from operations.common.chart import ChartOfAccounts
+from postingengine import BookSettings, ChartCode
 
 DEFAULT_AUTHOR: Final = "HTTP gateway"
 
@@ -18,11 +21,20 @@ async def get_book_settings(call: Call, _: inputs.Input) -> outputs.BookSettings
 async def set_chart(call: Call, body: inputs.ChartChange) -> outputs.BookSettings:
     """Replace the chart of accounts.
 
-    The chart affects only reports. The request needs no id, because repeating it changes nothing. If a group is
+    No ledger rule reads the chart. The request needs no id, because repeating it changes nothing. If a group is
     unavailable, the status is 503: resend the request to finish the change. The request needs the `operate` role.
     """
     chart = [
-        ChartCode(entry.code, entry.name, entry.type or "", entry.parent, entry.normal or "") for entry in body.chart
+        ChartCode(
+            entry.code,
+            entry.name,
+            entry.type or "",
+            entry.parent,
+            entry.normal or "",
+            entry.number or "",
+            entry.closing,
+        )
+        for entry in body.chart
     ]
     return _render_settings(await call.session.client.set_chart(chart, by=body.changed_by or DEFAULT_AUTHOR))
 
@@ -47,19 +59,30 @@ async def unlock_period(call: Call, body: inputs.LockChange) -> outputs.BookSett
     return _render_settings(await call.session.client.unlock_period(day, by=author))
 
 
-async def read_code_names(call: Call) -> dict[int, str]:
-    """Return the names in the cluster's chart by account code. Raises `Fault`."""
-    try:
-        return {entry.code: entry.name for entry in (await call.session.client.book_settings()).chart}
-    except Fault as fault:
-        if fault.reason == "STANDBY":  # A standby serves totals, but not the chart.
-            return {}
-        raise
+async def read_chart(call: Call) -> ChartOfAccounts:
+    """Return the cluster's chart of accounts. Raises `Fault`."""
+    return ChartOfAccounts.from_settings(await call.session.client.book_settings())
+
+
+async def resolve_numbers(call: Call, numbers: Collection[str]) -> dict[str, int]:
+    """Return the code of each account number in the field `code_number`. Raises `ProblemError` or `Fault`."""
+    codes = (await read_chart(call)).map_codes() if numbers else {}
+    if (unknown := next((number for number in numbers if number not in codes), None)) is not None:
+        raise invalid_field("code_number", f"must be an account number in `/v1/books`; got {quote_value(unknown)}")
+    return {number: codes[number] for number in numbers}
 
 
 def _render_settings(settings: BookSettings) -> outputs.BookSettings:
     chart = [
-        outputs.ChartCode(entry.code, entry.name, entry.type or None, entry.normal, entry.parent)
+        outputs.ChartCode(
+            entry.code,
+            entry.name,
+            entry.type or None,
+            entry.normal,
+            entry.parent,
+            entry.number or str(entry.code),
+            entry.closing,
+        )
         for entry in settings.chart
     ]
     return outputs.BookSettings(chart, settings.chart_version, settings.locked_through, list(settings.missing))

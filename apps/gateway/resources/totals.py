@@ -9,15 +9,16 @@ from apps.gateway import inputs, outputs
 from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
-from apps.gateway.resources.books import read_code_names
+from apps.gateway.resources.books import read_chart, resolve_numbers
 from apps.gateway.values import format_amount, format_time
+from operations.common.chart import ChartOfAccounts
 from postingengine import Basis, FinancialLine, FinancialStatements, Total
 
 TIMEOUT_S: Final = 120.0
 CONCURRENT_TOTALS_MAX: Final = 4
 """Totals that one gateway computes at once, so that reports leave the engine time for payments."""
 
-_STATEMENT_SUMS: Final = outputs.FinancialStatements.__struct_fields__[3:]
+_STATEMENT_SUMS: Final = outputs.FinancialStatements.__struct_fields__[3:-1]
 _turns: Final = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
 
@@ -28,10 +29,16 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     accounts. A past time takes longer the more transfers were booked after it.
 
     For the trial balance, the balance sheet and the income statement of a month, send
-    `period=2026-11&by=code&with_statements=true`.
+    `period=2026-11&by=code&with_statements=true`. Statements without a start cover the year in which they end.
     """
-    dates = await RequestDates.load(call.session, query.calendar, query.basis)
+    has_days = bool(query.through or query.period or query.with_statements)
+    dates = await RequestDates.load(
+        call.session, query.calendar, query.from_time, query.at, basis=query.basis, has_days=has_days
+    )
     from_ns, at_ns = dates.parse_period(query.from_time, query.at, query.through, query.period)
+    if query.with_statements and not from_ns:
+        from_ns = 1 if query.from_time else dates.resolve_year_start(at_ns)  # The engine would replace 0.
+    codes = [*query.code, *(await resolve_numbers(call, query.code_number)).values()]
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
     is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner or query.metadata_key
     if _turns.locked():
@@ -44,7 +51,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
         async with _turns, asyncio.timeout(TIMEOUT_S):
             totals = await call.session.client.totals(
                 name=query.name,
-                codes=query.code,
+                codes=codes,
                 ledger=ledger,
                 owners=query.owner,
                 at=at_ns,
@@ -59,9 +66,14 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
         message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
     ledgers = [_render_total(total) for total in totals.ledgers.values()]
-    names = await read_code_names(call) if query.by == "code" else {}
-    codes = [
-        outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code, name=names.get(line.code))
+    chart = await read_chart(call) if query.by == "code" else ChartOfAccounts()
+    lines = [
+        outputs.CodeTotal(
+            **asdict(_render_total(line.total)),
+            code=line.code,
+            name=chart.entries[line.code].name if line.code in chart.entries else None,
+            number=chart.format_code(line.code),
+        )
         for line in totals.codes
     ]
     values = [
@@ -71,7 +83,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     return outputs.Totals(
         format_time(totals.at),
         ledgers,
-        codes if query.by == "code" else None,
+        lines if query.by == "code" else None,
         dates.render(),
         totals.is_unordered,
         list(map(_render_statements, totals.statements)) if query.with_statements else None,
@@ -84,13 +96,14 @@ def _render_statements(statements: FinancialStatements) -> outputs.FinancialStat
 
     def render_line(line: FinancialLine) -> outputs.FinancialLine:
         amounts = format_amount(line.amount, scale), format_amount(line.subtotal, scale)
-        return outputs.FinancialLine(line.type, line.code, line.name, line.depth, *amounts)
+        return outputs.FinancialLine(line.type, line.code, line.name, line.depth, *amounts, line.number)
 
     return outputs.FinancialStatements(
         statements.ledger.code,
         list(map(render_line, statements.balance_sheet)),
         list(map(render_line, statements.income_statement)),
-        *(format_amount(getattr(statements, name), scale) for name in _STATEMENT_SUMS),
+        **{name: format_amount(getattr(statements, name), scale) for name in _STATEMENT_SUMS},
+        suspected_closing_numbers=list(statements.suspected_closing_numbers),
     )
 
 

@@ -122,7 +122,7 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
     if not (query.account or query.reference or query.metadata or query.annotation or is_scan):
         message = "or reference, metadata, annotation, code, flag, caller, owner, from or to is required"
         raise invalid_field("account", message, "FIELD_MISSING")
-    dates = await RequestDates.load(call.session, query.calendar)
+    dates = await RequestDates.load(call.session, query.calendar, query.from_time, query.to_time)
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,

@@ -890,18 +890,28 @@ class BusinessDay(_message.Message):
     def __init__(self, date: _Optional[str] = ..., cut: _Optional[int] = ...) -> None: ...
 
 class BusinessDays(_message.Message):
-    __slots__ = ("calendar", "closed", "next", "unreachable", "supports_limit_exempt")
+    __slots__ = ("calendar", "closed", "next", "unreachable", "supports_limit_exempt", "earlier_calendars")
     CALENDAR_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_LIMIT_EXEMPT_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_CALENDARS_FIELD_NUMBER: _ClassVar[int]
     calendar: BusinessCalendar
     closed: _containers.RepeatedCompositeFieldContainer[BusinessDay]
     next: BusinessDay
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
     supports_limit_exempt: bool
-    def __init__(self, calendar: _Optional[_Union[BusinessCalendar, _Mapping]] = ..., closed: _Optional[_Iterable[_Union[BusinessDay, _Mapping]]] = ..., next: _Optional[_Union[BusinessDay, _Mapping]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., supports_limit_exempt: _Optional[bool] = ...) -> None: ...
+    earlier_calendars: _containers.RepeatedCompositeFieldContainer[EarlierCalendar]
+    def __init__(self, calendar: _Optional[_Union[BusinessCalendar, _Mapping]] = ..., closed: _Optional[_Iterable[_Union[BusinessDay, _Mapping]]] = ..., next: _Optional[_Union[BusinessDay, _Mapping]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., supports_limit_exempt: _Optional[bool] = ..., earlier_calendars: _Optional[_Iterable[_Union[EarlierCalendar, _Mapping]]] = ...) -> None: ...
+
+class EarlierCalendar(_message.Message):
+    __slots__ = ("through", "calendar")
+    THROUGH_FIELD_NUMBER: _ClassVar[int]
+    CALENDAR_FIELD_NUMBER: _ClassVar[int]
+    through: str
+    calendar: BusinessCalendar
+    def __init__(self, through: _Optional[str] = ..., calendar: _Optional[_Union[BusinessCalendar, _Mapping]] = ...) -> None: ...
 
 class ReadDaysRequest(_message.Message):
     __slots__ = ()

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/chart.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"e\n\tChartCode\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04type\x18\x03 \x01(\t\x12\x0e\n\x06normal\x18\x04 \x01(\t\x12\x13\n\x06parent\x18\x05 \x01(\rH\x00\x88\x01\x01\x42\t\n\x07_parent\"j\n\rFinancialLine\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x04 \x01(\r\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x10\n\x08subtotal\x18\x06 \x01(\t\"\xc7\x02\n\x13\x46inancialStatements\x12(\n\x06ledger\x18\x01 \x01(\x0b\x32\x18.postingengine.v1.Ledger\x12\x36\n\rbalance_sheet\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.FinancialLine\x12\x39\n\x10income_statement\x18\x03 \x03(\x0b\x32\x1f.postingengine.v1.FinancialLine\x12\x0e\n\x06\x61ssets\x18\x04 \x01(\t\x12\x13\n\x0bliabilities\x18\x05 \x01(\t\x12\x0e\n\x06\x65quity\x18\x06 \x01(\t\x12\x14\n\x0cunclassified\x18\x07 \x01(\t\x12\x16\n\x0e\x65\x61rlier_result\x18\x08 \x01(\t\x12\x0e\n\x06income\x18\t \x01(\t\x12\x10\n\x08\x65xpenses\x18\n \x01(\t\x12\x0e\n\x06result\x18\x0b \x01(\tBB\n\x10postingengine.v1B\nChartProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/chart.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\x97\x01\n\tChartCode\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04type\x18\x03 \x01(\t\x12\x0e\n\x06normal\x18\x04 \x01(\t\x12\x13\n\x06parent\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06number\x18\x06 \x01(\t\x12\x14\n\x07\x63losing\x18\x07 \x01(\x08H\x01\x88\x01\x01\x42\t\n\x07_parentB\n\n\x08_closing\"z\n\rFinancialLine\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x04 \x01(\r\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x10\n\x08subtotal\x18\x06 \x01(\t\x12\x0e\n\x06number\x18\x07 \x01(\t\"\xea\x02\n\x13\x46inancialStatements\x12(\n\x06ledger\x18\x01 \x01(\x0b\x32\x18.postingengine.v1.Ledger\x12\x36\n\rbalance_sheet\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.FinancialLine\x12\x39\n\x10income_statement\x18\x03 \x03(\x0b\x32\x1f.postingengine.v1.FinancialLine\x12\x0e\n\x06\x61ssets\x18\x04 \x01(\t\x12\x13\n\x0bliabilities\x18\x05 \x01(\t\x12\x0e\n\x06\x65quity\x18\x06 \x01(\t\x12\x14\n\x0cunclassified\x18\x07 \x01(\t\x12\x16\n\x0e\x65\x61rlier_result\x18\x08 \x01(\t\x12\x0e\n\x06income\x18\t \x01(\t\x12\x10\n\x08\x65xpenses\x18\n \x01(\t\x12\x0e\n\x06result\x18\x0b \x01(\t\x12!\n\x19suspected_closing_numbers\x18\x0c \x03(\tBB\n\x10postingengine.v1B\nChartProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,10 +33,10 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.chart_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\nChartProtoP\001Z postingengine/v1;postingenginev1'
-  _globals['_CHARTCODE']._serialized_start=80
-  _globals['_CHARTCODE']._serialized_end=181
-  _globals['_FINANCIALLINE']._serialized_start=183
-  _globals['_FINANCIALLINE']._serialized_end=289
-  _globals['_FINANCIALSTATEMENTS']._serialized_start=292
-  _globals['_FINANCIALSTATEMENTS']._serialized_end=619
+  _globals['_CHARTCODE']._serialized_start=81
+  _globals['_CHARTCODE']._serialized_end=232
+  _globals['_FINANCIALLINE']._serialized_start=234
+  _globals['_FINANCIALLINE']._serialized_end=356
+  _globals['_FINANCIALSTATEMENTS']._serialized_start=359
+  _globals['_FINANCIALSTATEMENTS']._serialized_end=721
 # @@protoc_insertion_point(module_scope)

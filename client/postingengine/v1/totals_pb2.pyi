@@ -97,7 +97,7 @@ class TotalLine(_message.Message):
     def __init__(self, total: _Optional[_Union[LedgerTotal, _Mapping]] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., account: _Optional[bytes] = ...) -> None: ...
 
 class GetTotalsResponse(_message.Message):
-    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners", "is_unordered", "statements", "metadata_values", "knows_books")
+    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners", "is_unordered", "statements", "metadata_values", "knows_books", "from_time")
     TIME_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +110,7 @@ class GetTotalsResponse(_message.Message):
     STATEMENTS_FIELD_NUMBER: _ClassVar[int]
     METADATA_VALUES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_BOOKS_FIELD_NUMBER: _ClassVar[int]
+    FROM_TIME_FIELD_NUMBER: _ClassVar[int]
     time: int
     ledgers: _containers.RepeatedCompositeFieldContainer[LedgerTotal]
     accounts: _containers.RepeatedCompositeFieldContainer[AccountTotal]
@@ -122,4 +123,5 @@ class GetTotalsResponse(_message.Message):
     statements: _containers.RepeatedCompositeFieldContainer[_chart_pb2.FinancialStatements]
     metadata_values: _containers.RepeatedCompositeFieldContainer[TotalLine]
     knows_books: bool
-    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ..., statements: _Optional[_Iterable[_Union[_chart_pb2.FinancialStatements, _Mapping]]] = ..., metadata_values: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., knows_books: _Optional[bool] = ...) -> None: ...
+    from_time: int
+    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ..., statements: _Optional[_Iterable[_Union[_chart_pb2.FinancialStatements, _Mapping]]] = ..., metadata_values: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., knows_books: _Optional[bool] = ..., from_time: _Optional[int] = ...) -> None: ...

@@ -19,6 +19,10 @@ export interface ChartCode {
   normal?: "debit" | "credit";
   /** The code under which reports list this code. */
   parent?: number;
+  /** The account number that people type and see in place of the code, such as "411000". */
+  number?: string;
+  /** For an equity code, whether the chains that touch it are closing entries, which income statements leave out. */
+  closing?: boolean;
 }
 
 /** The chart of accounts and the locked period of a cluster. */
@@ -34,6 +38,7 @@ export interface BookSettings {
 
 /** One account code in a statement, in minor units. Assets and expenses are debits minus credits, and other types the opposite. */
 export interface FinancialLine {
+  /** The section. An overdraft on a liability is an asset, and the other way round. */
   type: AccountType | "unclassified";
   code: number;
   name: string;
@@ -43,6 +48,8 @@ export interface FinancialLine {
   amount: bigint;
   /** `amount` plus the amounts of all codes below this code. */
   subtotal: bigint;
+  /** The code's account number in the chart, or else the code as text. */
+  number: string;
 }
 
 /**
@@ -54,17 +61,19 @@ export interface FinancialStatements extends Record<SumName, bigint> {
   ledger: Ledger;
   balanceSheet: FinancialLine[];
   incomeStatement: FinancialLine[];
+  /** The account numbers of the equity codes that seem to have closing entries, but have no `closing` in the chart. */
+  suspectedClosingNumbers: string[];
 }
 
 type LineMessage = Omit<FinancialLine, "amount" | "subtotal"> & { amount: string; subtotal: string };
 
 /** The protobuf form of FinancialStatements. */
-export type StatementsMessage = { ledger: Ledger; balanceSheet: LineMessage[]; incomeStatement: LineMessage[] } & Record<SumName, string>;
+export type StatementsMessage = { ledger: Ledger; balanceSheet: LineMessage[]; incomeStatement: LineMessage[]; suspectedClosingNumbers: string[] } & Record<SumName, string>;
 
 /** The protobuf form of the responses of ReadBookSettings, SetChart, LockPeriod and UnlockPeriod. */
 export interface BookSettingsMessage {
   settings: {
-    chart: { code: number; name: string; type: AccountType | ""; normal: "debit" | "credit"; parent?: number | null }[];
+    chart: { code: number; name: string; type: AccountType | ""; normal: "debit" | "credit"; parent?: number | null; number: string; closing?: boolean | null }[];
     chartVersion: string;
     lockedThrough: string;
     unreachable: { group: number }[];
@@ -72,15 +81,23 @@ export interface BookSettingsMessage {
 }
 
 /** Encodes a ChartCode. Throws an error that names an unknown field or an invalid code. */
-export function chartCodeMessage({ code, name, type, normal, parent, ...unknown }: ChartCode): object {
+export function chartCodeMessage({ code, name, type, normal, parent, number, closing, ...unknown }: ChartCode): object {
   refuse(unknown, "a code of the chart");
-  return { code: whole(code, "code", 65535), name, type, normal, parent: parent === undefined ? undefined : whole(parent, "parent", 65535) };
+  return { code: whole(code, "code", 65535), name, type, normal, number, closing, parent: parent === undefined ? undefined : whole(parent, "parent", 65535) };
 }
 
 /** Decodes the settings of a response. */
 export function bookSettingsOf({ settings: { chart, chartVersion, lockedThrough, unreachable } }: BookSettingsMessage): BookSettings {
   return {
-    chart: chart.map(({ code, name, type, normal, parent }) => ({ code, name, normal, ...(type && { type }), ...(typeof parent === "number" && { parent }) })),
+    chart: chart.map(({ code, name, type, normal, parent, number, closing }) => ({
+      code,
+      name,
+      normal,
+      ...(type && { type }),
+      ...(typeof parent === "number" && { parent }),
+      ...(number && { number }),
+      ...(typeof closing === "boolean" && { closing }),
+    })),
     chartVersion: Number(chartVersion),
     ...(lockedThrough && { lockedThrough }),
     missing: unreachable.map(({ group }) => group),
@@ -88,12 +105,13 @@ export function bookSettingsOf({ settings: { chart, chartVersion, lockedThrough,
 }
 
 /** Decodes one ledger's statements. */
-export function statementsOf({ ledger: { ledger, code, scale }, balanceSheet, incomeStatement, ...sums }: StatementsMessage): FinancialStatements {
-  const lineOf = (line: LineMessage): FinancialLine => ({ ...line, amount: BigInt(line.amount), subtotal: BigInt(line.subtotal) });
+export function statementsOf({ ledger: { ledger, code, scale }, balanceSheet, incomeStatement, suspectedClosingNumbers, ...sums }: StatementsMessage): FinancialStatements {
+  const lineOf = (line: LineMessage): FinancialLine => ({ ...line, number: line.number || String(line.code), amount: BigInt(line.amount), subtotal: BigInt(line.subtotal) });
   return {
     ledger: { ledger, code, scale },
     balanceSheet: balanceSheet.map(lineOf),
     incomeStatement: incomeStatement.map(lineOf),
+    suspectedClosingNumbers,
     ...(Object.fromEntries(SUMS.map((name) => [name, BigInt(sums[name])])) as Record<SumName, bigint>),
   };
 }

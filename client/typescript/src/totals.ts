@@ -24,7 +24,7 @@ export interface TotalsSearch {
   byCode?: boolean;
   /** Only accounts that have one of these owners. */
   owners?: readonly string[];
-  /** A month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of `from` and `at`. */
+  /** A month ("2026-11"), quarter ("2026-Q4") or year ("2026") by the business calendar, in place of `from` and `at`. */
   period?: string;
   /** Whether to also return each ledger's balance sheet and income statement, by the cluster's chart of accounts. */
   withStatements?: boolean;

@@ -3,13 +3,14 @@ active yet.
 """
 
 import asyncio
+from contextlib import nullcontext
 from typing import Final
 
 import numpy as np
 
 from engine.core.books import SetChart, SetPeriodLock, encode_books
-from engine.core.business_days import CloseDay, CloseDays, SetCalendar, encode_days
-from engine.core.formats.log_record import BOOKS_RULES, FORMAT_VERSION, ROUTE_RULES, TENANT_RULES
+from engine.core.business_days import CloseDay, CloseDays, SetCalendar, encode_days, keep_locked_days
+from engine.core.formats.log_record import BOOKS_RULES, FORMAT_VERSION, PAYMENT_RULES, ROUTE_RULES, TENANT_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import ChangeGrants, encode_roles
@@ -36,6 +37,8 @@ from engine.service.replica import Replica
 from engine.service.resharding.cutover_participant import end_attempt, log_cutover, log_cutover_announcement
 from engine.service.resharding.transit_check import build_transit_report
 from engine.settings.ledgers import ledger_messages
+from engine.storage.sums.entry_sums import list_used_codes
+from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.types_pb2 import Consistency
 
 _REQUESTED_CHANGES: Final = (
@@ -69,16 +72,18 @@ async def change_ledgers(
         identity = _format_identity(request.changed_by, address)
         await log_cutover(replica, change, identity, request.not_before, request.attempt, request.patience_ms / 1000)
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
-    settings = await replica.read(Consistency(), deadline_s, replica.settings)
+    # A standby has no leader, but its reports need the calendar and the chart.
+    is_standby_read = change is None and replica.identity.config.standby is not None
+    consistency = Consistency(stale=Consistency.Stale()) if is_standby_read else Consistency()
+    settings = await replica.read(consistency, deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
-        version = ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
-        if isinstance(change, ChangeGrants):
-            version = TENANT_RULES
-        elif isinstance(change, SetChart | SetPeriodLock):
-            version = BOOKS_RULES
+        version = _choose_version(replica, change)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
+        turn = replica.settings_turn if isinstance(change, SetCalendar | SetPeriodLock) else nullcontext()
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with asyncio.timeout_at(deadline_s), turn:
+                if isinstance(change, SetCalendar):
+                    _require_locked_days_kept(replica, change)
                 identity = _format_identity(request.changed_by, address)
                 await replica.pipeline.log_change(request.change, identity, version=version)
         except TimeoutError:
@@ -89,25 +94,60 @@ async def change_ledgers(
                 )
             ) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
-    if has_limits := bool(replica.machine.ledger_state.velocity_row_count):
+    if (has_limits := bool(replica.machine.ledger_state.velocity_row_count)) and not is_standby_read:
         await ensure_day_ends_logged(replica, _format_identity(request.changed_by, address), deadline_s)
     first_record_ns = (
         0
         if settings.days.closed
         else await replica.read(CURRENT_STATE, deadline_s, lambda: _first_record_time_ns(replica))
     )
+    ledger_state = replica.machine.ledger_state
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
         announced=settings.announced,
         roles=b"" if request.omits_roles else encode_roles(settings.roles),
         days=encode_days(settings.days),
         books=encode_books(settings.books) if request.reads_books else b"",
+        used_codes=await asyncio.to_thread(list_used_codes, ledger_state) if request.reads_used_codes else (),
         begun=first_record_ns,
         has_limits=has_limits,
         supports_limit_exempt=True,
         supports_pinned_accounts=True,
         supports_grant_changes=True,
     )
+
+
+def _choose_version(replica: Replica, change: SettingsChange) -> int:
+    """Return the log record version of a change. Raises `CallFailed` if the group cannot log that version yet."""
+    match change:
+        case SetCalendar(calendar) if calendar.earlier:
+            replica.gate.require("a change of the calendar that leaves out the locked days", LEVEL_12)
+            return PAYMENT_RULES
+        case SetChart(chart) if chart.needs_level_12:
+            replica.gate.require("account numbers and closing entries in the chart of accounts", LEVEL_12)
+            return PAYMENT_RULES
+        case SetChart() | SetPeriodLock():
+            return BOOKS_RULES
+        case ChangeGrants():
+            return TENANT_RULES
+    return ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
+
+
+def _require_locked_days_kept(replica: Replica, change: SetCalendar) -> None:
+    """Raise `CallFailed` if the first group is about to log a calendar that moves the end of a locked day.
+
+    A coordinator reads the lock, another request locks more days, and then the coordinator's calendar arrives
+    (`test_calendar_that_was_planned_before_a_lock_is_refused`). The other groups only copy the first group's decision.
+    """
+    settings = replica.settings()
+    is_first_group = replica.identity.group == min(slot_range.group for slot_range in settings.slots)
+    kept = keep_locked_days(settings.days.calendar, change.calendar, settings.books.lock.through.day)
+    if is_first_group and change.calendar.version > settings.days.calendar.version and kept != change.calendar:
+        message = (
+            "the calendar was not changed, because it would move the ends of locked days: repeat the request, and "
+            "upgrade the routers if that fails again"
+        )
+        raise CallFailed(overloaded(message))
 
 
 async def _handle_cutover_announcement(

@@ -58,6 +58,7 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
 from engine.settings.ledgers import list_ledgers
+from engine.settings.report_days import resolve_period
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse
@@ -73,7 +74,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsResponse,
 )
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
-from postingengine.v1.types_pb2 import GroupLogIndex
+from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
 
 # A successful response to a freeze or close promises that nothing more is booked on the account.
 #
@@ -223,7 +224,7 @@ class PostingServicer:
         self._freezes, self._cursors = FreezeWaiter(replica), SubscriptionCursors(replica)
         self.read_queues = build_read_queues(replica, statements)
         self.account_sums = AccountSumReader(replica, statements)
-        self._totals = TotalsHandler(self._read, self._sum_own_group)
+        self._totals = TotalsHandler(self._read, self._sum_own_group, self._resolve_period)
         limits = replica.identity.config.limits
         self._post_timeout_s, self._read_timeout_s = (
             limits.post_deadline_ms_default / 1000,
@@ -334,6 +335,10 @@ class PostingServicer:
         response = await self.account_sums.sum_accounts(request, deadline)
         self._require_all_accounts()
         return [response]
+
+    async def _resolve_period(self, query: GetTotalsRequest, deadline: float) -> tuple[int, int]:
+        """Resolve a period by this group's calendar. Implements `ResolvePeriod`."""
+        return resolve_period((await self._replica.read(Consistency(), deadline, self._replica.settings)).days, query)
 
     def _require_all_accounts(self) -> None:
         if self._replica.settings().only_group != self._replica.identity.group:

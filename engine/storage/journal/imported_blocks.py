@@ -34,10 +34,12 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps, legs_carried
 from engine.core.formats.log_record import (
+    BOOKS_RULES,
     CLAIMS_VERSION,
     FORMAT_VERSION,
     ISOLATION_RULES,
     NO_DUPLICATES,
+    PAYMENT_RULES,
     RUN_RULES,
     WITHDRAWAL_RULES,
     Caller,
@@ -253,7 +255,9 @@ class ImportedJournal:
     def encode_genesis(self, time_ns: int) -> bytes:
         """Return the first block of the journal."""
         rows = apply_settings(LedgerState(self._group), self._settings, time_ns).rows
-        return self._encode(RecordKind.SETTINGS, b"", rows, time_ns, encode_settings(self._settings))
+        chart = self._settings.books.chart
+        version = PAYMENT_RULES if chart.needs_level_12 else BOOKS_RULES if chart.codes else FORMAT_VERSION
+        return self._encode(RecordKind.SETTINGS, b"", rows, time_ns, encode_settings(self._settings), version)
 
     def encode_texts(self, payload: bytes, time_ns: int) -> bytes:
         """Return a block of texts, which must precede the rows that refer to them."""

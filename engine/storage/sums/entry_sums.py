@@ -124,6 +124,14 @@ def find_accounts_with_code(ledger_state: LedgerState, count: int, ledger: int, 
     )
 
 
+def list_used_codes(ledger_state: LedgerState) -> list[int]:
+    """Return the codes of the accounts that are not system-owned, in ascending order. Any thread may call this."""
+    count = ledger_state.account_count  # The table may grow, so it is read after its count.
+    labels = ledger_state.tables.accounts[:count, FLAGS_WORD] & _LABEL_MASK
+    codes: list[int] = np.flatnonzero(np.bincount(labels[labels <= np.uint64(0xFFFF)].astype(np.intp))).tolist()
+    return codes
+
+
 def sum_entries(
     journal: Journal,
     ledger_state: LedgerState,

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from datetime import date, timedelta
-from typing import Any
 
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.chart_pb2 import ChartCode
@@ -10,6 +9,7 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 from tests.checker.caller import call
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import LedgerModel
+from tests.checker.period_locks import FIRST_UNLOCKABLE_DAY
 from tests.checker.violations import require_equal
 from tests.equality.play import DATE, code_of, id_of
 
@@ -26,16 +26,11 @@ class BookChecker:
     async def change(self, days_ago: int, model: LedgerModel, router: str) -> None:
         """Move the lock, and give the accounts' codes other types."""
         last_day = date.fromisoformat(DATE) - timedelta(days_ago)
-        if not days_ago:
-            request: Any = admin.UnlockPeriodRequest(date="1970-01-02")
-        elif str(last_day) >= self._locked_through:
-            request = admin.LockPeriodRequest(date=str(last_day))
-        else:
-            request = admin.UnlockPeriodRequest(date=str(last_day + timedelta(1)))
         self._locked_through = str(last_day) if days_ago else ""
         codes = sorted(set(map(code_of, model.labels)))
         self._chart = [ChartCode(code=code, type=TYPES[(code + days_ago) % len(TYPES)]) for code in codes]
-        for change in (request, admin.SetChartRequest(chart=self._chart)):
+        changes = [admin.UnlockPeriodRequest(date=FIRST_UNLOCKABLE_DAY), admin.SetChartRequest(chart=self._chart)]
+        for change in changes + [admin.LockPeriodRequest(date=str(last_day))] * bool(days_ago):
             while (await call(self._cluster, router, change)).settings.unreachable:
                 await self._cluster.wait_until(self._cluster.loop.time() + 1.0)
 
@@ -51,10 +46,14 @@ class BookChecker:
         for name in model.labels:
             account, section = model.ledger.accounts[id_of(name)], types.get(code_of(name), "")
             balance = account.credits.posted - account.debits.posted
+            if section in ("asset", "liability"):
+                section = "asset" if balance < 0 else "liability"
             expected[account.ledger, SUMS[section]] += -balance if section in ("asset", "expense") else balance
         observed = {
             (statements.ledger.ledger, field): amount
-            for statements in (await call(self._cluster, router, GetTotalsRequest(with_statements=True))).statements
+            for statements in (
+                await call(self._cluster, router, GetTotalsRequest(with_statements=True, from_time=1))
+            ).statements
             for field in SUMS.values()
             if (amount := int(getattr(statements, field)))
         }

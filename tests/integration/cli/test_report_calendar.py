@@ -38,13 +38,14 @@ async def test_commands_and_console_count_a_payment_on_a_holiday_in_the_next_bus
                 await cluster.command(*command.split(), tomorrow, *option)
                 for option in ((), ("--calendar", "utc"), ("--calendar", "business"))
             ]
-            assert ["5.43" in text for text in (plain, utc, business)] == [True, True, False], command
-            assert "days start at midnight UTC" in plain and "days start at midnight UTC" in utc
+            assert ["5.43" in text for text in (plain, utc, business)] == [False, True, False], command
+            assert plain == business and "days start at midnight UTC" in utc
             assert f"business calendar: {tomorrow} starts at {today}T00:00:00Z" in business
         assert "5.43" in await cluster.command("statement", payee.hex(), "--from", tomorrow, "--calendar", "business")
 
         for option, calendar, last_column in (
-            ((), "utc", "basis"),
+            ((), "business", "basis"),
+            (("--calendar", "utc"), "utc", "calendar"),
             (("--calendar", "business"), "business", "calendar"),
         ):
             totals = ("totals", "--at", "2100-01-01", *option)
@@ -59,16 +60,15 @@ async def test_commands_and_console_count_a_payment_on_a_holiday_in_the_next_bus
             assert (await browser.get(f"{path}?start={today}&end={today}")).status == 200, "a holiday is empty"
             assert (await browser.get(f"{path}?end={today}&calendar=lunar")).status == 400
         assert "calendar=business" in (await browser.get(f"/trial-balance?end={tomorrow}")).text
-        for more, has_payment in (("", True), ("&calendar=business", False)):
+        for more, has_payment in (("", False), ("&calendar=utc", True)):
             assert ("5.43" in (await browser.get(f"/trial-balance.csv?end={today}{more}")).text) == has_payment
 
         await cluster.command("day", "calendar", "--zone", "America/New_York")
         by_value = f"/trial-balance?end={tomorrow}&basis=value"
-        assert "Days start at midnight UTC, because" in (await browser.get(by_value)).text
-        assert (await browser.get(f"{by_value}&calendar=business")).status == 400
+        assert "do not separate value dates" in (await browser.get(by_value)).text
 
 
-def test_http_reports_take_dates_only_with_a_calendar_and_name_their_starts(tmp_path: Path) -> None:
+def test_http_reports_follow_the_business_calendar_and_name_their_starts(tmp_path: Path) -> None:
     with gateway_cluster(tmp_path, "--groups", "1", "--replicas", "1") as cluster, cluster.connect() as http:
         for name, code in (("bank", 1), ("ann", 7)):
             http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR", "code": code}).raise_for_status()
@@ -85,7 +85,7 @@ def test_http_reports_take_dates_only_with_a_calendar_and_name_their_starts(tmp_
             plain, utc, business = (
                 http.get(f"/v1/{path}={tomorrow}{more}") for more in ("", "&calendar=utc", "&calendar=business")
             )
-            assert (plain.status_code, "calendar=business" in plain.text) == (400, True)
+            assert plain.json()["dates"] == business.json()["dates"]
             assert ("5.43" in utc.text, "5.43" in business.text) == (True, False), path
             start = {"date": tomorrow, "calendar": "business", "starts_at": f"{today}T00:00:00.000000000Z"}
             assert business.json()["dates"] == [start]

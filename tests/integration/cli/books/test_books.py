@@ -118,7 +118,11 @@ async def test_shown_chart_can_be_set_again_without_a_change(lender: Lender) -> 
 @pytest.mark.parametrize(
     ("chart", "problem"),
     [
+        ([], "would erase"),
         ([ChartCode(1), ChartCode(1)], "listed twice"),
+        ([ChartCode(1, number="2"), ChartCode(2)], "two codes have the account number 2"),
+        ([ChartCode(1, number="=1")], "must start with a digit"),
+        ([ChartCode(1, type="asset", closing=True)], "only an equity code"),
         ([ChartCode(1, parent=2)], "not in the chart"),
         ([ChartCode(1, parent=2), ChartCode(2, parent=1)], "form a loop"),
         ([ChartCode(1, type="asset"), ChartCode(2, type="income", parent=1)], "listed under code 1"),
@@ -141,7 +145,7 @@ async def test_changes_wait_for_the_upgrade_of_every_group(lender: Lender, monke
     monkeypatch.setattr(
         ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_grant_changes": False})
     )
-    for change in (lender.client.set_chart([]), lender.client.lock_period("2025-11-30")):
+    for change in (lender.client.set_chart([ChartCode(1)]), lender.client.lock_period("2025-11-30")):
         with pytest.raises(Fault, match="nothing was changed, because group"):
             await change
     assert await lender.client.book_settings() == before

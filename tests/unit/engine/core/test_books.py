@@ -5,10 +5,20 @@ from datetime import date, datetime
 import msgspec
 import pytest
 
-from engine.core.books import Books, Chart, ChartCode, PeriodLock, SetChart, SetPeriodLock, complete_chart
+from engine.core.books import (
+    Books,
+    Chart,
+    ChartCode,
+    CodeDetails,
+    PeriodLock,
+    SetChart,
+    SetPeriodLock,
+    build_chart,
+    complete_chart,
+)
 from engine.core.business_days import Calendar, CalendarState, ClosedDay
 from engine.core.settings import decode_settings, encode_settings
-from engine.core.settings_change import apply_settings_change, decode_change, encode_change
+from engine.core.settings_change import apply_settings_change, decode_change, encode_change, find_earliest_time_ns
 from engine.settings.books import compute_lock_end
 from engine.storage.archive.rebuild import plan_settings_changes
 from tests.support.core.histories import settings
@@ -36,12 +46,17 @@ def test_settings_without_books_keep_the_format_of_the_previous_release():
     )
 
 
+def test_chart_without_account_numbers_keeps_the_format_of_the_previous_release():
+    chart = build_chart(3, CHART.codes, [CodeDetails(1, "1")])
+    assert msgspec.to_builtins(chart) == {"version": 3, "codes": ([1, "Cash", "asset", "debit", None],)}
+
+
 def test_restore_gives_every_group_the_newest_chart_and_lock():
     copies = [msgspec.structs.replace(settings(), books=books) for books in (Books(CHART), Books(lock=LOCK), Books())]
     for restored in copies:
         result = restored
         for change in plan_settings_changes("f" * 32, restored, copies):
-            result = apply_settings_change(result, decode_change(encode_change(change)))
+            result = apply_settings_change(result, decode_change(encode_change(change)), find_earliest_time_ns(change))
         assert result.books == Books(CHART, LOCK)
 
 

@@ -2,12 +2,14 @@
 
 import random
 from datetime import date, timedelta
+from itertools import product
 
+import msgspec
 import pytest
 
-from engine.core.business_days import Calendar, ClosedDay
-from engine.settings.days import business_day_at, calendar_message, compute_cutoff, day_message
-from operations.common.report_calendar import AmbiguousValueDates, ReportCalendar
+from engine.core.business_days import Calendar, CalendarState, ClosedDay, keep_locked_days
+from engine.settings.days import business_day_at, calendar_message, compute_cutoff, day_message, days_message
+from operations.common.report_calendar import ReportCalendar
 from operations.common.values import TIME_NS_MAX, day_start_ns, parse_time
 from postingengine.days import decode_days
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays
@@ -61,8 +63,43 @@ def test_dates_divide_bookings_and_value_dates_as_closing_the_days_does(zone: st
         if all(previous.covers(value_ns) == (value_ns < start_ns) for value_ns in value_dates):
             assert calendar.resolve_date(day, "value") == start_ns
         else:
-            with pytest.raises(AmbiguousValueDates, match="use booking times, or UTC days"):
-                calendar.resolve_date(day, "value")
+            start_ns = calendar.resolve_date(day, "value")
+            assert all(previous.covers(value_ns) == (value_ns < start_ns) for value_ns in value_dates)
+            assert calendar.describe().endswith("do not separate value dates")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_locked_days_keep_their_starts_through_any_changes_of_the_calendar(seed: int) -> None:
+    rng, first, calendar = random.Random(seed), date(2026, 1, 1), Calendar()
+    locked_count, starts = 0, dict[tuple[date, str], int]()
+    for _ in range(8):
+        holidays = tuple(sorted(rng.sample(range(first.toordinal(), first.toordinal() + 60), 8)))
+        rules = Calendar(1, rng.choice(ZONES[:2]), rng.choice((1080, 1440)), rng.choice(((), (6, 7))), holidays)
+        locked_day = first.toordinal() + locked_count - 1
+        calendar = keep_locked_days(calendar, rules, locked_day)
+        assert keep_locked_days(calendar, rules, locked_day) == calendar, "a repeated change has no effect"
+        assert all(calendar.find_rules(locked_day + offset) is calendar for offset in (1, 30))
+        locked_count += rng.randrange(8)
+        report_calendar = ReportCalendar.from_client_days(decode_days(days_message(CalendarState(calendar))))
+        for key in product((first + timedelta(offset) for offset in range(locked_count + 1)), ("booked", "value")):
+            assert starts.setdefault(key, report_calendar.resolve_date(*key)) == report_calendar.resolve_date(*key)
+
+
+def test_calendar_that_agrees_on_the_locked_days_keeps_the_format_of_the_previous_release() -> None:
+    later = msgspec.structs.replace(BERLIN, holidays=(*BERLIN.holidays, date(2026, 12, 25).toordinal()))
+    assert b"earlier" not in msgspec.msgpack.encode(keep_locked_days(BERLIN, later, date(2026, 11, 30).toordinal()))
+
+
+@pytest.mark.parametrize(
+    ("last", "start"),
+    [
+        ("2026-03-31", "2025-12-31T17:00Z"),
+        ("2025-12-31T17:00Z", "2025-12-31T17:00Z"),
+        ("2025-12-31T16:59Z", "2024-12-31T17:00Z"),
+    ],
+)
+def test_year_starts_after_the_last_cutoff_of_the_previous_year(last: str, start: str) -> None:
+    assert ReportCalendar(build_days(BERLIN)).resolve_year_start(parse_time(last), "booked") == parse_time(start)
 
 
 def test_extreme_dates_stay_within_the_times_that_the_engine_accepts() -> None:

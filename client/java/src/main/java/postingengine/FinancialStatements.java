@@ -13,6 +13,8 @@ import postingengine.v1.FinancialLine;
  * @param unclassified the sum of the codes without a type
  * @param earlierResult the income minus the expenses before the period
  * @param result the income minus the expenses in the period
+ * @param suspectedClosingNumbers the account numbers of the equity codes that seem to have closing entries, but have no
+ *     {@code closing} in the chart
  */
 public record FinancialStatements(
     String ledger,
@@ -25,21 +27,24 @@ public record FinancialStatements(
     BigDecimal earlierResult,
     BigDecimal income,
     BigDecimal expenses,
-    BigDecimal result) {
+    BigDecimal result,
+    List<String> suspectedClosingNumbers) {
   /**
    * One account code. Assets and expenses are debits minus credits, and other types are credits minus debits.
    *
-   * @param type the code's type, or "unclassified" if the chart gives it none
+   * @param type the section: a type, or "unclassified". An overdraft on a liability is an asset, and the other way round.
    * @param depth the number of the code's ancestors. A code follows its parent.
    * @param amount the amount of the accounts with exactly this code
    * @param subtotal the amount plus the amounts of all codes below this code
+   * @param number the code's account number in the chart, or else the code as text
    */
-  public record Line(String type, int code, String name, int depth, BigDecimal amount, BigDecimal subtotal) {}
+  public record Line(String type, int code, String name, int depth, BigDecimal amount, BigDecimal subtotal, String number) {}
 
   static FinancialStatements decode(postingengine.v1.FinancialStatements message) {
     Function<String, BigDecimal> amount = digits -> new BigDecimal(new BigInteger(digits), message.getLedger().getScale());
     Function<FinancialLine, Line> decodeLine = line -> new Line(line.getType(), line.getCode(), line.getName(),
-        line.getDepth(), amount.apply(line.getAmount()), amount.apply(line.getSubtotal()));
+        line.getDepth(), amount.apply(line.getAmount()), amount.apply(line.getSubtotal()),
+        line.getNumber().isEmpty() ? String.valueOf(line.getCode()) : line.getNumber());
     return new FinancialStatements(
         message.getLedger().getCode(),
         message.getBalanceSheetList().stream().map(decodeLine).toList(),
@@ -51,6 +56,7 @@ public record FinancialStatements(
         amount.apply(message.getEarlierResult()),
         amount.apply(message.getIncome()),
         amount.apply(message.getExpenses()),
-        amount.apply(message.getResult()));
+        amount.apply(message.getResult()),
+        List.copyOf(message.getSuspectedClosingNumbersList()));
   }
 }

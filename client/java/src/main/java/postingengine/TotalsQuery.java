@@ -54,7 +54,7 @@ public final class TotalsQuery {
     return this;
   }
 
-  /** Selects a month ("2026-11"), quarter ("2026-Q4") or year ("2026") in UTC, in place of the start and the time. */
+  /** Selects a month ("2026-11"), quarter ("2026-Q4") or year ("2026") by the business calendar, in place of both times. */
   public TotalsQuery period(String period) {
     request.setPeriod(Fields.text("period", period));
     return this;
