@@ -4,17 +4,20 @@
 Reserving a fixed amount keeps that validation true. A balancing leg also relies on the account having *no more* than it
 took, which no reservation protects.
 
-**The rules.** From log record 19 on, a participant counts three kinds of shared lock on each side of an account:
+**The rules.** From log record 19 on, a participant counts four kinds of shared lock on each side of an account:
 
 1. A balancing leg takes a FLOOR lock. A transfer waits if it would overdraw that side, which needs FORCE or an account
    without a limit.
 2. A variable leg that the account has cut short takes a CEILING lock, even if the leg moves nothing. A transfer waits
-   if it could add to what that side has available. A condition takes this lock on both sides of its account.
-3. A commit, a release or a lowered reservation takes a SETTLING lock. The side's reserved amounts then count as
+   if it could add to what that side has available.
+3. A condition takes a TESTED lock on the side that could break it: the debits for a lower bound, and the credits for an
+   upper bound. A transfer on that side waits. So does the end of a reserved debit under an upper bound, because it can
+   raise the available balance. Before log record 23, the transfers of both sides wait.
+4. A commit, a release or a lowered reservation takes a SETTLING lock. The side's reserved amounts then count as
    undecided (`engine.core.cross_group.kernel.in_doubt`), because the coordinator may have posted or returned them
    already.
 
-A change of the overdraft limit or of the maximum balance waits for the first two kinds. A waiting request is reported
+A change of the overdraft limit or of the maximum balance waits for the first three kinds. A waiting request is reported
 as in doubt. Transfers that move nothing, and moves between the buckets of a split account, never wait for a lock.
 
 **The invariant.** Validating a prepared transaction again at its decision would give the same amounts, unless a
@@ -30,12 +33,12 @@ prepared. Each decision now waits for the other sweep's CEILING lock. One sweep 
 from collections.abc import Iterator
 from typing import Final
 
-from engine.core.conditions import is_condition
+from engine.core.conditions import AT_MOST, is_condition
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.states import TransactionState
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Flag, Kind
-from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING
+from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING, TESTED
 from engine.core.outcomes import Outcome
 
 UNLIMITED_AMOUNT_MIN: Final = 1 << 110
@@ -61,7 +64,8 @@ def list_locks(prepared: TransactionState, group: int) -> Iterator[tuple[bytes, 
             if event.kind in (Kind.COMMIT, Kind.RELEASE) or (event.kind == Kind.ADJUST and not amount):
                 yield account, SETTLING + side
             elif is_condition(event):
-                yield from () if side else ((account, CEILING), (account, CEILING + 1))
+                if not side:
+                    yield account, TESTED + bool(event.code & AT_MOST)
             elif is_variable(event):
                 if is_balancing := event.flags & (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)[side]:
                     yield account, FLOOR + side

@@ -60,7 +60,7 @@ The counters after it hold the ends of the current day and month in each time zo
 """
 DEFAULT_ZONE: Final = DAY_END_NS + 2 * ZONE_NUMBERS
 BALANCE_LOCK_COUNT: Final = DEFAULT_ZONE + 1
-"""The index of the counter of FLOOR and CEILING locks. While it is 0, accepted transfers need not read any lock."""
+"""The index of the counter of all locks but SETTLING. While it is 0, accepted transfers need not read any lock."""
 CHAIN_ROUTING: Final = BALANCE_LOCK_COUNT + 1
 """The index of the counter that holds the setting `chain_routing`, which is 0 while it is off."""
 LOCKED_THROUGH: Final = CHAIN_ROUTING + 1
@@ -70,8 +70,9 @@ TABLE_COUNTER_WORDS: Final = LOCKED_THROUGH + 2
 # Columns of `LedgerTables.locks`. Add 0 for an account's debits, or 1 for its credits.
 FLOOR: Final = 0
 CEILING: Final = 2
-SETTLING: Final = 4
-LOCK_COLUMNS: Final = 6
+TESTED: Final = 4
+SETTLING: Final = 6
+LOCK_COLUMNS: Final = 8
 
 # Indices into `WorkArrays.counts`.
 RECORD_TIME: Final = 0

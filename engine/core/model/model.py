@@ -14,10 +14,11 @@ from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAG
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
+from engine.core.conditions import is_condition
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS, SuspendDeadlines
-from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, ROUTE_RULES, TENTATIVE_RULES
+from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, PAYMENT_RULES, ROUTE_RULES, TENTATIVE_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.model.prepared_legs import check_waits, defer_stop_refusal, is_control
@@ -326,13 +327,16 @@ class Model(RouteRules):
     def _is_order_dependent(self, *pair: Event) -> bool:
         """Return whether the order of two records can affect their outcomes."""
         ids = [{event.id, event.followed} if event.kind in DEPENDENT_KINDS else {event.id} for event in pair]
-        account_ids = [{event.debit} if event.is_account_command else {event.debit, event.credit} for event in pair]
+        account_ids = [{event.debit, event.credit} if self._uses_credit(event) else {event.debit} for event in pair]
         is_order_sensitive = any(
             event.is_account_command or event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for event in pair
         )
         return bool(ids[0] & ids[1]) or any(
             is_order_sensitive or self._is_limited(account_id) for account_id in sorted(account_ids[0] & account_ids[1])
         )
+
+    def _uses_credit(self, event: Event) -> bool:
+        return not (event.is_account_command or (is_condition(event) and self.rules >= PAYMENT_RULES))
 
     def _is_limited(self, account_id: bytes) -> bool:
         is_here = account_id in self.accounts and not is_internal_account(account_id) and not self.is_remote(account_id)

@@ -51,7 +51,7 @@ from engine.core.formats.records import (
     Kind,
     to_signed,
 )
-from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING
+from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING, TESTED
 from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
@@ -207,7 +207,9 @@ class LedgerRules:
         )
         for field, account_id in enumerate((event.debit, event.credit)):
             side = field ^ (event.kind == Kind.REVERSE)
-            columns = [CEILING + 1 - side]
+            columns = [CEILING + 1 - side, TESTED + side]
+            if self.rules < PAYMENT_RULES or (is_settling and side == 0):
+                columns.append(TESTED + 1 - side)
             if is_settling:
                 columns.append(CEILING + side)
             elif amount > max(0, self.local_available(self.accounts[account_id], side)):
@@ -460,10 +462,13 @@ class LedgerRules:
             return None
         if account.is_head:
             return Outcome.CONDITION_ON_SPLIT_ACCOUNT
-        if any(self.sum_undecided(event.debit)):
+        debits, credits = self.sum_undecided(event.debit)
+        posted, available = account.credits.posted - account.debits.posted, account.available_to_debit()
+        is_met_at_lowest = is_met(event, posted - debits, available)
+        is_met_at_highest = is_met(event, posted + credits, available + debits + credits)
+        if is_met_at_lowest != is_met_at_highest or (self.rules < PAYMENT_RULES and (debits or credits)):
             return InDoubt(Outcome.INSUFFICIENT_FUNDS)
-        posted = account.credits.posted - account.debits.posted
-        return None if is_met(event, posted, account.available_to_debit()) else Outcome.CONDITION_FAILED
+        return None if is_met_at_lowest else Outcome.CONDITION_FAILED
 
     def check_leg_amount(self, event: Event, amount: int) -> Refusal | None:
         """Check a variable leg against velocity and balance limits, as if it had the fixed amount `amount`."""

@@ -54,6 +54,7 @@ from engine.core.kernel.arrays import (
     HASH_SEED,
     IN_DOUBT_RULES,
     MARK_HEAD,
+    PAYMENT_RULES,
     RECORD_TIME,
     REMOTE_DEADLINE_COUNT,
     RESERVATION_HIGH_WATER,
@@ -85,6 +86,7 @@ from engine.core.kernel.stored_records import (
     RESERVE,
     extract_flag_bits,
     extract_kind,
+    is_condition,
     write_provisional_result,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
@@ -335,7 +337,8 @@ def check_wait_table(
         _compute_sensitivity_mark(tables, work.debit_rows[record_index], is_order_sensitive),
         should_add,
     )
-    if not is_update:
+    is_test = is_condition(work.batch[row_index, LAST_WORD]) and work.counts[RULES_VERSION] >= PAYMENT_RULES
+    if not (is_update or is_test):
         has_conflict |= _probe_wait_table(
             tables,
             work,

@@ -8,6 +8,7 @@ import numpy as np
 
 from engine.core.accounts.velocity_limits import NO_LIMIT_CODE
 from engine.core.compiler.jit import helper, outlined
+from engine.core.conditions import AT_MOST
 from engine.core.cross_group.balance_locks import CREDIT_BOUNDS, DEBIT_BOUNDS, UNLIMITED_AMOUNT_MIN
 from engine.core.cross_group.kernel.in_doubt import IN_DOUBT_BIT
 from engine.core.cross_group.kernel.prepared_legs import check_control, defer_stop_refusal
@@ -18,9 +19,11 @@ from engine.core.kernel.arrays import (
     CEILING,
     FLOOR,
     GROUP,
+    PAYMENT_RULES,
     ROUTE_RULES,
     RULES_VERSION,
     SETTLING,
+    TESTED,
     LedgerTables,
     WorkArrays,
 )
@@ -47,6 +50,7 @@ from engine.core.kernel.stored_records import (
 from engine.core.kernel.u128 import I64, TOP_BIT, U64, ZERO, is_less
 
 _VARIABLE_FLAGS: Final = np.uint64(VARIABLE_FLAGS)
+_AT_MOST: Final = np.uint64(AT_MOST)
 _UNLIMITED_HIGH: Final = np.uint64(UNLIMITED_AMOUNT_MIN >> 64)
 _BOUNDS: Final = np.array([DEBIT_BOUNDS, CREDIT_BOUNDS], np.uint64)
 _SETS_BALANCE_MAX: Final = np.uint64(NO_LIMIT_CODE)
@@ -79,8 +83,7 @@ def count_leg_locks(
             tables.locks[account_row, SETTLING + side] += change
         elif is_condition(last_word):
             if not side:
-                _count_balance_lock(tables, account_row, CEILING, change)
-                _count_balance_lock(tables, account_row, CEILING + 1, change)
+                _count_balance_lock(tables, account_row, TESTED + int(last_word & _AT_MOST != ZERO), change)
         elif kind <= RESERVE and flags & _VARIABLE_FLAGS != ZERO:
             is_balancing, is_bound = (
                 flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO,
@@ -132,7 +135,9 @@ def _find_conflict(tables: LedgerTables, work: WorkArrays, record_index: I64, lo
     is_settling = kind == COMMIT or kind == RELEASE or (kind == KIND_ADJUST and (low | high == ZERO or high >= TOP_BIT))
     for field in range(2):
         account_row, side = credit if field else debit, np.int64((field == 1) != (kind == REVERSE))
-        is_locked = tables.locks[account_row, CEILING + 1 - side] != 0
+        is_locked = tables.locks[account_row, CEILING + 1 - side] != 0 or tables.locks[account_row, TESTED + side] != 0
+        if work.counts[RULES_VERSION] < PAYMENT_RULES or (is_settling and side == 0):
+            is_locked |= tables.locks[account_row, TESTED + 1 - side] != 0
         if is_settling:
             is_locked |= tables.locks[account_row, CEILING + side] != 0
         elif tables.locks[account_row, FLOOR + side] != 0:
