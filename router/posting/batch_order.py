@@ -12,7 +12,7 @@ balances, and most accounts have enough money without the batch's credits.
 2. Other cross-group transfers and chains cannot be tentative, because a recovery worker could have them refused as soon
    as one group has prepared them. If they have a supplier in the batch, they are deferred without being sent, and so
    are the later transfers that could take their money. So is a transfer that could end a reservation ahead of an
-   earlier capture of that reservation.
+   earlier capture of that reservation, or that could break the condition of an earlier chain.
 3. The router divides the deferred transfers into stages (`engine.core.routing.batch_dependencies`), and sends one stage
    after another in the usual way.
 
@@ -120,7 +120,9 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
     if not stages.any():
         return None
     is_deferred = (stages > 0) & ~_can_be_tentative(context)
-    if len(overtaking_rows := np.flatnonzero(dependencies.mask_overtaking())):
+    if len(
+        overtaking_rows := np.flatnonzero(dependencies.mask_overtaking() | dependencies.mask_guarded() & (stages > 0))
+    ):
         is_deferred[expand_to_chains(transfers, overtaking_rows)] = True
     if is_retry:
         first = _find_first_dependent(context)

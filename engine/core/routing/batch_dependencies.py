@@ -8,6 +8,10 @@ The dependent transfers of one original keep their order around each *final* one
 takes all that is left. A final transfer therefore supplies its original again, and needs a second resource of that
 original, which the partial commits and reversals supply.
 
+A condition needs the funds of its account for a lower bound, and the room for an upper bound, whatever the account's
+limits. It supplies only a *guard* of that resource. Later transfers that need the resource also need the guard, so
+that they cannot break the condition by overtaking it. Chains with the same test need no guard from each other.
+
 A *stage* is a set of transfers and chains that may be sent at the same time. A transfer gets a later stage than its
 suppliers. It may share their stage if all of them run in the same single group, because that group keeps their order.
 
@@ -22,6 +26,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.conditions import AT_MOST, AVAILABLE, mask_conditions
 from engine.core.formats.records import (
     AMOUNT,
     AMOUNT_ALL,
@@ -35,6 +40,7 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
+from engine.core.kernel.stored_records import is_condition
 from engine.core.placement import hash_id
 
 Integers = npt.NDArray[np.int64]
@@ -54,10 +60,14 @@ _SEVERAL_GROUPS: Final = -1
 _NONE: Final = -1
 _UNUSED: Final = -2
 _POST, _RESERVE, _COMMIT, _REVERSE = (int(kind) for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE))
+_ADJUST: Final = int(Kind.ADJUST)
 _BALANCING_BITS: Final = np.uint64((Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24)
 _VARIABLE_BITS: Final = _BALANCING_BITS | np.uint64(Flag.REMAINDER << 24)
 _FORCE_BIT: Final = np.uint64(Flag.FORCE << 24)
 _KEEP_REST_BIT: Final = np.uint64(Flag.KEEP_REST << 24)
+_AT_MOST, _AVAILABLE = np.uint64(AT_MOST), np.uint64(AVAILABLE)
+_GUARDS: Final = 5
+"""The first of the two columns with the guards that a transfer needs."""
 _ALL_HIGH_WORD: Final = np.uint64(AMOUNT_ALL >> 64)
 _COVER_MAX: Final = np.uint64(1 << 48)
 """The largest amount that counts as covered within a chain, so that the sum over a whole batch fits in 64 bits."""
@@ -114,13 +124,54 @@ def _mask_overtaking(rows: Words, sides: npt.NDArray[np.uint16], keys: Integers,
     return is_overtaking
 
 
+@cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, types.int64), inline="always")
+def _find_tested_resources(rows: Words, keys: Integers, row: int) -> tuple[int, int]:
+    """Return the range of the resources that a row tests, which is empty unless the row is a condition.
+
+    A release raises the available balance without needing room, so an upper bound on that balance tests both.
+    """
+    last_word, funds = rows[row, LAST_WORD], 2 * keys[row, 0]
+    is_upper_bound = last_word & _AT_MOST != 0
+    first, end = funds + int(is_upper_bound and last_word & _AVAILABLE == 0), funds + 1 + int(is_upper_bound)
+    return first, end if is_condition(last_word) else first
+
+
+@cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, types.int64), nogil=True)
+def _mask_tested(rows: Words, keys: Integers, resource_count: int) -> Mask:
+    is_tested = np.zeros(resource_count, np.bool_)
+    for row in range(len(rows)):
+        first, end = _find_tested_resources(rows, keys, row)
+        is_tested[first:end] = True
+    return is_tested
+
+
+@cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, _MASK_TYPE, _KEYS_TYPE, _KEYS_TYPE), nogil=True)
+def _add_conditions(rows: Words, keys: Integers, is_tested: Mask, needs: Integers, supplies: Integers) -> None:
+    """Correct the result of `_list_resources` for conditions. The guard of resource `r` is `len(is_tested) + r`."""
+    testing_chain, chain = np.full(len(is_tested), _NONE), 0
+    for row in range(len(rows)):
+        if is_condition(rows[row, LAST_WORD]):
+            needs[row, :2] = supplies[row, :2] = _NONE
+            first, end = _find_tested_resources(rows, keys, row)
+            for resource in range(first, end):
+                needs[row, resource % 2], supplies[row, resource % 2] = resource, len(is_tested) + resource
+                testing_chain[resource] = chain
+        for column in range(2):
+            if needs[row, column] != _NONE and testing_chain[needs[row, column]] not in (_NONE, chain):
+                needs[row, _GUARDS + column] = len(is_tested) + needs[row, column]
+        kind, payer_room = np.int64(rows[row, LAST_WORD] >> np.uint64(16)) & 0xFF, 2 * keys[row, 0] + ROOM
+        if kind in (_RESERVE, _ADJUST) and is_tested[payer_room]:  # A reservation lowers the available balance.
+            supplies[row, 1] = payer_room
+        chain += rows[row, LAST_WORD] & LINKED_BIT == 0
+
+
 @cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, _MASK_TYPE), nogil=True)
 def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Integers, Integers]:
-    """Return the resources that each transfer needs, shape (n, 5), and supplies, shape (n, 6), padded with `_NONE`.
+    """Return the resources that each transfer needs, shape (n, 7), and supplies, shape (n, 6), padded with `_NONE`.
 
     A leg does not need a resource if the earlier legs of its chain supply the whole amount.
     """
-    needs, supplies = np.full((len(rows), 5), _NONE), np.full((len(rows), 6), _NONE)
+    needs, supplies = np.full((len(rows), _GUARDS + 2), _NONE), np.full((len(rows), 6), _NONE)
     covered, covering_chain, chain = np.zeros(len(is_limited), np.uint64), np.full(len(is_limited), _NONE), 0
     for row in range(len(rows)):
         last_word, amount = rows[row, LAST_WORD], rows[row, AMOUNT]
@@ -234,7 +285,7 @@ def _drop_hopeless_supplies(rows: Words, needs: Integers, supplies: Integers, bo
                 is_hopeless = True
         if is_hopeless:
             supplies[row, :4] = _NONE
-        for column in range(4):
+        for column in range(0 if is_condition(rows[row, LAST_WORD]) else 4):
             if supplies[row, column] != _NONE:
                 bounds[supplies[row, column]] += amount if is_fixed and column < 2 else np.inf
 
@@ -259,7 +310,19 @@ class BatchDependencies:
         self._transfers, self._sides = transfers, sides
         self._keys, key_count = _number_keys(transfers)
         self._is_limited = np.ones(2 * key_count, np.bool_)
-        self._needs, self._supplies = _list_resources(transfers, self._keys, self._is_limited)
+        self._is_tested = _mask_tested(transfers, self._keys, 2 * key_count)
+        self._needs, self._supplies = self._list_resources()
+
+    def _list_resources(self) -> tuple[Integers, Integers]:
+        needs, supplies = _list_resources(self._transfers, self._keys, self._is_limited | self._is_tested)
+        if self._is_tested.any():
+            _add_conditions(self._transfers, self._keys, self._is_tested, needs, supplies)
+        return needs, supplies
+
+    def mask_guarded(self) -> Mask:
+        """Return a mask of the transfers that could break a condition of an earlier chain."""
+        is_guarded: Mask = (self._needs[:, _GUARDS] != _NONE) | (self._needs[:, _GUARDS + 1] != _NONE)
+        return is_guarded
 
     def mask_overtaking(self) -> Mask:
         """Return a mask of the dependent transfers that could overtake an earlier transfer with the same original.
@@ -283,11 +346,11 @@ class BatchDependencies:
         An account that a transfer balances stays limited, because every earlier transfer changes the balanced amount.
         """
         is_limited = self._is_limited.reshape(-1, 2)
-        is_limited[keys] = has_limit
+        is_limited[keys], last_words = has_limit, self._transfers[:, LAST_WORD]
         for resource, flag in ((FUNDS, Flag.BALANCING_DEBIT), (ROOM, Flag.BALANCING_CREDIT)):
-            is_balanced = self._transfers[:, LAST_WORD] & np.uint64(flag << 24) != 0
+            is_balanced = (last_words & np.uint64(flag << 24) != 0) & ~mask_conditions(last_words)
             is_limited[self._keys[is_balanced, resource], resource] = True
-        self._needs, self._supplies = _list_resources(self._transfers, self._keys, self._is_limited)
+        self._needs, self._supplies = self._list_resources()
 
     def order_by_accounts(self) -> None:
         """Let each transfer need both of its accounts, so that strict stages keep the order of every statement."""
@@ -323,5 +386,5 @@ class BatchDependencies:
         """
         is_blocked = np.zeros(len(self._keys), np.bool_) if is_blocked is None else is_blocked
         return _assign_stages(
-            self._transfers, self._sides, self._needs, self._supplies, len(self._is_limited), is_blocked, is_strict
+            self._transfers, self._sides, self._needs, self._supplies, 2 * len(self._is_limited), is_blocked, is_strict
         )
