@@ -27,7 +27,6 @@ from engine.service.in_doubt.prepare_gate import (
     Mask,
     find_briefly_locked,
     mask_variable_rows,
-    mask_waiting_controls,
 )
 from engine.service.in_doubt.resolver import accounts_in_doubt
 from engine.service.lookups import INLINE_ROWS_MAX, run_lookup
@@ -62,7 +61,7 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
         return
     account_pairs = accounts_in_doubt(record, entries, indexes)
     is_prepared = _mask_prepared_elsewhere(record, replica.identity.group)[indexes] | caller.is_recovery_worker
-    is_control = mask_waiting_controls(entries["reason"][indexes])
+    awaits_all = replica.prepare_gate.mask_awaiting_all(record.steps["chain_id"][indexes], entries["reason"][indexes])
 
     def find_blockers() -> tuple[list[OpenTransaction], OpenReferences, set[bytes]]:
         accounts, queries = account_pairs.reshape(-1, 2), machine.open_queries
@@ -70,7 +69,7 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
         return (
             queries.describe_oldest_open(queries.find_overdue_on(rows[rows >= 0], now_ns), BLOCKERS_MAX),
             queries.find_transactions_on(rows[is_prepared.repeat(2)]),
-            find_briefly_locked(machine, accounts, now_ns, is_control.repeat(2)),
+            find_briefly_locked(machine, accounts, now_ns, awaits_all.repeat(2)),
         )
 
     transactions, blockers, locked_accounts = await replica.applier.run(find_blockers)
@@ -84,7 +83,7 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
             meets_lock=meets_lock,
             is_prepared=bool(is_prepared[number]),
             is_balancing=bool(is_balancing[number]),
-            awaits_all=meets_lock and bool(is_control[number]),
+            awaits_all=meets_lock and bool(awaits_all[number]),
         )
     if len(due_blockers := replica.deadlocks.select_for_recovery(blockers)):
         transactions += await replica.applier.run(lambda: machine.open_queries.describe_open(due_blockers))

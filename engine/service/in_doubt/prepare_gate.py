@@ -1,12 +1,14 @@
 """Holds back new prepares on an account, so that the requests which already wait for that account get their turn.
 
 A request that is in doubt has no place in any queue: it is simply retried. A stream of new prepares could therefore
-keep it in doubt until its deadline. The leader prevents that in three cases:
+keep it in doubt until its deadline. The leader prevents that in four cases:
 
 - While a request waits for a locked account (`engine.core.cross_group.balance_locks`), prepares that would lock it are
   held back.
 - While a control waits for an account's prepared legs (`engine.core.cross_group.kernel.prepared_legs`), all prepares on
   the account are.
+- After undecided amounts have kept a request in doubt for `OVERDUE_NS`, all prepares on the account are. That request
+  is a condition near its bound, a balancing leg, or a payment or update that a limit may refuse.
 - After a transaction has stepped back (`engine.service.in_doubt.deadlocks`), all prepares on the account
   are.
 
@@ -14,6 +16,7 @@ A held prepare is reported as in doubt without being logged. The delay ends with
 it cannot cause a deadlock. No outcome depends on this state, and a new leader starts without it.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Set
 from dataclasses import dataclass
 from typing import Final
@@ -22,6 +25,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.code_sets import is_one_of
+from engine.core.conditions import mask_conditions
+from engine.core.cross_group.balance_locks import CREDIT_BOUNDS, DEBIT_BOUNDS
 from engine.core.cross_group.plan import LEG_SUMMARY, PlannedTransaction
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
@@ -45,6 +50,10 @@ TURN_NS: Final = 500_000_000
 WAITER_TTL_NS: Final = 10_000_000_000
 """How long a step of a prepared transaction counts as waiting without a retry. It covers slow networks."""
 WAITERS_MAX: Final = 1024
+OVERDUE_NS: Final = 200_000_000
+"""How long new prepares may overtake a request. Most requests end sooner, and then delay nothing."""
+TIMED_REQUESTS_MAX: Final = 1 << 14
+_AMOUNT_REASONS: Final = (*DEBIT_BOUNDS, *CREDIT_BOUNDS, Outcome.LIMIT_BELOW_USE, Outcome.ACCOUNT_NOT_EMPTY)
 _CONTROL_REASONS: Final = (Outcome.DEBIT_ACCOUNT_FROZEN, Outcome.CREDIT_ACCOUNT_FROZEN)
 _SETTLING_KINDS: Final = (Kind.COMMIT, Kind.RELEASE, Kind.ADJUST)
 
@@ -65,11 +74,25 @@ class PrepareGate:
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         """`clock_ns` returns the group's time."""
         self._clock_ns, self._waiters, self._expires_ns = clock_ns, dict[Hashable, _Waiter](), 0
+        self._since_ns = OrderedDict[bytes, int]()
+        """The time at which each recent request was first in doubt, by its id, with the oldest first."""
 
     @property
     def has_waiters(self) -> bool:
         """Whether a request may be waiting. If not, prepares need not pass the gate."""
         return bool(self._waiters) and self._clock_ns() < self._expires_ns
+
+    def mask_awaiting_all(self, ids: npt.NDArray[np.void], reasons: npt.NDArray[np.uint64]) -> Mask:
+        """Note that requests are in doubt, and return which of them need an account without prepared legs.
+
+        Those are controls and overdue requests. A request's age counts across retries, because `ids` names it.
+        """
+        awaits_all, now_ns, since_ns = is_one_of(reasons, _CONTROL_REASONS), self._clock_ns(), self._since_ns
+        indexes = np.flatnonzero(is_one_of(reasons, _AMOUNT_REASONS))[:WAITERS_MAX]
+        awaits_all[indexes] = [since_ns.setdefault(key, now_ns) <= now_ns - OVERDUE_NS for key in ids[indexes].tolist()]
+        while len(since_ns) > TIMED_REQUESTS_MAX:
+            since_ns.popitem(last=False)
+        return awaits_all
 
     def add_waiter(
         self,
@@ -84,7 +107,7 @@ class PrepareGate:
         """Note a request that is in doubt on `accounts`. The key of a step is its transaction's id.
 
         `is_prepared` means that another group may have prepared the step's transaction. `awaits_all` means that the
-        request is a control, which needs the accounts to have no prepared legs.
+        request needs the accounts to have no prepared legs.
         """
         now_ns = self._clock_ns()
         if now_ns >= self._expires_ns:
@@ -94,7 +117,8 @@ class PrepareGate:
             expires_ns = now_ns + (WAITER_TTL_NS if is_prepared else TURN_NS)
             holds_all_until_ns = max(earlier.holds_all_until_ns if earlier else 0, awaits_all * (now_ns + TURN_NS))
             turns_ns = (now_ns + TURN_NS if meets_lock else 0), holds_all_until_ns
-            self._waiters[key] = _Waiter(accounts, is_prepared, is_balancing and not is_prepared, expires_ns, *turns_ns)
+            is_new_balancing = is_balancing and not (is_prepared or awaits_all)
+            self._waiters[key] = _Waiter(accounts, is_prepared, is_new_balancing, expires_ns, *turns_ns)
             self._expires_ns = max(self._expires_ns, expires_ns)
 
     def remove_waiter(self, key: Hashable) -> None:
@@ -137,7 +161,7 @@ class PrepareGate:
         is_settling = is_one_of(extract_kinds(rows[:, LAST_WORD]), _SETTLING_KINDS)
         is_held = _mask_ids(ids, all_accounts) | _mask_ids(ids, settling_accounts) & is_settling[:, None]
         is_held |= _mask_ids(ids, balancing_accounts) & mask_variable_rows(rows)[:, None]
-        return is_held[:, 0] | is_held[:, 1]
+        return is_held[:, 0] | is_held[:, 1] & ~mask_conditions(rows[:, LAST_WORD])
 
     def mask_held_steps(self, record: StepRecord) -> Mask:
         """Return which steps must be reported as in doubt without being logged."""
@@ -159,18 +183,13 @@ def mask_variable_rows(rows: Words) -> Mask:
     return is_variable
 
 
-def mask_waiting_controls(reasons: npt.NDArray[np.uint64]) -> Mask:
-    """Return which reasons of in-doubt results mean that a control waits for all prepared legs of its account."""
-    return is_one_of(reasons, _CONTROL_REASONS)
-
-
-def find_briefly_locked(machine: StateMachine, accounts: Words, now_ns: int, is_controlled: Mask) -> set[bytes]:
-    """Return the account ids, of shape (n, 2), that are locked or `is_controlled`. Call this on the apply thread.
+def find_briefly_locked(machine: StateMachine, accounts: Words, now_ns: int, is_awaited: Mask) -> set[bytes]:
+    """Return the account ids, of shape (n, 2), that are locked or `is_awaited`. Call this on the apply thread.
 
     An account with a slow open transaction is left out, because an unavailable group must not delay other prepares.
     """
     rows = machine.ledger_state.find_accounts(accounts)
-    is_locked = (rows >= 0) & (is_controlled | machine.ledger_state.tables.locks[rows].any(axis=1))
+    is_locked = (rows >= 0) & (is_awaited | machine.ledger_state.tables.locks[rows].any(axis=1))
     until_ns = np.full(np.count_nonzero(is_locked), max(0, now_ns - TURN_NS), np.uint64)
     _, is_slow = machine.open_queries.match_prepared_until(rows[is_locked], until_ns)
     return {account.tobytes() for account in accounts[is_locked][~is_slow]}

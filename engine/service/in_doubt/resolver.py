@@ -27,7 +27,7 @@ from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
-from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, as_records, extract_kinds
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
@@ -35,7 +35,7 @@ from engine.messages.texts import Texts
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
 from engine.rpc.groups.outages import build_blocked_fault, has_blocked_wait_ended
 from engine.service.applying.applier import Applier
-from engine.service.in_doubt.prepare_gate import PrepareGate, find_briefly_locked, mask_waiting_controls
+from engine.service.in_doubt.prepare_gate import PrepareGate, find_briefly_locked
 from engine.service.in_doubt.transaction_waiters import TransactionWaiter
 from engine.service.pipeline.kinds import wrap_marked
 from engine.service.pipeline.leader import Pipeline
@@ -269,13 +269,13 @@ class InDoubtResolver:
         A shared batch hands its blockers to the recovery worker after one interval without progress, because another
         router may delay their final steps for longer than the batch can wait.
         """
-        accounts, reasons = _limited_accounts(words, view_results(write)[rows])
-        is_control = mask_waiting_controls(reasons)
-        find_locked = partial(find_briefly_locked, self._machine, accounts, self._now_ns(), is_control)
+        ids, accounts, reasons = _limited_accounts(words, view_results(write)[rows])
+        awaits_all = self._gate.mask_awaiting_all(ids, reasons)
+        find_locked = partial(find_briefly_locked, self._machine, accounts, self._now_ns(), awaits_all)
         blockers, locked_accounts = await self._applier.run(lambda: (self._find_blockers(accounts), find_locked()))
         meets_lock = bool(locked_accounts)
         self._gate.add_waiter(
-            id(write), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(is_control.any())
+            id(write), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(awaits_all.any())
         )
         still_open, now_s = blockers, asyncio.get_running_loop().time
         retry_at_s, needs_recovery = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s), write.caller.is_shared
@@ -324,10 +324,12 @@ def _has_underfunded_row(write: Transfers) -> bool:
     return bool((view_results(write)["flags"] & ResultFlag.SHORT).any())
 
 
-def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> tuple[Words, npt.NDArray[np.uint64]]:
-    """Return the ids of the accounts whose checks are waiting for undecided cross-group transactions, and the reasons.
+def _limited_accounts(
+    words: Words, results: npt.NDArray[np.void]
+) -> tuple[npt.NDArray[np.void], Words, npt.NDArray[np.uint64]]:
+    """Return the ids of the legs that wait for undecided cross-group transactions, their accounts and the reasons.
 
-    There is one id per blocked transfer or linked chain, shape (blocked, 2). `words` holds the rows of the
+    There is one account per blocked transfer or linked chain, shape (blocked, 2). `words` holds the rows of the
     blocked transfers, with complete chains. In `results`, the `position` field holds the index of the blocked leg and
     the `timestamp` field holds the reason. A transfer without a reason only waits for an earlier transfer, and is
     skipped.
@@ -335,7 +337,7 @@ def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> tuple[Word
     starts = chain_starts(words)
     starts = starts[results["timestamp"][starts] != 0]
     legs, reasons = words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts]
-    return _limited_account_per_leg(legs, reasons), reasons
+    return as_records(legs)["id"], _limited_account_per_leg(legs, reasons), reasons
 
 
 def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Words:
