@@ -1,18 +1,24 @@
 """Chooses the coordinator of a cross-group chain that spends in several groups or has variable legs.
 
-The coordinator validates the chain last, which matters in two ways:
+The coordinator validates the chain last, which matters in three ways:
 
 - Chains cannot deadlock if their groups come in ascending order (`engine.core.cross_group.prepare_order`).
 - Only the coordinator knows the amounts of all variable legs (`engine.core.cross_group.bounded_legs`). If a leg is
   checked against an account that an earlier bounded leg has used, that account must be in the coordinator.
+- A condition that the coordinator tests needs no lock (`engine.core.conditions`), and the chain leaves no undecided
+  amount in that group. Conditional payments from one account therefore never wait for each other.
 
-The second rule takes precedence. The router prefers a coordinator that obeys it whatever limits the accounts have,
-because an account can get a limit while the chain is on its way. For example, a payment from two sources credits the
-shop twice, so the shop's group coordinates. Only if no such group exists does the router read the accounts' limits.
+The third rule takes precedence over the first, because conditions rarely wait, and a deadlock only costs time. The
+second rule takes precedence over both. The router prefers a coordinator that obeys it whatever limits the accounts
+have, because an account can get a limit while the chain is on its way. For example, a payment from two sources credits
+the shop twice, so the shop's group coordinates. Only if no such group exists does the router read the accounts' limits.
+
+`engine.core.cross_group.rounds.coordinators` is the compiled version, for the chains that need no such read.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from functools import lru_cache
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
@@ -53,7 +59,8 @@ async def choose_coordinator(
 
     `is_fixed` means that the chain's original transfers determine the coordinator. Raises `CallFailed`.
     """
-    coordinators = [transaction.coordinator] if is_fixed else _rank_coordinators(transaction)
+    ranked = (*_list_tested_groups(transaction), *_rank_coordinators(transaction))
+    coordinators = [transaction.coordinator] if is_fixed else dict.fromkeys(ranked)
     candidates, flags_by_account = dict[int, set[_Obstacle]](), dict[bytes, int]()
     for coordinator in coordinators:
         if not (obstacles := _find_obstacles_by_shape(transaction, coordinator)):
@@ -79,8 +86,14 @@ def _assign_coordinator(transaction: PlannedTransaction, coordinator: int) -> Pl
     return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator))
 
 
+def _list_tested_groups(transaction: PlannedTransaction) -> list[int]:
+    """Return the highest group in which a chain has a condition, or nothing if it has none."""
+    legs = zip(unpack(transaction.rows), transaction.plan.sides, strict=True)
+    return sorted(side.debit for _, side in takewhile(lambda leg: is_condition(leg[0]), legs))[-1:]
+
+
 def _rank_coordinators(transaction: PlannedTransaction) -> list[int]:
-    """Return a chain's groups, starting with the best coordinator."""
+    """Return a chain's groups, starting with the one that best keeps the order of groups."""
     if transaction.coordinator == transaction.groups[-1]:
         return list(reversed(transaction.groups))
     usual_group, spending_groups = transaction.coordinator, find_spending_groups(transaction)

@@ -12,6 +12,7 @@ from numba import types
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit, helper
 from engine.core.cross_group.step_fields import read_kind_and_flags
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, LINKED_BIT, Flag, Kind, Words
+from engine.core.kernel.stored_records import is_condition
 from engine.core.placement import hash_id, slot_from_hash
 
 # The traits of a batch, which are bits.
@@ -123,12 +124,15 @@ def mark_needed_claims(
     """Set `needs_claim` for each leg of the chains whose ids need claims, and return the number of those legs.
 
     A chain needs none if all its ids belong to the group of its first debit, and its only other group is that of its
-    last credit, which decides. `sides` has the groups that run each transfer, shape (n, 2).
+    last credit, which decides. That group does not decide a chain with a condition, whose first debit is tested.
+    `sides` has the groups that run each transfer, shape (n, 2).
     """
     start = count = 0
     while start < len(rows):
         end = find_chain_end(rows, start)
         first_group, coordinator, is_needed = sides[start, 0], sides[end - 1, 1], False
+        if is_condition(rows[start, LAST_WORD]):
+            coordinator = first_group
         for leg in range(start, end):
             low, high = rows[leg, ID], rows[leg, ID + 1]
             is_needed |= (

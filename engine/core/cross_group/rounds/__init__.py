@@ -4,6 +4,7 @@ docs/internals/cross-group.md describes the protocol, and `router.posting.rounds
 
 - `table` defines the arrays that hold each transaction's phase, and collects the transactions that have ended.
 - `planning` enters a call's transfers and chains into the table.
+- `coordinators` chooses the coordinator of a chain, and the order of its participants.
 - `originals` gives a chain of reversals the coordinator of its original transfers.
 - `requests` sorts the work that is due by group, and builds the requests of a round.
 - `responses` advances the transactions.

@@ -12,6 +12,12 @@ from numba import types
 
 from engine.core.bounds import GROUPS_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit, helper
+from engine.core.cross_group.rounds.coordinators import (
+    choose_coordinator,
+    find_paying_side,
+    has_same_id,
+    order_roles,
+)
 from engine.core.cross_group.rounds.table import (
     AWAITS_FINAL_STEPS,
     CALL,
@@ -42,18 +48,15 @@ from engine.core.cross_group.step_fields import SIDES_TYPE, read_kind_and_flags
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import (
     AMOUNT,
-    CREDIT,
-    DEBIT,
     FOLLOWED,
     ID,
     LAST_WORD,
     VARIABLE_FLAGS,
-    Flag,
     Kind,
     Words,
 )
 from engine.core.formats.words import SHIFT_32
-from engine.core.kernel.u128 import ALL_ONES, ZERO, add, is_less
+from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.routing.batch_routing import find_chain_end
 
 LEGS_MAX: Final = TRANSACTION_GROUPS_MAX // 2
@@ -62,8 +65,6 @@ NO_CLAIM: Final = -1
 
 _LOCAL, _RUN, _STEPS, _DRIVER = map(int, Carrier)
 _CLAIM, _START = int(Phase.CLAIM), int(Phase.START)
-_OTHER_THAN_SOURCE: Final = int(Flag.BALANCING_CREDIT | Flag.KEEP_REST)
-"""The flags of a POST that fills its credit account, or that is a condition."""
 _AMOUNT_HIGH_MAX: Final = np.uint64((1 << 63) // LEGS_MAX)
 """Below this upper word, the amounts of a chain add up without overflow."""
 _HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
@@ -77,64 +78,12 @@ def _is_simple_transfer(rows: Words, row: int) -> bool:
 
 
 @helper
-def _has_same_id(rows: Words, row: int, word: int, other_row: int, other_word: int) -> bool:
-    return bool(
-        rows[row, word] == rows[other_row, other_word] and rows[row, word + 1] == rows[other_row, other_word + 1]
-    )
-
-
-@helper
-def _find_paying_side(rows: Words, row: int) -> int:
-    """Return 0 if a leg takes money from its debit account, or 1 for a reversal, which keeps its original's order."""
-    return int(read_kind_and_flags(rows, row)[0] == Kind.REVERSE)
-
-
-@helper
-def _spends(rows: Words, sides: Sides, start: int, payer_row: int) -> bool:
-    """Return whether a leg may take more from its payer than the legs since `start` have left there."""
-    if read_kind_and_flags(rows, payer_row)[1] & VARIABLE_FLAGS:
-        return True
-    out_low = out_high = in_low = in_high = ZERO
-    payer_side = _find_paying_side(rows, payer_row)
-    for row in range(start, payer_row + 1):
-        low, high = rows[row, AMOUNT], rows[row, AMOUNT + 1]
-        for side in range(2):
-            is_payer = _has_same_id(rows, row, DEBIT + 2 * side, payer_row, DEBIT + 2 * payer_side)
-            is_payer &= sides[row, side] == sides[payer_row, payer_side]
-            if is_payer and side == _find_paying_side(rows, row):
-                out_low, out_high = add(out_low, out_high, low, high)
-            elif is_payer and read_kind_and_flags(rows, row)[0] != Kind.RESERVE:
-                in_low, in_high = add(in_low, in_high, low, high)
-    return is_less(in_low, in_high, out_low, out_high)
-
-
-@helper
-def _pays_from_sources(rows: Words, sides: Sides, start: int, end: int) -> bool:
-    """Return whether a chain only posts from distinct accounts to one other account, which caps none of the amounts.
-
-    No participant then uses an account twice, so the payee's group can coordinate the variable legs.
-    """
+def _is_payment_chain(rows: Words, start: int, end: int) -> bool:
+    """Return whether a short chain has only posts and reservations, whose amounts add up without overflow."""
     is_payment = True
     for row in range(start, end):
-        kind, flags = read_kind_and_flags(rows, row)
-        is_payment &= kind == Kind.POST and not flags & _OTHER_THAN_SOURCE and sides[row, 1] == sides[start, 1]
-        is_payment &= _has_same_id(rows, row, CREDIT, start, CREDIT)
-        is_payment &= not _has_same_id(rows, row, DEBIT, start, CREDIT)
-        for earlier_row in range(start, row):
-            is_payment &= not _has_same_id(rows, row, DEBIT, earlier_row, DEBIT)
+        is_payment &= read_kind_and_flags(rows, row)[0] <= Kind.RESERVE and rows[row, AMOUNT + 1] < _AMOUNT_HIGH_MAX
     return bool(is_payment)
-
-
-@helper
-def _is_simple_chain(rows: Words, sides: Sides, start: int, end: int) -> bool:
-    """Return whether a short chain has only fixed posts and reservations, or pays from several sources."""
-    all_flags = 0
-    for row in range(start, end):
-        kind, flags = read_kind_and_flags(rows, row)
-        if kind > Kind.RESERVE or rows[row, AMOUNT + 1] >= _AMOUNT_HIGH_MAX:
-            return False
-        all_flags |= flags
-    return not all_flags & VARIABLE_FLAGS or _pays_from_sources(rows, sides, start, end)
 
 
 @helper
@@ -145,7 +94,7 @@ def _is_reversal_chain(rows: Words, start: int, end: int) -> bool:
         kind, flags = read_kind_and_flags(rows, row)
         is_reversal &= kind == Kind.REVERSE and not flags & VARIABLE_FLAGS and rows[row, AMOUNT + 1] < _AMOUNT_HIGH_MAX
         for earlier_row in range(start, row):
-            is_reversal &= not _has_same_id(rows, row, FOLLOWED, earlier_row, ID)
+            is_reversal &= not has_same_id(rows, row, FOLLOWED, earlier_row, ID)
     return bool(is_reversal)
 
 
@@ -182,43 +131,6 @@ def move_role(roles: Integers, first_role: int, last_role: int, group: int, targ
 
 
 @helper
-def _order_roles(rows: Words, sides: Sides, start: int, end: int, roles: Integers, last_role: int) -> bool:
-    """Set `PREPARES_FIRST` in a chain's ascending roles, and return whether its usual coordinator keeps that order."""
-    for row in range(start, end):
-        if _spends(rows, sides, start, row):
-            for role in range(2 * start, last_role + 1):
-                roles[role, PREPARES_FIRST] |= roles[role, GROUP] == sides[row, _find_paying_side(rows, row)]
-    spending_count, follows_usual, keeps_order = 0, False, True
-    for role in range(2 * start, last_role + 1):
-        if roles[role, PREPARES_FIRST]:
-            spending_count += 1
-            keeps_order &= not follows_usual
-            follows_usual |= roles[role, GROUP] == sides[end - 1, 1]
-    for role in range(2 * start, last_role + 1):
-        roles[role, PREPARES_FIRST] &= spending_count > 1
-    return bool(keeps_order)
-
-
-@helper
-def _must_payee_decide(rows: Words, sides: Sides, start: int, end: int) -> bool:
-    """Return whether the payee's group could not validate a simple chain as a participant.
-
-    That is the case if it must check a credit after a variable leg whose amount it can only bound
-    (`engine.core.cross_group.bounded_legs`).
-    """
-    is_exact = has_bounded_leg = False
-    for row in range(start, end):
-        flags = read_kind_and_flags(rows, row)[1]
-        if has_bounded_leg and not flags & Flag.FORCE.value:
-            return True
-        needs_remote_account = flags & Flag.BALANCING_DEBIT.value != 0 and sides[row, 0] != sides[row, 1]
-        needs_unknown_leg = flags & Flag.REMAINDER.value != 0 and not is_exact
-        has_bounded_leg |= needs_remote_account or needs_unknown_leg
-        is_exact = flags & VARIABLE_FLAGS != 0 and not (needs_remote_account or needs_unknown_leg)
-    return False
-
-
-@helper
 def _choose_carrier(
     rows: Words, sides: Sides, start: int, end: int, entry: Integers, roles: Integers, chain_groups_max: int
 ) -> int:
@@ -237,17 +149,15 @@ def _choose_carrier(
         carrier = _RUN if is_plain else _STEPS if _is_simple_transfer(rows, start) else _DRIVER
     elif count >= chain_groups_max:
         return _DRIVER
-    elif _is_simple_chain(rows, sides, start, end):
-        if not (_order_roles(rows, sides, start, end, roles, last_role) or _must_payee_decide(rows, sides, start, end)):
-            coordinator = roles[last_role, GROUP]
+    elif _is_payment_chain(rows, start, end):
+        coordinator = choose_coordinator(rows, sides, start, end, roles, last_role)
     elif _is_reversal_chain(rows, start, end):
-        _order_roles(rows, sides, start, end, roles, last_role)
+        order_roles(rows, sides, start, end, roles, last_role)
         entry[TRAITS] |= NEEDS_ORIGINALS
         return _STEPS
     else:
         return _DRIVER
-    move_role(roles, 2 * start, last_role, coordinator, last_role)
-    return carrier
+    return carrier if move_role(roles, 2 * start, last_role, coordinator, last_role) else _DRIVER
 
 
 @helper
@@ -256,7 +166,7 @@ def _exclude_repeated_id(rows: Words, entries: Integers, transaction: int, owner
     mixed = (rows[transaction, ID] * _HASH_MULTIPLIER + rows[transaction, ID + 1]) * _HASH_MULTIPLIER
     slot = np.int64(mixed >> SHIFT_32) % len(owners)
     while owners[slot] >= 0:
-        if _has_same_id(rows, owners[slot], ID, transaction, ID):
+        if has_same_id(rows, owners[slot], ID, transaction, ID):
             entries[transaction, CARRIER] = entries[owners[slot], CARRIER] = _DRIVER
             break
         slot = (slot + 1) % len(owners)
@@ -271,7 +181,7 @@ def start_steps(rows: Words, sides: Sides, entry: Integers, roles: Integers, amo
         kind = read_kind_and_flags(rows, row)[0]
         entry[TRAITS] |= HAS_RESERVATION * (kind == Kind.RESERVE)
         # This is rule 12 of `engine.core.cross_group.driver`.
-        credits_participant = sides[row, 1 - _find_paying_side(rows, row)] != coordinator
+        credits_participant = sides[row, 1 - find_paying_side(rows, row)] != coordinator
         concerns_reservation = Kind.RESERVE <= kind <= Kind.RELEASE
         entry[TRAITS] |= AWAITS_FINAL_STEPS * (credits_participant or concerns_reservation)
         for word in range(2):

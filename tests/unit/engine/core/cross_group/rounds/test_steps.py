@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.core.conditions import CONDITION_FLAGS
 from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import leg_outcomes, next_steps, reportable_decision
 from engine.core.cross_group.plan import OriginalPlacement, plan_transaction
@@ -26,7 +27,7 @@ from engine.core.cross_group.rounds.table import (
 from engine.core.cross_group.states import State, Step, TransactionState, initial_reservations
 from engine.core.cross_group.step_record import STEP, STEP_AMOUNT, build_steps, step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, ReportedState, build_step_responses
-from engine.core.formats.records import AMOUNT, AMOUNT_ALL, DEBIT, KIND_BYTE, Flag, Kind
+from engine.core.formats.records import AMOUNT, AMOUNT_ALL, DEBIT, KIND_BYTE, VARIABLE_FLAGS, Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.storage.cross_group.original_lookup import FOUND, NEEDS_PROBE, ORIGINAL
 from router.cross_group.coordinator_choice import choose_coordinator
@@ -42,6 +43,10 @@ def draw_transaction(rng, ids):
     """Draw a cross-group transfer, or a chain in which legs often pass money on, with the plan of a driver."""
     if rng.random() < 0.3:
         return draw_payment_from_sources(rng, ids)
+    if rng.random() < 0.4:
+        while (chain := choose_like_driver(draw_variable_chain(rng, ids))) is None:
+            pass
+        return chain
     accounts = [(f"account{number}", rng.randrange(GROUPS)) for number in range(5)]
     leg_count, scale = rng.choice((1, 1, 2, 2, 3, LEGS_MAX)), rng.choice((1, 1, 1 << 62, 1 << 100))
     kinds = [Kind.POST] * 4 + [Kind.RESERVE] + [Kind.COMMIT, Kind.RELEASE, Kind.REVERSE] * (leg_count == 1)
@@ -64,10 +69,32 @@ def draw_transaction(rng, ids):
 
 
 def choose_like_driver(chain):
-    """Return a chain with the coordinator that a driver chooses without reading any account."""
+    """Return a chain with the coordinator that a driver chooses without reading any account, or None."""
+
+    async def read_limited_flags(accounts):
+        return dict.fromkeys(accounts, -1)
+
     with pytest.raises(StopIteration) as stop:
-        choose_coordinator(chain, None, is_fixed=False).send(None)
+        choose_coordinator(chain, read_limited_flags, is_fixed=False).send(None)
     return stop.value.value
+
+
+def draw_variable_chain(rng, ids):
+    """Draw a cross-group chain with conditions and variable legs, in which an account may have several buckets."""
+    accounts = [(f"account{number % 5}", rng.randrange(GROUPS)) for number in range(rng.choice((4, 5, 5, 6)))]
+    flags = [CONDITION_FLAGS] * rng.choice((0, 0, 1, 2))
+    for _ in range(rng.randint(1 if flags else 2, 4)):
+        flag = rng.choice((0, 0, Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)) | rng.choice((0, 0, 0, Flag.FORCE))
+        can_continue = flags and flags[-1] != CONDITION_FLAGS and flags[-1] & VARIABLE_FLAGS
+        flags.append(flag | (rng.choice((0, Flag.REMAINDER)) if can_continue else 0))
+    kind, rows, sides = rng.choice((Kind.POST, Kind.POST, Kind.RESERVE)), [], []
+    for flag in flags:
+        (debit, debit_group), (credit, credit_group) = rng.sample(accounts, 2)
+        leg_kind = Kind.POST if flag == CONDITION_FLAGS else kind
+        rows.append(row(f"t{next(ids)}", debit=debit, credit=credit, amount=9, flags=flag, kind=leg_kind))
+        sides.append((debit_group, credit_group))
+    chain = laid_out(*rows, sides=tuple(sides))
+    return chain if chain.is_cross_group else draw_variable_chain(rng, ids)
 
 
 def draw_payment_from_sources(rng, ids):
@@ -123,6 +150,20 @@ def test_rounds_choose_the_coordinator_of_a_driver():
     assert get_coordinators(table, np.array(starts)).tolist() == [own.coordinator for own in transactions]
     refunds = [start for start, own in by_start.items() if own.leg_count > 1 and own.rows[KIND_BYTE] == Kind.REVERSE]
     assert sorted(planned) == refunds != []
+
+
+def test_variable_chain_leaves_exactly_if_its_coordinator_depends_on_limits():
+    rng, ids = random.Random(2), count()
+    chains = [draw_variable_chain(rng, ids) for _ in range(1000)]
+    is_simple = list_simple(*chains)
+    assert is_simple == [choose_like_driver(chain) is not None for chain in chains]
+    assert 50 < sum(is_simple) < 950
+
+
+def test_group_of_the_tested_account_coordinates():
+    chain = laid_out(row("if", flags=CONDITION_FLAGS), row("pay"), sides=((0, 1), (0, 1)))
+    table, starts = lay_out([chain])
+    assert get_coordinators(table, np.array(starts)).tolist() == [0] == [choose_like_driver(chain).coordinator]
 
 
 def lay_out_refund(claim_groups=None):
@@ -203,10 +244,10 @@ class Groups:
         amounts, given_back = command.amounts or transaction.requested_amounts, command.given_back
         if transaction.rows[KIND_BYTE] in (Kind.COMMIT, Kind.RELEASE) and step in (Step.RESERVE, Step.DECIDE):
             amounts, given_back = (rng.choice((*amounts, 3)),), (rng.choice((1, 1 << 70)),) * (step is Step.DECIDE)
-        if list_variable_legs(transaction) and step in (Step.RESERVE, Step.DECIDE):
-            amounts = tuple(rng.choice((3, 9)) for _ in amounts)
+        if (variable_legs := list_variable_legs(transaction)) and step in (Step.RESERVE, Step.DECIDE):
+            amounts = tuple(rng.choice((3, 9)) if leg in variable_legs else 9 for leg in range(len(amounts)))
             reasons = (0, Outcome.INSUFFICIENT_FUNDS, Outcome.DEBIT_ACCOUNT_FROZEN) if step is Step.RESERVE else (0,)
-            given_back = tuple(int(rng.choice(reasons)) for _ in amounts)
+            given_back = tuple(int(rng.choice(reasons)) * (leg in variable_legs) for leg in range(len(amounts)))
             given_back = given_back if any(given_back) else ()
         if step is Step.ABORT or (step is Step.RESERVE and len(transaction.participants) == 1 and rng.random() < 0.2):
             return self.refuse(command)
