@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from engine.access.authorization import ADMIN_PREFIX, POSTING_PREFIX, AccessControl
 from engine.access.ledger_filters import retain
 from engine.access.managed_accounts import check_managed_creations, check_managed_updates
-from engine.access.owner_scope import HIDDEN_CONFLICT, OwnerScope
+from engine.access.owner_scope import HIDDEN_CONFLICT, OwnerScope, is_condition_message
 from engine.access.private_subscriptions import Serve
 from engine.core.annotations import BOTH_SIDES, CREDIT_SIDE, DEBIT_SIDE
 from engine.core.outcomes import is_conflict, took_effect
@@ -258,8 +258,11 @@ async def _check_chain(scope: OwnerScope, request: posting.GetChainRequest) -> N
 
 
 async def _check_legs(scope: OwnerScope, _: Message, chain: posting.GetChainResponse) -> None:
-    """Deny a chain with a hidden leg, because the remaining legs would look like the whole payment."""
-    _require(scope, await scope.covers_transfers([leg.transfer for leg in chain.legs]))
+    """Remove hidden conditions. Deny a chain with another hidden leg, because the rest would look like the whole."""
+    covers = await scope.covers_transfers([leg.transfer for leg in chain.legs])
+    hidden_legs = {leg.leg: leg for leg, is_covered in zip(chain.legs, covers, strict=True) if not is_covered}
+    _require(scope, (is_condition_message(leg.transfer) for leg in hidden_legs.values()))
+    retain(chain.legs, lambda leg: leg.leg not in hidden_legs)
 
 
 async def _filter_history(

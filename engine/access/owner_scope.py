@@ -30,6 +30,7 @@ from google.protobuf.message import Message
 from engine.access.authorization import FORCE_FLAGS_MASK, AccessControl, OwnerRights
 from engine.access.owner_directory import OWNER_SHIFT, Keys, Mask, OwnerDirectory
 from engine.access.reservation_sides import ReadCallers, ReservationSides
+from engine.core.conditions import CONDITION_FLAGS
 from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
@@ -78,6 +79,11 @@ _REMEDIES: Final = {
 }
 
 
+def is_condition_message(transfer: Transfer) -> bool:
+    """Return whether a stored transfer is a condition (`engine.core.conditions`)."""
+    return sum(transfer.flags) & CONDITION_FLAGS == CONDITION_FLAGS
+
+
 class OwnerScope:
     """The accounts that one call may use in one role, through grants for owners or for whole ledgers."""
 
@@ -120,10 +126,16 @@ class OwnerScope:
         return [account in covered for account in accounts]
 
     async def covers_transfers(self, transfers: Sequence[Transfer]) -> list[bool]:
-        """Return whether the role covers at least one account of each transfer. Raises `CallFailed`."""
+        """Return whether the role covers at least one account of each transfer. Raises `CallFailed`.
+
+        A condition belongs only to the account that it tests, because its outcome describes that account's balance.
+        """
         is_covered = [self.rights.covers_ledger(transfer.ledger) for transfer in transfers]
         for side in ("debit_account", "credit_account"):
-            if items := [item for item, covers in enumerate(is_covered) if not covers]:
+            items = [item for item, covers in enumerate(is_covered) if not covers]
+            if items := [
+                item for item in items if side == "debit_account" or not is_condition_message(transfers[item])
+            ]:
                 accounts = [getattr(transfers[item], side) for item in items]
                 for item, covers in zip(items, await self.covers_accounts(accounts), strict=True):
                     is_covered[item] = covers

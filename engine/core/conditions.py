@@ -28,7 +28,7 @@ a lookup of its id or its chain returns a condition, and only to a caller that m
 No group knows the posted balance of a split account, so a condition on such an account is refused.
 """
 
-from typing import Final, Protocol
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -46,19 +46,7 @@ _KIND_AND_FLAGS: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(CONDITIO
 _OTHER_FLAG_BYTES: Final = bytes(flags for flags in range(256) if flags & CONDITION_FLAGS != CONDITION_FLAGS)
 
 
-class KindAndFlags(Protocol):
-    """A transfer in any decoded form, such as an `Event` or the API's message."""
-
-    @property
-    def kind(self) -> int:
-        """The number of the transfer's `Kind`."""
-
-    @property
-    def flags(self) -> int:
-        """The transfer's `Flag` bits."""
-
-
-def is_condition(event: KindAndFlags) -> bool:
+def is_condition(event: Event) -> bool:
     """Return whether a valid record is a condition."""
     return event.kind == Kind.POST and event.flags & CONDITION_FLAGS == CONDITION_FLAGS
 

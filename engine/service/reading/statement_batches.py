@@ -42,6 +42,8 @@ from postingengine.v1.transfer_pb2 import PackedText
 
 _Pages: TypeAlias = dict[int, tuple[slice, StatementCursor | None]]
 """The lines and the next cursor of each query that has a page, by index."""
+_DEPTH_STEPS: Final = ((1, FIRST_DEPTH_MAX), (1, DEPTH_MAX), (4, DEPTH_MAX))
+"""The multiple of a page's length and the greatest depth of each attempt. The last one makes up for conditions."""
 _CODE_AND_KIND_MASK: Final = np.uint64(0xFFFFFF)
 
 
@@ -103,15 +105,18 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
             return await self._build_responses(queries, accounts, page, attempt)
         totals, remaining = await self._read_starting_totals(queries, accounts)
         responses, kinds = {}, [(query.newest_first, query.is_packed) for query in queries]
-        for depth_max in (FIRST_DEPTH_MAX, DEPTH_MAX):
-            for items, depth, _ in plan_jobs(
-                (item, min(queries[item].limit + 1, depth_max), kinds[item]) for item in remaining
-            ):
+        depths = dict.fromkeys(remaining, 0)
+        for factor, depth_max in _DEPTH_STEPS:
+            wanted_depths = {item: min(factor * (queries[item].limit + 1), depth_max) for item in remaining}
+            deeper = {item: depth for item, depth in wanted_depths.items() if depth > depths[item]}
+            for items, depth, _ in plan_jobs((item, depth, kinds[item]) for item, depth in deeper.items()):
                 job = [queries[item] for item in items], accounts.select(items)
                 if found := await self._statements.run_short(partial(self._find_pages, *job, totals[items], depth)):
                     for index, response in (await self._build_responses(*job, found, attempt)).items():
                         responses[items[index]] = response
-            remaining = [item for item in remaining if item not in responses and queries[item].limit >= depth_max]
+            if not (remaining := [item for item in remaining if item not in responses]):
+                break
+            depths |= deeper
         return responses
 
     async def _build_responses(

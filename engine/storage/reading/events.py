@@ -3,7 +3,7 @@
 Every group that takes part in a cross-group transaction has rows for it, but only the coordinator publishes the event,
 from its DECIDE or its ABORT. The exception is a posted leg whose original has another coordinator. That group publishes
 the leg when it applies the decision, so that one journal reports the whole life of a reservation. Buckets of split
-accounts and moves between them are internal and produce no events.
+accounts and moves between them are internal and produce no events, and neither do conditions.
 
 Such a leg was booked at the time of the decision, before its row was written here. The packed event keeps the row's
 timestamp, its journal time, because cursors and relays need a time that increases along the journal. The booking time
@@ -28,6 +28,7 @@ import numpy.typing as npt
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.core.annotations import Revision
 from engine.core.caller_names import find_original_caller
+from engine.core.conditions import mask_conditions
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES
@@ -239,7 +240,7 @@ class EventReader:
         `last_words` holds the final 64-bit word of each row, which contains those three fields.
         """
         kinds = extract_kinds(last_words)
-        matches: npt.NDArray[np.bool_] = self._kinds[kinds]
+        matches: npt.NDArray[np.bool_] = self._kinds[kinds] & ~mask_conditions(last_words)
         if not self._filter.with_refusals:
             matches &= extract_outcomes(last_words) <= _EFFECT_MAX
         if self._filter.codes:

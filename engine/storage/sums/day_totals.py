@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS, ClosedDay
+from engine.core.conditions import mask_conditions
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import DUPLICATES, HEADER, RecordKind
 from engine.core.formats.records import (
@@ -333,7 +334,7 @@ class _DayAccumulator:
         is_move = (rows[:, DEBIT] == ALL_ONES) & (
             rows[:, CREDIT] == ALL_ONES
         )  # Callers never see moves between buckets.
-        is_counted = is_decided & is_in_day & ~is_move
+        is_counted = is_decided & is_in_day & ~is_move & ~mask_conditions(rows[:, LAST_WORD])
         packed_keys: npt.NDArray[np.uint64] = (
             rows[is_counted, LEDGER] << SHIFT_32
             | extract_outcomes(rows[is_counted, LAST_WORD]) << _KIND_BITS

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.conditions import mask_conditions
 from engine.core.formats.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
@@ -63,7 +64,6 @@ WALKED_LINKS_MAX: Final = 1 << 12
 UNCLIPPED_ENTRIES_MAX: Final = 128
 """The longest list without booking times whose rows are all read to find where a time range starts or ends."""
 _NO_CANDIDATES: Final = np.empty((0, CANDIDATE_WORDS), np.uint64)
-_ALL_MATCH: Final = np.empty(0, np.bool_)
 _fill_queries: Final = skip_type_checks(page_loops.fill_queries)
 _search_tail: Final = skip_type_checks(page_loops.search_tail)
 _search_run: Final = skip_type_checks(page_loops.search_run)
@@ -160,7 +160,11 @@ class AccountPageReader:
         positions, accounts = np.empty(count, np.uint64), np.empty((count, 2), np.uint64)
         _list_candidates(ids, candidates, flip, positions, accounts)
         stored = self._journal.read(positions, with_details=source is not RowSource.MOVEMENTS)
-        matches = _ALL_MATCH if criteria is None else match_rows(stored.rows, criteria, accounts)
+        matches = (
+            ~mask_conditions(stored.rows[:, LAST_WORD])
+            if criteria is None
+            else match_rows(stored.rows, criteria, accounts)
+        )
         scratch, ends = np.empty(len(ids) + count, np.int64), np.empty((len(ids), 2), np.int64)
         items, rows, indexes = np.empty(count, np.int64), np.empty_like(stored.rows), np.empty(count, np.int64)
         output = items, rows, positions, indexes, ends

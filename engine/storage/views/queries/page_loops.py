@@ -243,8 +243,8 @@ def cut_pages(
 ) -> int:
     """Write the rows of all pages with their queries, positions and candidates, and return their number.
 
-    `matches` says which candidates pass the filter, and is empty if all do. `scratch` needs an element per query and
-    per candidate. `pages`, shape (n, 2), receives the end of each page's rows and the page's state.
+    `matches` says which candidates pass the filter. `scratch` needs an element per query and per candidate.
+    `pages`, shape (n, 2), receives the end of each page's rows and the page's state.
     """
     heads, successors, count = scratch[: len(queries)], scratch[len(queries) :], 0
     _sort_candidates(queries, candidates, candidate_rows, flip, heads, successors)
@@ -256,7 +256,7 @@ def cut_pages(
             else:
                 movement_count += 1
             position = candidates[index, POSITION] ^ flip
-            if position < bounds[item, JOURNAL_END] and (not len(matches) or matches[index]):
+            if position < bounds[item, JOURNAL_END] and matches[index]:
                 if np.uint64(count - start) == bounds[item, LIMIT]:
                     state = HAS_NEXT_PAGE
                     break

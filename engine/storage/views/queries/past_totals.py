@@ -139,7 +139,7 @@ def fill_from_statement(
         page = statements.read_page(StatementQuery(account, basis, times[first], times[-1] + 1, limit, cursor))
         line_times, line_ids = page.rows[:, TIMESTAMP].tolist(), page.rows[:, ID : ID + 2].tolist()
         totals = np.vstack((encode_side_totals(cursor.posted), page.posted))
-        end = len(items) if page.next_cursor is None else bisect_left(times, line_times[-1])
+        end = len(items) if page.next_cursor is None else bisect_left(times, page.next_cursor.time_ns)
         for item, time_ns in zip(items[first:end], times[first:end], strict=True):
             tie_start, line_count = bisect_left(line_times, time_ns), bisect_right(line_times, time_ns)
             if (transfer_id := points.transfer_ids[item].tolist()) in line_ids[tie_start:line_count]:

@@ -1,4 +1,7 @@
-"""The compiled loop for the filters that every search for transfers applies: kind, outcome, account and side."""
+"""The compiled loop for the filters that every search for transfers applies: kind, outcome, account and side.
+
+No search matches a condition (`engine.core.conditions`).
+"""
 
 from typing import Final
 
@@ -8,6 +11,7 @@ import numpy.typing as npt
 from engine.core.formats.records import CREDIT, DEBIT, KIND_SHIFT, LAST_WORD, OUTCOME_SHIFT, Words
 from engine.core.formats.words import BYTE_MASK, LOW_16_MASK
 from engine.core.kernel.constants import KIND_REVERSE
+from engine.core.kernel.stored_records import is_condition
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry
 
 EITHER: Final = -1
@@ -27,7 +31,8 @@ def match_common_filters(
     for index in range(len(rows)):
         row = rows[index]
         kind, outcome = (row[LAST_WORD] >> KIND_SHIFT) & BYTE_MASK, (row[LAST_WORD] >> OUTCOME_SHIFT) & LOW_16_MASK
-        is_match = is_wanted_kind[kind] and refused in (EITHER, int(outcome > LAST_EFFECTIVE_OUTCOME))
+        is_match = is_wanted_kind[kind] and not is_condition(row[LAST_WORD])
+        is_match = is_match and refused in (EITHER, int(outcome > LAST_EFFECTIVE_OUTCOME))
         if is_match and len(accounts):
             account = accounts[min(index, len(accounts) - 1)]
             names_debit = row[DEBIT] == account[0] and row[DEBIT + 1] == account[1]

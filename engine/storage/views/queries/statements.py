@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.conditions import mask_conditions
 from engine.core.formats.amount_arrays import subtract_amounts
-from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, TIMESTAMP, Words
+from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, LAST_WORD, TIMESTAMP, Words
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.storage.jit import entry
 from engine.storage.journal.journal import Journal
@@ -48,6 +49,8 @@ from engine.storage.views.queries.query_types import (
 
 PENDING_LISTS_MAX: Final = 1024
 """Number of entry lists after which a balance reads their journal rows, so that its memory is bounded."""
+SKIPPED_CONDITIONS_MAX: Final = 1 << 15
+"""The most conditions that one page passes over. The index lists a condition like any other transfer of zero."""
 
 # Statement lines, stored as columns.
 
@@ -65,9 +68,9 @@ class StatementLines(NamedTuple):
         """Return these lines with `other` appended."""
         return StatementLines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
 
-    def first(self, count: int) -> StatementLines:
-        """Return at most the first `count` lines."""
-        return StatementLines._make(values[:count] for values in self)
+    def select(self, indexes: npt.NDArray[np.int64]) -> StatementLines:
+        """Return the lines at `indexes`."""
+        return StatementLines._make(values[indexes] for values in self)
 
     def sorted_by_time(self, *, newest_first: bool) -> StatementLines:
         """Return the lines sorted by time and then by position."""
@@ -280,8 +283,7 @@ class StatementReader:
         if cursor and query.basis is StatementBasis.VALUE:
             end_position = min(end_position, cursor.end_position)
         start = (cursor.time_ns, cursor.position + 1) if cursor else (query.from_ns, -1)
-        lines = self._collect_lines(query, start, (query.to_ns, -1), end_position, newest_first=False)
-        return self._build_page(query.limit, lines, opening_totals, end_position, newest_first=False)
+        return self._build_page(query, start, (query.to_ns, -1), opening_totals, end_position, newest_first=False)
 
     def read_page_backwards(self, query: StatementQuery) -> StatementPage:
         """Return one page of an account's statement with the newest line first, and with running totals.
@@ -292,17 +294,35 @@ class StatementReader:
         closing = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.to_ns)
         end_position = min(end_position, cursor.end_position) if cursor else end_position
         end = (cursor.time_ns, cursor.position) if cursor else (query.to_ns, -1)
-        lines = self._collect_lines(query, (query.from_ns, -1), end, end_position, newest_first=True)
-        return self._build_page(query.limit, lines, closing, end_position, newest_first=True)
+        return self._build_page(query, (query.from_ns, -1), end, closing, end_position, newest_first=True)
 
     def _build_page(
-        self, limit: int, lines: StatementLines, start: SideTotals, end_position: int, *, newest_first: bool
+        self,
+        query: StatementQuery,
+        start: SortKey,
+        end: SortKey,
+        totals: SideTotals,
+        end_position: int,
+        *,
+        newest_first: bool,
     ) -> StatementPage:
-        (rows, positions, debited, times), total, next_cursor = lines.first(limit), encode_side_totals(start), None
-        sums = np.empty((len(rows), 4), np.uint64)
+        """Return the first lines between two keys. The page is short if it meets very many conditions."""
+        depth = query.limit
+        while True:
+            lines = self._collect_lines(
+                query._replace(limit=depth), start, end, end_position, newest_first=newest_first
+            )
+            indexes = np.flatnonzero(~mask_conditions(lines.rows[: depth + 1, LAST_WORD]))
+            if len(indexes) > query.limit or len(lines.rows) <= depth or depth >= query.limit + SKIPPED_CONDITIONS_MAX:
+                break
+            depth = min(4 * depth, query.limit + SKIPPED_CONDITIONS_MAX)
+        rows, positions, debited, _ = lines.select(indexes[: query.limit])
+        sums, total, next_cursor = np.empty((len(rows), 4), np.uint64), encode_side_totals(totals), None
         fill_page_totals(total, rows, debited, sums, newest_first=newest_first)
-        if len(lines.rows) > limit:
-            next_cursor = StatementCursor(int(times[-1]), int(positions[-1]), end_position, decode_side_totals(total))
+        if len(indexes) > query.limit or len(lines.rows) > depth:
+            last = indexes[query.limit - 1] if len(indexes) > query.limit else depth
+            time_ns, position = int(lines.times[last]), int(lines.positions[last])
+            next_cursor = StatementCursor(time_ns, position, end_position, decode_side_totals(total))
         return StatementPage(rows, positions, debited, sums, next_cursor, self._snapshot.covered)
 
     def _find_timed_entries(self, sections: RunSections, account: int, time_basis: _TimeBasis) -> AccountEntries | None:
