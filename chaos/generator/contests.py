@@ -173,7 +173,8 @@ class ContestGenerator:
     def _break_conditions(self, pairs: list[tuple[str, str]]) -> list[Chain]:
         """Return chains that each require one wallet's present balance, and change the balance of the next wallet.
 
-        No chain moves money on the wallet that it tests, so only the condition's lock keeps the chains apart.
+        No chain moves money on the wallet that it tests, so only the condition's lock keeps the chains apart. Most
+        chains test the next wallet too, because a chain that tests only one group is decided there without a lock.
         """
         rng, transfers, chains = self._rng, self.transfers, list[Chain]()
         is_credit = rng.random() < 0.5
@@ -181,7 +182,8 @@ class ContestGenerator:
             balance, bank = self._ledger.estimate_account(tested).balance, rng.choice(transfers.plain)
             payment = transfers.build_leg(Kind.POST, *((bank, changed) if is_credit else (changed, bank)), 1)
             condition = Condition(1, at_most=balance) if is_credit else Condition(1, at_least=balance)
-            chains.append((transfers.build_condition(tested, condition, payment), payment))
+            tests = [(tested, condition), *[(changed, Condition(1, at_most=1000))] * (rng.random() < 0.8)]
+            chains.append((*(transfers.build_condition(*test, payment) for test in tests), payment))
         return chains
 
     def _overpay_debt(self, payer: str, debtor: str) -> Chain:

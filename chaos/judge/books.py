@@ -27,7 +27,10 @@ def check_statements(facts: HistoryFacts, findings: CheckFindings) -> None:
         _check_never_overdrawn(facts, statement, findings)
     _check_balance_reads(facts, statements, findings)
     posted_legs = [
-        (payment, leg) for payment in facts.payments if payment.took_effect for leg in filter(moves_money, payment.legs)
+        (payment, leg)
+        for payment in facts.payments
+        for leg in payment.legs
+        if payment.took_effect and moves_money(leg) and not leg.is_condition
     ]
     for payment, leg in posted_legs:
         _check_leg_is_booked(payment, leg, statements, findings)

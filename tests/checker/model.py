@@ -15,6 +15,7 @@ from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.core.books import PeriodLock, SetPeriodLock
 from engine.core.business_days import DAY_NS, NO_CLOSED_DAY, CloseDay, ClosedDay
 from engine.core.checks.validation import faults_of
+from engine.core.conditions import is_condition
 from engine.core.cross_group.model.steps import StepModel
 from engine.core.formats.log_record import NEWEST_VERSION
 from engine.core.formats.record_objects import pack
@@ -80,10 +81,15 @@ class ModelTransfer(NamedTuple):
     def is_posted(self) -> bool:
         return self.record.outcome == Outcome.POSTED
 
+    @property
+    def is_condition(self) -> bool:
+        return is_condition(self.record.event)
+
     def get_sign(self, account: str) -> int:
         """Return 1 if the transfer credits an account's posted balance, -1 if it debits it, and otherwise 0."""
         sign = (account == self.leg.credit) - (account == self.leg.debit)
-        return (self.is_posted and self.leg.kind in MOVING_KINDS) * (-sign if self.leg.kind == Kind.REVERSE else sign)
+        has_entries = self.is_posted and self.leg.kind in MOVING_KINDS and not self.is_condition
+        return has_entries * (-sign if self.leg.kind == Kind.REVERSE else sign)
 
 
 class Snapshot(NamedTuple):
@@ -117,6 +123,11 @@ class LedgerModel:
         self.annotations = AnnotationModel()
         self.partly_lost_refusals = set[str]()
         """The refusals that only some groups have kept through a restore. The others' accounts may not list them."""
+
+    @property
+    def listed_transfers(self) -> dict[str, ModelTransfer]:
+        """The transfers that searches and events show, which are all but the conditions."""
+        return {name: transfer for name, transfer in self.transfers.items() if not transfer.is_condition}
 
     def take_snapshot(self) -> Snapshot:
         """Save the current state, which costs far less than a deep copy."""

@@ -9,6 +9,8 @@ from unittest import mock
 from tests.checker import generated_ids, runner
 from tests.checker.arrays import planted_faults as array_faults
 from tests.checker.arrays.routers import run_with_arrays
+from tests.checker.busy import planted_faults as busy_faults
+from tests.checker.busy import schedules as busy
 from tests.checker.capacity import operator
 from tests.checker.capacity import planted_faults as capacity_faults
 from tests.checker.capacity import schedules as capacity
@@ -119,6 +121,8 @@ MODES.update(
 MODES.update(
     {f"array-{name}": Mode(mode.generate, partial(run_with_arrays, mode.run)) for name, mode in list(MODES.items())}
 )
+MODES["busy"] = Mode(busy.generate_scenario, runner.sweep)
+MODES["array-busy"] = Mode(busy.generate_scenario, partial(run_with_arrays, runner.sweep))
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {
@@ -137,6 +141,7 @@ MODES.update(
 MODES.update({f"loaded-{name}": Mode(mode.generate, partial(run_loaded, mode.run)) for name, mode in MODES.items()})
 PLANTED_FAULTS: Final = {
     **array_faults.PLANTED_FAULTS,
+    **busy_faults.PLANTED_FAULTS,
     **clock_faults.PLANTED_FAULTS,
     **clock_faults.APART_FAULTS,
     **control_faults.PLANTED_FAULTS,

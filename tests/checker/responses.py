@@ -183,7 +183,7 @@ def _predict_read(model: LedgerModel, read: CheckedRead) -> Iterable[str]:
         case Transfer(names) | History(names) | Legs(names):
             yield from (_predict_stored(model, name) for name in names.split(","))
         case List(name):
-            for transfer in model.transfers.values():
+            for transfer in model.listed_transfers.values():
                 is_listed = transfer.record.is_open if read.holds else transfer.is_posted
                 if is_listed and name in (transfer.leg.debit, transfer.leg.credit):
                     yield _predict_stored(model, transfer.leg.id)

@@ -111,7 +111,7 @@ def check_events(batches: list[EventBatch], model: LedgerModel) -> None:
     """Require one correct event per transfer, expiry, account and update."""
     events = [event for batch in batches for event in batch if event.kind is not EventKind.SETTINGS]
     events = [event for event in events if event.posted or event.kind is not EventKind.UPDATE_ACCOUNT]
-    expected = [(transfer.leg.kind.name, name) for name, transfer in model.transfers.items()]
+    expected = [(transfer.leg.kind.name, name) for name, transfer in model.listed_transfers.items()]
     expected += [("CREATE_ACCOUNT", name) for name in model.account_texts]
     expected += [("UPDATE_ACCOUNT", name) for name in model.updates]
     transfers = model.transfers.items()

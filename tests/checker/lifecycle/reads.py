@@ -322,7 +322,7 @@ class ReadChecker:
         for flags, caller in ((overrides, ""), ((), CLIENTS), ((), "nobody")):
             request = finding_pb2.ListTransfersRequest(flags=flags, caller=caller)
             listed = await self._read_pages(request, "transfers", 0) + (forged if caller == CLIENTS else [])
-            posted = [transfer.leg for transfer in self._model.transfers.values() if transfer.is_posted]
+            posted = [transfer.leg for transfer in self._model.listed_transfers.values() if transfer.is_posted]
             sent_ids = self._model.transfers.keys() - imported_ids if caller == CLIENTS else ()
             expected = Counter(leg.id for leg in posted if leg.flags & sum(flags) or leg.id in sent_ids)
             observed = Counter(name_of(stored.transfer.id) for stored in listed if flags or stored.asked_by)
@@ -331,7 +331,7 @@ class ReadChecker:
 
     def _search(self, read: operations.List) -> Iterator[str]:
         reference = read.ref or read.ref_text
-        for transfer in self._model.transfers.values():
+        for transfer in self._model.listed_transfers.values():
             leg = self._model.annotations.show(transfer.leg)
             if (
                 read.name in ("-", leg.debit, leg.credit)

@@ -76,7 +76,7 @@ class ReportChecker:
         observed = [(change.version, name_of(change.update.id)) for change in changes]
         require_equal("account history", observed, [*enumerate(["", *updates], 1)])
         declined = await self._read_pages(ListTransfersRequest(account=account, only_refusals=True), "transfers")
-        transfers = self._model.transfers.items()
+        transfers = self._model.listed_transfers.items()
         expected = [key for key, item in transfers if not item.is_posted and name in (item.leg.debit, item.leg.credit)]
         ids = [name_of(item.transfer.id) for item in declined]
         omitted_ids = find_optional_refusals(self._cluster, self._model, by_account=True).difference(ids)
