@@ -69,11 +69,11 @@ class EntryPage(NamedTuple):
     last_ns: int
     """The engine's timestamp of the last entry."""
 
-    def drop_known(self, known_ids: Collection[object]) -> EntryPage:
-        """Return the page without repeated entries and without those whose id is in `known_ids`."""
+    def select_new(self, known_ids: Collection[object]) -> EntryPage:
+        """Return the entries that moved money and whose id is not in `known_ids`, each only once."""
         first_index_by_id = dict[bytes, int]()
         for index, id in enumerate(self.ids):
-            if id not in known_ids:
+            if self.amounts[index] and id not in known_ids:
                 first_index_by_id.setdefault(id, index)
         indexes = list(first_index_by_id.values())
         new_index = {index: position for position, index in enumerate(indexes)}
@@ -231,11 +231,15 @@ class EntryTable:
         self.extend(to_entry_page(entries))
 
     def extend(self, columns: EntryPage) -> None:
-        """Append a page of entries, skipping those that are already present."""
+        """Append a page of entries, skipping those that are already present.
+
+        An entry of zero, such as a source that had nothing, is skipped too, because no bank reports it.
+        """
         start = len(self.ids)
         index_by_id = dict[ReferenceKey, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
-        if len(index_by_id) < len(columns.ids) or not self._by_id.keys().isdisjoint(index_by_id):
-            columns = columns.drop_known(self._by_id.keys())
+        has_repeats = len(index_by_id) < len(columns.ids) or not self._by_id.keys().isdisjoint(index_by_id)
+        if has_repeats or not all(columns.amounts):
+            columns = columns.select_new(self._by_id.keys())
             index_by_id = dict[ReferenceKey, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
         self._by_id |= index_by_id
         self.ids += columns.ids

@@ -285,7 +285,7 @@ def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> It
     """Yield an objection if the possible counterparts in `others` add up to at least half of the unmatched amount,
     because a correction could then widen the real difference.
     """
-    if 2 * sum(abs(counterpart.amount) for counterpart in others) < abs(subject.amount):
+    if not others or 2 * sum(abs(counterpart.amount) for counterpart in others) < abs(subject.amount):
         return
     closest = min(
         others,

@@ -470,6 +470,8 @@ class MatchingSession:
         `checked` to post when an earlier booking is merely possible and no specific one was found. Set `anyway` to post
         in either case. Raise `EngineStopped` if the engine refuses the transfer.
         """
+        if not item.difference:
+            raise MatchingError("nothing was posted: the bank and the ledger have the same amount for this item")
         suggestion = (
             None
             if anyway

@@ -65,6 +65,23 @@ def test_files_are_imported_in_date_order(session: MatchingSession, client: List
     assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, 100]
 
 
+def test_entries_that_moved_nothing_are_no_open_items(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
+    assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
+    empty_leg, payment_id = pay(client, 0, "F-1"), pay(client, 300, "F-1")
+    assert empty_leg not in (ids := session.reconcile().entries.ids) and payment_id in ids
+
+
+def test_repair_of_an_item_without_a_difference_is_refused(session: MatchingSession, tmp_path: Path) -> None:
+    assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
+    reconciliation = session.reconcile()
+    item = find_open_item(reconciliation.decision, session.lines, session.entries, session.lines[-1].id)
+    assert item is not None
+    with pytest.raises(MatchingError, match="the same amount"):
+        session.repair(reconciliation, item._replace(difference=0), OTHER, anyway=True)
+
+
 def test_missing_net_zero_statement_is_detected_by_its_number(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:

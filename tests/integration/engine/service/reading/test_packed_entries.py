@@ -71,8 +71,8 @@ async def test_packed_statement_rejects_an_invalid_or_unknown_account(node: Node
 
 def test_entry_page_drops_duplicate_and_already_known_entries() -> None:
     twice = EntryPage([b"a", b"b", b"a"], [1, 2, 1], [0, 0, 0], [0, 0, 0], ["x", "y", "x"], {1: "told"}, {1: b"z"}, 5)
-    assert twice.drop_known({b"a"}) == EntryPage([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
-    assert twice.drop_known(()).ids == [b"a", b"b"]
+    assert twice.select_new({b"a"}) == EntryPage([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
+    assert twice.select_new(()).ids == [b"a", b"b"]
 
 
 @pytest.mark.long
