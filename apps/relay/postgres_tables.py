@@ -260,6 +260,23 @@ MIGRATIONS: Final = (
     ALTER TABLE relay ADD IF NOT EXISTS binding text NOT NULL DEFAULT '';
     COMMENT ON COLUMN relay.binding IS 'a digest of the owners and the filter that the cursor belongs to';
     """,
+    """
+    WITH conditions AS (
+        DELETE FROM transfers WHERE flags @> '{BALANCING_DEBIT,KEEP_REST}' RETURNING id
+    ), removed AS (
+        DELETE FROM entries WHERE amount = 0 AND transfer_id IN (SELECT id FROM conditions) RETURNING account
+    )
+    UPDATE accounts SET entries = removed_count - entries - 1 -- a negative count marks the account
+    FROM (SELECT account, count(*) AS removed_count FROM removed GROUP BY account) AS counts WHERE id = account;
+    UPDATE entries SET number = -ranked.number FROM ( -- two entries must never share a number, even during the update
+        SELECT account, number AS was, row_number() OVER (PARTITION BY account ORDER BY number) AS number
+        FROM entries WHERE account IN (SELECT id FROM accounts WHERE accounts.entries < 0)
+    ) AS ranked WHERE entries.account = ranked.account AND entries.number = was AND ranked.number <> was;
+    UPDATE entries SET number = -number
+    WHERE number < 0 AND account IN (SELECT id FROM accounts WHERE accounts.entries < 0);
+    UPDATE accounts SET entries = -entries - 1 WHERE entries < 0;
+    DELETE FROM refusals WHERE flags @> '{BALANCING_DEBIT,KEEP_REST}';
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 

@@ -26,7 +26,18 @@ from bench.postgres_server import non_root_prefix
 from cli.main import posting_engine as posting_engine_command
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.extras import install_command
-from postingengine import NO_LIMIT, Account, AccountFlag, AccountUpdate, Client, EventKind, Limits, new_id
+from postingengine import (
+    NO_LIMIT,
+    Account,
+    AccountFlag,
+    AccountUpdate,
+    Client,
+    EventKind,
+    Flag,
+    Limits,
+    Transfer,
+    new_id,
+)
 from postingengine.testing import Engine, executable
 from postingengine.v1.admin_service_pb2 import BusinessDay
 from tests.support.ports import free_address
@@ -427,6 +438,29 @@ def test_migration_from_the_first_schema_version_preserves_rows(
         for table in ("transfers", "accounts"):
             plan = connection.execute(f"EXPLAIN SELECT * FROM first.{table} WHERE reference = '{id}'").fetchall()
             assert f"{table}_reference" in str(plan)
+
+
+@pytest.mark.long
+def test_migration_removes_the_conditions_that_an_earlier_release_delivered(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
+    client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    # Sweeps of an empty account have the entries of conditions, and get their flags below.
+    for flags in (Flag.BALANCING_DEBIT, Flag.NONE, Flag.BALANCING_DEBIT, Flag.NONE):
+        client.post_chain([Transfer(alice, shop, 5, 1, flags=flags), Transfer(alice, shop, 1, 1)])
+    relay_once(posting_engine, database.url, "--schema", "tested")
+    with database.connect() as connection:
+        connection.execute("SET search_path TO tested")
+        connection.execute(
+            f"UPDATE transfers SET flags = flags || '{{KEEP_REST}}' WHERE debit_account = '{alice}' AND amount = 0"
+        )
+        connection.execute(next(text for text in postgres_tables.MIGRATIONS if "WITH conditions" in text))
+    client.post(alice, shop, 7, ledger=1)
+    relay_once(posting_engine, database.url, "--schema", "tested")
+    entries = database.rows(f"SELECT number, running_balance FROM tested.entries WHERE account = '{shop}' ORDER BY 1")
+    assert entries == list(enumerate([1, 6, 7, 8, 13, 14, 21], 1))
+    assert database.rows(f"SELECT count(*) FROM tested.transfers WHERE debit_account = '{alice}'") == [(7,)]
 
 
 def compared(engine: Engine, url: str, schema: str, deadline_s: str = "20") -> tuple[Any, int]:
