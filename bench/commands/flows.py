@@ -133,7 +133,7 @@ def flows(**values: Any) -> None:
     multiple=True,
     default=["bank"],
     help="Flows with optional weights, such as hold=4,sweep. Repeat the option to measure several mixes in turn. "
-    f"`bank` has every flow: {', '.join(ContendedFlows.catalog)}.",
+    f"The flows are {', '.join(ContendedFlows.catalog)}. `bank` has all but the last.",
 )
 @option(
     "--concurrency",

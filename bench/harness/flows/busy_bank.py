@@ -28,6 +28,7 @@ AMOUNT_MAX: Final = 300
 DEPOSIT_MAX: Final = 900
 SWEEP_MAX: Final = 2000
 PROMO_DEPOSITS_SHARE: Final = 0.2
+BANK_DEBT_MAX: Final = 10**30
 FUNDING_SHARE: Final = 0.4
 """The share of the flows on loans and tested accounts that move money in the opposite direction."""
 
@@ -50,11 +51,16 @@ class ContendedFlows(Flows):
 
     _wallet: BusyBank
 
-    async def deposit(self) -> None:
+    async def deposit(self, conditions: Sequence[Condition] = ()) -> None:
         """Bring new money to a customer."""
         is_promo = self.random.random() < PROMO_DEPOSITS_SHARE
         payee = self.random.choice(self._wallet.promo) if is_promo else self._draw_payer()
-        await self._pay([self._build(self._wallet.bank, payee, self.random.randint(100, DEPOSIT_MAX))])
+        payment = self._build(self._wallet.bank, payee, self.random.randint(100, DEPOSIT_MAX))
+        await self._pay(with_conditions(conditions, [payment]))
+
+    async def deposit_on_condition(self) -> None:
+        """Make a deposit that tests the busy account from which all deposits come. The condition is always met."""
+        await self.deposit([Condition(self._wallet.bank, at_least=-BANK_DEBT_MAX)])
 
     async def pay_customer(self) -> None:
         """Pay another customer."""
@@ -173,5 +179,7 @@ _FLOWS_AND_WEIGHTS: Final[dict[str, tuple[Callable[[ContendedFlows], Awaitable[N
     "balance": (ContendedFlows.read_busy_balance, 8),
     "statement": (ContendedFlows.read_busy_statement, 2),
 }
-ContendedFlows.catalog = {name: flow for name, (flow, _) in _FLOWS_AND_WEIGHTS.items()}
+ContendedFlows.catalog = {name: flow for name, (flow, _) in _FLOWS_AND_WEIGHTS.items()} | {
+    "checked-deposit": ContendedFlows.deposit_on_condition
+}
 BANK_MIXES: Final = {"bank": ",".join(f"{name}={weight}" for name, (_, weight) in _FLOWS_AND_WEIGHTS.items())}

@@ -252,7 +252,7 @@ def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_f
 
 def test_contention_books_every_kind_of_payment_and_counts_the_leaders_work(tmp_path) -> None:
     load = "contention --groups 2 --replicas 1 --customers 8 --concurrency 16 --duration 2 --warm-up 0 --json"
-    run = run_bench(*load.split(), "--temp-folder", str(tmp_path))
+    run = run_bench(*load.split(), "--mix", "bank=10,checked-deposit", "--temp-folder", str(tmp_path))
     assert run.returncode == 0, run.stderr
     result = json.loads(run.stdout)
     (mix,) = result["mixes"]
