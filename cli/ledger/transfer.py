@@ -19,6 +19,7 @@ from operations.common.output import explain_outcome, json_option, print_json, p
 from operations.common.references import format_reference
 from operations.common.transfer_display import (
     chain_state_name,
+    describe_condition,
     explain_unknown_reversed_amount,
     is_refused_for_unknown_reason,
     kind_name,
@@ -291,6 +292,15 @@ def _format_transfer_rows(
     def format_amount(value: Uint128) -> str:
         return format_units(unsigned(value))
 
+    parties_and_amounts = [
+        ("kind", kind_name(stored)),
+        ("debit", id_text(request.debit_account)),
+        ("credit", id_text(request.credit_account)),
+        ("amount", "all that was left" if requests_remaining_amount(request) else format_amount(request.amount)),
+        (moved_label, format_amount(stored.moved) if stored.outcome else ""),
+    ]
+    if condition := describe_condition(stored, format_units):
+        parties_and_amounts = [("kind", "CONDITION"), ("account", id_text(request.debit_account)), ("needs", condition)]
     return [
         (
             "outcome",
@@ -306,11 +316,7 @@ def _format_transfer_rows(
             if payer_funds
             else "",
         ),
-        ("kind", kind_name(stored)),
-        ("debit", id_text(request.debit_account)),
-        ("credit", id_text(request.credit_account)),
-        ("amount", "all that was left" if requests_remaining_amount(request) else format_amount(request.amount)),
-        (moved_label, format_amount(stored.moved) if stored.outcome else ""),
+        *parties_and_amounts,
         (
             "reversed",
             format_amount(stored.reversed) if unsigned(stored.reversed) else explain_unknown_reversed_amount(stored),

@@ -28,6 +28,7 @@ from operations.common.references import Reference, format_reference
 from operations.common.report_calendar import CalendarName
 from operations.common.transfer_display import (
     chain_state_name,
+    describe_condition,
     display_amount,
     is_refused_for_unknown_reason,
     kind_name,
@@ -487,17 +488,18 @@ def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: s
 
 def _format_transfer_row(server: Server, stored: StoredTransfer) -> list[str]:
     request, units = stored.transfer, display_amount(stored)
+    condition = describe_condition(stored, lambda bound: format_amount(bound, server.scale(request.ledger)))
     return [
         format_timestamp(stored.timestamp),
-        kind_name(stored),
+        "CONDITION" if condition else kind_name(stored),
         id_text(request.debit_account),
-        id_text(request.credit_account),
-        format_requested_amount(units, server.scale(request.ledger)),
+        "" if condition else id_text(request.credit_account),
+        condition or format_requested_amount(units, server.scale(request.ledger)),
         server.code(request.ledger),
         _format_outcome(server, stored),
         id_text(request.id),
         format_reference(request),
-        str(request.code or ""),
+        "" if condition else str(request.code or ""),
     ]
 
 

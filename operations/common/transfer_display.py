@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 import postingengine
+from engine.core.conditions import AT_MOST, AVAILABLE, CONDITION_FLAGS, NEGATIVE
 from engine.core.formats.records import AMOUNT_ALL, Flag
 from engine.formatting import NS_PER_S
 from operations.common.connection import enum_value_name
@@ -39,6 +40,16 @@ def expiry_time_ns(stored: StoredTransfer) -> int:
 def kind_name(stored: StoredTransfer) -> str:
     """Return the name of a transfer's kind, such as POST or RESERVE."""
     return enum_value_name(TransferKind, stored.transfer.kind)
+
+
+def describe_condition(stored: StoredTransfer, format_amount: Callable[[int], str]) -> str:
+    """Return a phrase such as "balance >= 5.00" for a condition, or "" for a transfer."""
+    request = stored.transfer
+    if sum(request.flags) & CONDITION_FLAGS != CONDITION_FLAGS:
+        return ""
+    balance = "available" if request.code & AVAILABLE else "balance"
+    bound = -unsigned(request.amount) if request.code & NEGATIVE else unsigned(request.amount)
+    return f"{balance} {'<=' if request.code & AT_MOST else '>='} {format_amount(bound)}"
 
 
 def list_overrides(flags: int) -> list[str]:
