@@ -15,6 +15,7 @@ from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Fault, NotAllowed, Outcome, new_id
+from postingengine.conditions import is_condition
 from tests.release import eighth, fifth, fourth, requests, second, seventh, sixth, third
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
@@ -230,6 +231,12 @@ def test_eighth_release_data_keeps_its_outcomes_roles_lock_and_annotation_sides(
         assert fourth.describe_results(results) == expected["outcomes"]
         assert all(result.replayed for result in results)
         assert eighth.read_all(bank) == expected["reads"]
+
+        conditions = {bank.chain(sale)[0].transfer.id for sale in eighth.SALES}
+        for wallet in eighth.WALLETS:
+            listed = [stored.transfer for stored in bank.find_transfers(account=wallet, refusals=True)]
+            assert listed and not any(map(is_condition, listed))
+            assert conditions.isdisjoint(entry.transfer_id for entry in bank.statement(wallet))
 
         with pytest.raises(NotAllowed):
             tenant.annotate(eighth.SALES[0], remove=["fraud"])
