@@ -262,7 +262,7 @@ crashpoints: setup ## kill nodes and routers at each step of a cross-group trans
 
 simulate: setup ## simulate the replicated log and whole clusters in virtual time: SEEDS=number SEED=first
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
-	for mode in contention disasters direct-disasters generated-disasters interleavings lifecycle placements routes routes-lifecycle shared \
+	for mode in busy contention disasters direct-disasters generated-disasters interleavings lifecycle placements routes routes-lifecycle shared \
 		direct-contention direct-lifecycle direct-routes retries stray-contention stray-interleavings stray-lifecycle \
 		stray-retries stray-routes generated-contention generated-direct-routes array-contention array-interleavings array-lifecycle array-retries array-routes; do \
 		$(BIN)/python -m tests.checker $$mode --seeds $(SEEDS) --seed $(SEED) --jobs $(PROCESSES) || exit 1; done
