@@ -45,6 +45,7 @@ COMMANDS_BY_TASK: Final = {
         "transfer": ("cli.ledger.transfer", "transfer"),
         "transfers": ("cli.ledger.transfers", "transfers"),
         "chain": ("cli.ledger.chain", "chain"),
+        "payment": ("cli.ledger.payment", "payment"),
         "holds": ("cli.ledger.open", "holds"),
         "open": ("cli.ledger.open", "open_reservations"),
     },

@@ -29,7 +29,6 @@ from apps.gateway.resources import (
     books,
     days,
     events,
-    orders,
     payments,
     posting,
     totals,
@@ -43,7 +42,6 @@ LOG: Final = logging.getLogger(__name__)
 
 OPERATIONS: Final = (
     *posting.OPERATIONS,
-    *orders.OPERATIONS,
     *payments.OPERATIONS,
     *transfers.OPERATIONS,
     *annotations.OPERATIONS,

@@ -366,6 +366,8 @@ class NewPaymentCommit(NewPaymentRelease, kw_only=True):
 
     amount: AmountOrAll | UnsetType = UNSET
     """The amount to move. The default is `all`, which is the whole hold."""
+    keep_rest: bool = False
+    """Keep the remaining amount reserved for further commits, instead of releasing it."""
 
 
 class Destination(Input):
@@ -425,8 +427,8 @@ class NewRefund(DerivedChainInput, kw_only=True):
 
     offered_flags = _REVERSAL_FLAGS
 
-    amount: Amount
-    """The part to refund of the money that entered the chain."""
+    amount: AmountOrAll
+    """The part to refund of the money that entered the chain, or `all` that has not been refunded yet."""
     refunded_before: Amount = "0"
     """The sum of the chain's earlier refunds. With 0, the gateway reads it from the ledger."""
     other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from apps.gateway import inputs, outputs, problems
+from apps.gateway import inputs, outputs, payment_outputs, problems
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, IDEMPOTENCY_KEY, Operation
 from apps.gateway.problem_codes import PROBLEM_CODES
@@ -31,6 +31,7 @@ TAGS: Final = (
     "payments",
     "allocations",
     "splits",
+    "dry-runs",
     "batches",
     "events",
     "totals",
@@ -54,6 +55,7 @@ takes effect once, and the response says `replayed` if it is the stored outcome.
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
 _WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
+_TYPE_MODULES: Final = {module.__name__: module for module in (inputs, outputs, payment_outputs)}
 _EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
 _EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
@@ -165,7 +167,8 @@ def _describe_operation(operation: Operation) -> Json:
         str(status): {"$ref": f"#/components/responses/Status{status}"}
         for status in (_WRITE_STATUSES if is_write else _READ_STATUSES)
     }
-    examples = _EXAMPLE_PARAMETERS.get(name, {})
+    example_name = name.removeprefix("dry_run_")
+    examples = _EXAMPLE_PARAMETERS.get(example_name, {})
     described: Json = {
         "operationId": name,
         "tags": [operation.path.split("/")[2]],
@@ -178,7 +181,7 @@ def _describe_operation(operation: Operation) -> Json:
         "responses": {str(operation.status): success, **errors},
     }
     if is_write:
-        content = {"schema": _reference_to(operation.input_type), "example": _EXAMPLES[name]}
+        content = {"schema": _reference_to(operation.input_type), "example": _EXAMPLES[example_name]}
         is_required = any(
             field.required or field.name == "id" for field in msgspec.structs.fields(operation.input_type)
         )
@@ -248,11 +251,11 @@ def _build_schemas(types: list[type[msgspec.Struct]]) -> dict[str, Json]:
     """Return the JSON schemas of the types and of all types that they contain, with descriptions of their fields."""
     _, schemas = msgspec.json.schema_components(types, ref_template=SCHEMA_PREFIX + "{name}")
     for name, schema in schemas.items():
-        struct = getattr(inputs, name, None) or getattr(outputs, name)
+        struct = next(getattr(module, name) for module in _TYPE_MODULES.values() if hasattr(module, name))
         descriptions = {
             field: text
             for base in struct.__mro__
-            if base.__module__ in (inputs.__name__, outputs.__name__)
+            if base.__module__ in _TYPE_MODULES
             for field, text in _read_field_docstrings(base.__module__)[base.__name__].items()
         }
         for field in msgspec.structs.fields(struct):

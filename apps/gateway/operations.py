@@ -8,10 +8,10 @@ from msgspec import Struct
 
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import invalid_field, quote_value
-from apps.gateway.schema_types import UUID_PATTERN
 from apps.gateway.sessions import Session
 from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES, parse_id
 from postingengine import Id, leg_id, parse_named_id
+from postingengine.spelling import UUID_PATTERN
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 FAIL_FAST: Final = "Fail-Fast"

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from apps.gateway.outputs import Problem
 from operations.common.output import read_member_docstrings
 from postingengine import DeadlineExceeded, Fault, NotAdmitted, NotAllowed, NotFound, Outcome, Result
+from postingengine.spelling import quote_value as quote_value  # noqa: PLC0414
 
 MEDIA_TYPE: Final = "application/problem+json"
-QUOTED_CHARACTERS_MAX: Final = 80
 UNKNOWN_OUTCOME_ADVICE: Final = (
     "The outcome is unknown, so the request may have taken effect: resend it with the same id, and it takes effect once"
 )
@@ -134,11 +134,6 @@ def request_error(status: int, code: str, detail: str, field: str | None = None)
 def invalid_field(field: str, detail: str, code: str = "FIELD_INVALID") -> ProblemError:
     """Build the error for one invalid field. `detail` continues a sentence that starts with the field's name."""
     return request_error(400, code, f"{field} {detail}", field)
-
-
-def quote_value(text: str) -> str:
-    """Quote a caller's value for an error message, shortened if it is long."""
-    return repr(text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}...")
 
 
 def locate_in_item(problem: Problem, index: int, items: str = "transfers") -> Problem:

@@ -7,13 +7,9 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
-NAME_CHARACTERS_MAX: Final = 256
-UUID_PATTERN: Final = "[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+from postingengine.spelling import ALL, AMOUNT_PATTERN, UUID_PATTERN
+
 DATE_PATTERN: Final = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
-AMOUNT_DIGITS_MAX: Final = 39
-AMOUNT_PATTERN: Final = rf"[0-9]{{1,{AMOUNT_DIGITS_MAX}}}(\.[0-9]{{1,{AMOUNT_DIGITS_MAX}}})?"
-ALL: Final = "all"
-"""The amount that commits or reverses everything that remains."""
 
 
 def _string(pattern: str, example: str) -> Meta:

@@ -4,33 +4,23 @@ Each parser takes the name of the field, and raises `ProblemError` with that nam
 """
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
-from decimal import Decimal
-from functools import lru_cache
+from datetime import date
+from functools import wraps
 from typing import Final
 
-from apps.gateway.problems import invalid_field, quote_value
-from apps.gateway.schema_types import (
-    AMOUNT_DIGITS_MAX,
-    AMOUNT_PATTERN,
-    DATE_PATTERN,
-    NAME_CHARACTERS_MAX,
-    UUID_PATTERN,
-    KindName,
-)
-from postingengine import Flag, IdBytes, Kind, Ledger, parse_named_id
+from apps.gateway.problems import invalid_field
+from apps.gateway.schema_types import DATE_PATTERN, KindName
+from postingengine import Flag, IdBytes, Kind, spelling
+from postingengine.spelling import format_amount as format_amount  # noqa: PLC0414
+from postingengine.spelling import format_id as format_id  # noqa: PLC0414
+from postingengine.spelling import format_time as format_time  # noqa: PLC0414
+from postingengine.spelling import quote_value
 
 NAME_PREFIX: Final = "name:"
 NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")
-AMOUNT_MAX: Final = (1 << 127) - 1
-"""The most minor units that an account can hold. Larger numbers are rejected, because one of them means "all"."""
-NS_PER_S: Final = 10**9
-TIME_NS_MIN: Final = 86_400 * NS_PER_S
-"""The earliest accepted time, because the engine gives smaller numbers other meanings."""
-TIME_NS_MAX: Final = (1 << 63) - 1
 NO_ID: Final = bytes(16)
-TEXT_PREFIX: Final = "text:"
 KIND_NAMES: Final[dict[Kind, KindName]] = {
     Kind.POST: "post",
     Kind.RESERVE: "reserve",
@@ -40,41 +30,26 @@ KIND_NAMES: Final[dict[Kind, KindName]] = {
     Kind.ADJUST: "adjust",
 }
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_EPOCH_ORDINAL: Final = _EPOCH.toordinal()
-_UUID: Final = re.compile(UUID_PATTERN)
-_AMOUNT: Final = re.compile(AMOUNT_PATTERN)
-_DECIMAL: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 _DATE: Final = re.compile(DATE_PATTERN)
-_DATE_CHARACTERS: Final = len("2026-01-31")
-_TIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
-    re.ASCII,
-)
 
 
-def parse_id(text: str, field: str) -> bytes:
-    """Parse a UUID, `name:TEXT` or `key:KEY~TEXT` into 16 bytes."""
-    if text.startswith(NAMED_PREFIXES):
-        prefix, _, name = text.partition(":")
-        if len(name) > NAME_CHARACTERS_MAX:
-            raise invalid_field(field, f"must have at most {NAME_CHARACTERS_MAX} characters after `{prefix}:`")
+def _raise_problems[**Arguments, Value](parse: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
+    @wraps(parse)
+    def parse_field(*arguments: Arguments.args, **options: Arguments.kwargs) -> Value:
         try:
-            return parse_named_id(text).bytes
-        except ValueError as error:
-            raise invalid_field(field, f"is not a valid name: {error}") from None
-    if _UUID.fullmatch(text) is None:
-        raise invalid_field(field, f'must be a UUID or a name such as "name:alice"; got {quote_value(text)}')
-    id = bytes.fromhex(text.replace("-", ""))
-    if id == NO_ID:
-        raise invalid_field(field, "must not be all zeros")
-    return id
+            return parse(*arguments, **options)
+        except spelling.MisspelledField as error:
+            raise invalid_field(error.field, error.detail, error.reason) from None
+
+    return parse_field
 
 
-def format_id(id: bytes) -> str:
-    """Format 16 bytes as a UUID."""
-    digits = id.hex()
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+parse_id: Final = _raise_problems(spelling.parse_id)
+parse_amount: Final = _raise_problems(spelling.parse_amount)
+parse_balance: Final = _raise_problems(spelling.parse_balance)
+parse_decimal: Final = _raise_problems(spelling.parse_decimal)
+parse_reference: Final = _raise_problems(spelling.parse_reference)
+parse_time: Final = _raise_problems(spelling.parse_time)
 
 
 def format_optional_id(id: bytes) -> str | None:
@@ -82,57 +57,9 @@ def format_optional_id(id: bytes) -> str | None:
     return format_id(id) if id.strip(b"\0") else None
 
 
-def parse_amount(text: str, ledger: Ledger, field: str) -> int:
-    """Parse a decimal string into the minor units of a ledger."""
-    if _AMOUNT.fullmatch(text) is None:
-        if _DECIMAL.fullmatch(text):
-            message = f"must have at most {AMOUNT_DIGITS_MAX} digits on each side of the point; got {quote_value(text)}"
-            raise invalid_field(field, message)
-        raise invalid_field(field, f'must be a decimal string without a sign, such as "12.50"; got {quote_value(text)}')
-    whole, _, fraction = text.partition(".")
-    if fraction[ledger.scale :].strip("0"):
-        message = f"must have at most {ledger.scale} decimal places in {ledger.code}; got {quote_value(text)}"
-        raise invalid_field(field, message, "AMOUNT_INEXACT")
-    minor_units = int(whole + fraction[: ledger.scale].ljust(ledger.scale, "0"))
-    if minor_units > AMOUNT_MAX:
-        raise invalid_field(field, f"is more than an account can hold; got {quote_value(text)}")
-    return minor_units
-
-
-def parse_balance(text: str, ledger: Ledger, field: str) -> int:
-    """Parse a decimal string that may have a minus sign into the minor units of a ledger."""
-    if _DECIMAL.fullmatch(text.removeprefix("-")) is None:
-        raise invalid_field(field, f'must be a decimal string such as "-12.50"; got {quote_value(text)}')
-    minor_units = parse_amount(text.removeprefix("-"), ledger, field)
-    return -minor_units if text.startswith("-") else minor_units
-
-
-def parse_share(text: str, field: str) -> Decimal:
-    """Parse a weight or a percentage, which has the format of an amount."""
-    if _AMOUNT.fullmatch(text) is None:
-        raise invalid_field(field, f'must be a decimal string without a sign, such as "2.9"; got {quote_value(text)}')
-    return Decimal(text)
-
-
-def format_amount(minor_units: int, scale: int) -> str:
-    """Format minor units as a decimal string with exactly `scale` decimal places."""
-    digits = str(abs(minor_units)).rjust(scale + 1, "0")
-    sign = "-" if minor_units < 0 else ""
-    return f"{sign}{digits[:-scale]}.{digits[-scale:]}" if scale else sign + digits
-
-
 def format_optional_amount(minor_units: int | None, scale: int) -> str | None:
     """Format minor units like `format_amount`, or return None if there is no amount."""
     return None if minor_units is None else format_amount(minor_units, scale)
-
-
-def parse_reference(text: str | None) -> bytes | str:
-    """Parse a business key. As on the command line, a UUID is stored as an id unless it has the prefix `text:`."""
-    if not text:
-        return NO_ID
-    if _UUID.fullmatch(text):
-        return parse_id(text, "reference")
-    return text.removeprefix(TEXT_PREFIX) if _UUID.fullmatch(text.removeprefix(TEXT_PREFIX)) else text
 
 
 def format_reference(reference: IdBytes) -> str | None:
@@ -151,50 +78,12 @@ def parse_metadata_filter(parameters: list[str], field: str = "metadata") -> dic
     return pairs
 
 
-def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) -> int:
-    """Parse an RFC 3339 time into nanoseconds since 1970, or return 0 for None.
-
-    A space may replace the `T`, as in the output of SQL databases and of Python's `str`. A lower bound
-    before the earliest accepted time also gives 0, which the engine reads as "from the beginning".
-    """
-    if text is None:
-        return 0
-    parts = _TIME.fullmatch(text)
-    try:
-        moment = parts and datetime.fromisoformat(f"{parts[1]}T{parts[2]}{parts[4].upper()}")
-    except ValueError:
-        moment = None
-    if parts is None or moment is None:
-        hint = " (in a URL, write + as %2B)" if " " in text[_DATE_CHARACTERS + 1 :] else ""
-        message = f'must be an RFC 3339 time such as "2026-01-31T12:00:00Z"; got {quote_value(text)}{hint}'
-        raise invalid_field(field, message)
-    time_ns = (moment - _EPOCH) // timedelta(seconds=1) * NS_PER_S + int((parts[3] or "").ljust(9, "0"))
-    if is_lower_bound and time_ns < TIME_NS_MIN:
-        return 0
-    if not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
-        raise invalid_field(field, f"must be between 1970-01-02 and 2262-04-11; got {quote_value(text)}")
-    return time_ns
-
-
 def parse_date(text: str, field: str) -> str:
     """Check that a text is a date such as 2026-12-17, and return it."""
     with suppress(ValueError):
         if _DATE.fullmatch(text):
             return date.fromisoformat(text).isoformat()
     raise invalid_field(field, f'must be a date such as "2026-12-17"; got {quote_value(text)}')
-
-
-def format_time(time_ns: int) -> str:
-    """Format a time in RFC 3339, in UTC and with all nine decimal places, so that it can be sent back unchanged."""
-    if 0 < time_ns <= _EPOCH_ORDINAL:  # The engine stores a value date before 1970 as its ordinal number.
-        return f"{date.fromordinal(time_ns).isoformat()}T00:00:00.000000000Z"
-    seconds, nanoseconds = divmod(time_ns, NS_PER_S)
-    return f"{_format_seconds(seconds)}.{nanoseconds:09}Z"
-
-
-@lru_cache(1)
-def _format_seconds(seconds: int) -> str:
-    return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]
 
 
 def format_flags(flags: Flag) -> list[str]:

@@ -1,16 +1,14 @@
-"""The `pay`, `commit`, `release` and `refund` commands, which each post one chain that the client library builds."""
+"""The `pay`, `commit`, `release` and `refund` commands, which each post or predict one whole payment."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from decimal import Decimal, InvalidOperation
-from functools import partial, wraps
-from typing import Any, Final, NamedTuple
+from functools import wraps
+from typing import Any, Final
 
 import click
-import grpc
 
-from cli.ledger.conditions import conditions_option, require_conditions_met
-from cli.ledger.new_ids import BuildLegs, generate_chain_id
+from cli.ledger.conditions import conditions_option
+from cli.ledger.payment_submission import Submission
 from cli.ledger.submit import (
     accounts_ledger_option,
     balances_option,
@@ -20,80 +18,46 @@ from cli.ledger.submit import (
     id_option,
     late_option,
     parse_amount_argument,
-    post_legs,
-    print_chain_results,
-    require_posted,
     reserve_option,
     resolve_ledger,
     timeout_option,
 )
-from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.account_names import format_typed_id
-from operations.common.connection import Server, status_code
+from operations.common.connection import Server
 from operations.common.output import json_option
 from operations.common.references import Reference
-from operations.common.values import id_text
 from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import (
-    AMOUNT_ALL,
+    Commit,
     Condition,
     Destination,
     Flag,
-    Id,
     InvalidItem,
-    Kind,
-    Outcome,
-    StoredTransfer,
-    Transfer,
-    as_id,
-    commit_legs,
-    key_legs,
-    leg_id,
-    legs_from_sources,
-    legs_to_destinations,
-    needs_earlier_attempt,
-    read_hold,
-    refund_backwards,
-    refund_in_proportion,
-    release_legs,
-    split_by_percentages,
-    split_by_shares,
-    with_conditions,
+    Part,
+    Pay,
+    Refund,
+    Release,
 )
-from postingengine.amounts import unsigned
-from postingengine.debts import build_debt_fault, is_filled_beyond_zero
-from postingengine.ids import has_placement_key, new_id_without_placement
-from postingengine.messages import stored_transfer
-from postingengine.sync import run_without_loop
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetChainRequest
+from postingengine.spelling import ALL
 
 _PERCENT: Final = "%"
 
 
-class _Recipient(NamedTuple):
-    """One `--to` of `pay`."""
-
-    account: bytes
-    share: Decimal | None
-    is_percentage: bool
-
-
-class _RecipientType(click.ParamType[_Recipient]):
+class _RecipientType(click.ParamType[bytes | Part]):
     """A click parameter type for ACCOUNT, ACCOUNT=WEIGHT or ACCOUNT=PERCENTAGE%."""
 
     name = "account[=share]"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> _Recipient:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes | Part:
         """Split the text at its last equals sign, or fail with a usage error."""
         account, separator, share = value.rpartition("=")
         if not separator:
-            return _Recipient(ID.convert(value, param, ctx), None, False)
+            return ID.convert(value, param, ctx)
         try:
             number = Decimal(share.removesuffix(_PERCENT))
         except InvalidOperation:
             self.fail(f"{share!r} is not a share: write a weight such as 3, or a percentage such as 2.5%", param, ctx)
-        return _Recipient(ID.convert(account, param, ctx), number, share.endswith(_PERCENT))
+        return Part(ID.convert(account, param, ctx), **{"percent" if share.endswith(_PERCENT) else "share": number})
 
 
 class _FillType(click.ParamType[tuple[bytes, str | None]]):
@@ -107,60 +71,8 @@ class _FillType(click.ParamType[tuple[bytes, str | None]]):
         return (ID.convert(account, param, ctx), cap) if separator else (ID.convert(value, param, ctx), None)
 
 
-class _Submission(NamedTuple):
-    """The options that all commands of this module share."""
-
-    server: Server
-    given_id: bytes | None
-    """The value of `--id`. Without it, the command is no retry."""
-    fields: dict[str, Any]
-    """The `Transfer` fields that the options set on every leg."""
-    conditions: Sequence[Condition]
-    has_keyed_legs: bool
-    with_balances: bool
-    as_json: bool
-
-    def prepare_ending(self, hold: bytes) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
-        """Run the client's `read_hold` on this command's connection. Raises `EngineStopped`."""
-
-        async def read_chain(id: Id, *, hidden_as_missing: bool = False) -> list[StoredTransfer]:
-            if not hidden_as_missing:
-                return _read_chain(self.server, hold)
-            return _fetch_chain(self.server, as_id(id), is_required=False)
-
-        return run_without_loop(read_hold(read_chain, hold, self.given_id))
-
-    def post(self, payer: Id, build_legs: BuildLegs, *, flags: int = 0, effective_at_ns: int = 0) -> None:
-        """Post the legs as one chain and print their results. Raises `EngineStopped` unless it took effect.
-
-        A generated id belongs to the group of `payer`. Every leg gets `flags` in addition to its own, and the value
-        date `effective_at_ns` unless that is 0.
-        """
-        chain_id = self.given_id or self._generate_id(as_id(payer), build_legs)
-        fields: dict[str, Any] = self.fields | ({"effective_at": effective_at_ns} if effective_at_ns else {})
-        legs = [replace(leg, flags=Flag(leg.flags | flags), **fields) for leg in build_legs(chain_id)]
-        legs = key_legs(legs) if self.has_keyed_legs else legs
-        if self.given_id is None and not (self.as_json and as_id(legs[0].id) == chain_id):
-            click.echo(f"id {id_text(chain_id)}", err=True)
-        legs = with_conditions(self.conditions, legs)
-        results = post_legs(self.server, legs, chain_id, with_balances=self.with_balances)
-        print_chain_results(self.server, legs, results, as_json=self.as_json)
-        require_conditions_met(self.conditions, results, chain_id)
-        require_posted(self.server, legs, results)
-
-    def _generate_id(self, payer: bytes, build_legs: BuildLegs) -> bytes:
-        if not self.has_keyed_legs:
-            return generate_chain_id(self.server, payer, build_legs)
-        if not has_placement_key(payer):
-            raise click.UsageError(
-                f"--keyed-legs needs a placement key, but the payer {format_typed_id(payer)} has none: omit the "
-                "option, or pass an --id such as key:alice~order-17"
-            )
-        return new_id_without_placement(payer)
-
-
 def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the shared options to a command, and pass it their values as a `_Submission` in its first argument."""
+    """Add the shared options to a command, and pass it their values as a `Submission` in its first argument."""
 
     @wraps(command)
     def submit(
@@ -174,21 +86,21 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         conditions: Sequence[Condition],
         keyed_legs: bool,
         balances: bool,
+        dry_run: bool,
         as_json: bool,
         **arguments: Any,
     ) -> None:
         fields = {
+            "conditions": conditions,
             "code": code,
-            "reference": reference.reference_text or reference.reference,
+            "reference": reference.reference_text or reference.reference or None,
             "description": description,
             "metadata": metadata,
+            "keyed_legs": keyed_legs,
         }
-        given_fields = {name: value for name, value in fields.items() if value}
         try:
-            command(
-                _Submission(server, transfer_id, given_fields, conditions, keyed_legs, balances, as_json), **arguments
-            )
-        except InvalidItem as fault:  # Only the builders of the legs raise it, before anything is sent.
+            command(Submission(server, transfer_id, fields, balances, dry_run, as_json), **arguments)
+        except InvalidItem as fault:  # Only the planning of the legs raises it, before anything is sent.
             raise click.UsageError(fault.message) from fault
 
     decorated: Callable[..., None] = with_server(submit)
@@ -198,8 +110,14 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         help="Give every leg the placement key of --id, or else of the payer, so that the payer's group can check all "
         "ids. Repeat it in a retry.",
     )
+    dry_run_option = click.option(
+        "--dry-run",
+        is_flag=True,
+        help="Show the outcome and the amounts that the request would have now, and store nothing.",
+    )
     options = (
         id_option,
+        dry_run_option,
         keyed_legs_option,
         conditions_option,
         code_option,
@@ -238,7 +156,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
     help="Account that receives at most its debt, or at most a cap (name:fees=5.00), before --to receives the rest. "
     "Repeat it to fill several accounts in order.",
 )
-@click.option("--via", type=ID, help="Account that the money passes through. Needed for several --from and --to.")
+@click.option("--via", type=ID, help="Account that the money passes through. Without it, each --from pays each --to.")
 @reserve_option
 @timeout_option
 @effective_option
@@ -246,10 +164,10 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
 @accounts_ledger_option
 @_with_submission
 def pay(
-    submission: _Submission,
+    submission: Submission,
     amount: str,
     sources: tuple[bytes, ...],
-    recipients: tuple[_Recipient, ...],
+    recipients: tuple[bytes | Part, ...],
     fills: tuple[tuple[bytes, str | None], ...],
     via: bytes | None,
     reserve: bool,
@@ -266,106 +184,51 @@ def pay(
 
     Example: `posting-engine pay 30.00 --from name:promo --from name:cash --to name:shop`
     """
-    if fills and (reserve or len(recipients) > 1):
-        raise click.UsageError("--fill needs a single --to, which receives the rest, and cannot be used with --reserve")
-    if fills and via is None and len(sources) > 1:
-        raise click.UsageError("several --from and --fill need --via, an account that the money passes through")
-    if via is None and len(sources) > 1 and len(recipients) > 1:
-        raise click.UsageError("several --from and several --to need --via, an account that the money passes through")
-    if reserve and (via is not None or len(recipients) > 1):
-        raise click.UsageError(
-            "--reserve needs a single --to and no --via: reserve for one account, and divide the money after you "
-            "commit the reservation"
-        )
+    if fills and (len(recipients) > 1 or isinstance(recipients[0], Part)):
+        raise click.UsageError("--fill needs a single --to without a share, which receives the rest")
+    if sum(not isinstance(recipient, Part) for recipient in recipients) > 1:
+        message = "give every account a weight, or give all accounts but at most one a percentage"
+        raise click.BadParameter(message, param_hint="--to")
     if timeout and not reserve:
         raise click.UsageError("--timeout requires --reserve")
     ledger = resolve_ledger(submission.server, sources[0], code_or_number)
-    total = parse_amount_argument(amount, ledger.scale)
-    parts = _split(total, recipients)
-    kind = Kind.RESERVE if reserve else Kind.POST
     destinations = [
         Destination(account, None if cap is None else parse_amount_argument(cap, ledger.scale, "--fill"))
         for account, cap in fills
     ]
-    _check_debts(submission, [account for account, cap in fills if cap is None])
-
-    def build_legs(id: bytes) -> list[Transfer]:
-        payment = Transfer(
-            sources[0], via or recipients[0].account, total, ledger.number, kind, id, expires_after_s=timeout
-        )
-        if fills:
-            legs = [] if via is None else legs_from_sources(sources, payment)
-            allocation = replace(payment, debit=via or sources[0], id=leg_id(id, "share:0") if legs else id)
-            return legs + legs_to_destinations([*destinations, recipients[0].account], allocation)
-        legs = legs_from_sources(sources, payment) if via is not None or len(recipients) == 1 else []
-        for index, part in parts.items() if via is not None or len(recipients) > 1 else ():
-            own_id = leg_id(id, f"share:{index}") if legs else id
-            legs.append(Transfer(via or sources[0], recipients[index].account, part, ledger.number, id=own_id))
-        return legs
-
-    submission.post(sources[0], build_legs, flags=Flag.LATE if late else 0, effective_at_ns=effective_at_ns)
-
-
-def _check_debts(submission: _Submission, debts: Sequence[bytes]) -> None:
-    """Reject a new payment that would overpay a debt, as far as the caller may read the accounts."""
-    server, request = submission.server, GetAccountsRequest(ids=debts, hidden_as_missing=True)
-    try:
-        answers = server.call(server.posting.GetAccounts, request).accounts if debts else ()
-    except EngineStopped as error:
-        if (
-            isinstance(cause := error.__cause__, grpc.RpcError)
-            and status_code(cause) is grpc.StatusCode.PERMISSION_DENIED
-        ):
-            return
-        raise
-    for account in (answer.state.account for answer in answers):
-        overdraft, has_max = unsigned(account.overdraft_limit), account.HasField("balance_max")
-        if is_filled_beyond_zero(sum(account.flags), overdraft, has_balance_max=has_max):
-            if submission.given_id is not None and _fetch_chain(server, submission.given_id, is_required=False):
-                return
-            raise click.BadParameter(build_debt_fault(account.id).message, param_hint="--fill")
-
-
-def _split(total: int, recipients: Sequence[_Recipient]) -> dict[int, int]:
-    """Return each recipient's part of `total` by its index, without parts of zero. Raises `InvalidItem`."""
-    shares = {index: recipient.share for index, recipient in enumerate(recipients) if recipient.share is not None}
-    without_share = [index for index in range(len(recipients)) if index not in shares]
-    if all(recipients[index].is_percentage for index in shares) and len(without_share) <= 1:
-        return split_by_percentages(total, shares, remainder_to=without_share[0] if without_share else None)
-    if without_share or any(recipient.is_percentage for recipient in recipients):
-        message = "give every account a weight, or give all accounts but at most one a percentage"
-        raise click.BadParameter(message, param_hint="--to")
-    return split_by_shares(total, shares)
+    action = Pay(sources, [*destinations, *recipients], via, reserve, timeout)
+    total, flags = parse_amount_argument(amount, ledger.scale), Flag.LATE if late else Flag.NONE
+    submission.submit(action, total, ledger.number, flags=flags, effective_at=effective_at_ns)
 
 
 @click.command()
 @click.argument("hold", type=ID)
 @click.argument("amount", required=False)
+@click.option("--keep-rest", is_flag=True, help="Keep the remaining amount reserved for further commits.")
+@force_option
 @_with_submission
-def commit(submission: _Submission, hold: bytes, amount: str | None) -> None:
+def commit(submission: Submission, hold: bytes, amount: str | None, keep_rest: bool, force: bool) -> None:
     """Commit a reservation, and release the rest.
 
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts, which then pay in their original
-    order. AMOUNT is in major units, and defaults to everything that is reserved. To keep the rest reserved, use `post
-    --commit --keep-rest`.
+    order. AMOUNT is in major units, and defaults to everything that is reserved.
 
     Example: `posting-engine commit name:ride-7 18.50 --id name:ride-7-paid`
     """
-    legs, earlier_attempt = submission.prepare_ending(hold)
-    units = AMOUNT_ALL if amount is None else parse_amount_argument(amount, _read_scale(submission.server, legs))
-    submission.post(legs[0].transfer.debit, lambda id: commit_legs(legs, units, id=id, earlier_attempt=earlier_attempt))
+    submission.submit(
+        Commit(hold, keep_rest), submission.parse_amount(amount, hold), flags=Flag.FORCE if force else Flag.NONE
+    )
 
 
 @click.command()
 @click.argument("hold", type=ID)
 @_with_submission
-def release(submission: _Submission, hold: bytes) -> None:
+def release(submission: Submission, hold: bytes) -> None:
     """Release a reservation.
 
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
     """
-    legs, earlier_attempt = submission.prepare_ending(hold)
-    submission.post(legs[0].transfer.debit, lambda id: release_legs(legs, id=id, earlier_attempt=earlier_attempt))
+    submission.submit(Release(hold), None)
 
 
 @click.command()
@@ -384,7 +247,7 @@ def release(submission: _Submission, hold: bytes) -> None:
 @force_option
 @_with_submission
 def refund(
-    submission: _Submission,
+    submission: Submission,
     amount: str,
     originals: tuple[bytes, ...],
     refunded_before: str | None,
@@ -393,58 +256,15 @@ def refund(
 ) -> None:
     """Refund part of a chain, in proportion or backwards.
 
-    Each ID is a posted transfer or any leg of a chain. Give several if an order was paid and split in separate steps.
-    AMOUNT, in major units, is part of the money that entered those transfers. All reversals take effect or none does.
-    If earlier reversals have left a leg too little for its share, the refund is in proportion to the remaining amounts.
+    Each ID is a posted transfer, any leg of a chain, or a reservation whose commits are to be refunded. Give several if
+    an order was paid and split in separate steps. AMOUNT, in major units, is part of the money that entered those
+    transfers, or `all` for everything that is left. All reversals take effect or none does. If earlier reversals have
+    left a leg too little for its share, the refund is in proportion to the remaining amounts.
 
     Example: `posting-engine refund 20.00 name:order-17 --id name:refund-77`
     """
-    legs_by_id = {leg.transfer.id: leg for id in originals for leg in _read_chain(submission.server, id)}
-    legs = sorted(legs_by_id.values(), key=lambda leg: leg.timestamp)
-    scale = _read_scale(submission.server, legs)
+    first, *others = originals
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
-    before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
-    units = parse_amount_argument(amount, scale)
-    build_refund = partial(
-        refund_backwards if backwards else refund_in_proportion, amount=units, refunded_before=before, scale=scale
-    )
-    earlier_attempt = list[StoredTransfer]()
-    if submission.given_id is not None and needs_earlier_attempt(
-        legs, partial(build_refund, id=submission.given_id), before
-    ):
-        earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
-    submission.post(
-        legs[0].transfer.debit,
-        lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt),
-        flags=Flag.FORCE if force else 0,
-    )
-
-
-def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:
-    """Return the legs of a transfer's chain, or none for an unused id that is not required. Raises `EngineStopped`."""
-    try:
-        response = server.call(
-            server.posting.GetChain, GetChainRequest(id=transfer_id, hidden_as_missing=not is_required)
-        )
-    except EngineStopped as error:
-        cause = error.__cause__
-        code = status_code(cause) if isinstance(cause, grpc.RpcError) else None
-        is_unknown = code is grpc.StatusCode.NOT_FOUND
-        if is_unknown and not is_required:
-            return []
-        advice = ". This is not final: a retry takes effect if that transfer arrives late" if is_unknown else ""
-        raise EngineStopped(error.code, f"nothing was sent: {error}{advice}") from error
-    return [stored_transfer(leg) for leg in response.legs]
-
-
-def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
-    """Return the legs of a transfer's chain. Raises `EngineStopped` unless they took effect."""
-    legs = _fetch_chain(server, transfer_id)
-    if not all(leg.outcome is Outcome.POSTED for leg in legs):
-        message = f"{format_typed_id(transfer_id)} has not taken effect; `posting-engine chain ID` shows its outcome"
-        raise EngineStopped(ExitCode.REFUSED, f"nothing was sent: {message}")
-    return legs
-
-
-def _read_scale(server: Server, legs: Sequence[StoredTransfer]) -> int:
-    return server.scale(int(legs[0].transfer.ledger))
+    before = 0 if is_first else submission.parse_amount(refunded_before, first, "--refunded-before")
+    units = submission.parse_amount(None if amount == ALL else amount, first)
+    submission.submit(Refund(first, backwards, others, before), units, flags=Flag.FORCE if force else Flag.NONE)

@@ -15,7 +15,7 @@ from operations.common.connection import LedgerInfo, Server, format_status, is_p
 from operations.common.output import print_json, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
 from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal
-from postingengine import Fault, Id, Kind, Outcome, Result, Transfer, as_id
+from postingengine import Fault, Id, Kind, NotFound, Outcome, Result, Transfer, as_id
 from postingengine.faults import PERMANENT_CODES
 
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
@@ -113,6 +113,15 @@ def post_legs(server: Server, legs: Sequence[Transfer], retry_id: bytes, *, with
     client.close()
     _warn_about_missing_balances(results)
     return results
+
+
+def build_read_error(fault: Fault) -> EngineStopped:
+    """Return the error for a read that has failed before the command sent any transfer."""
+    advice = (
+        ". This is not final: a retry takes effect if that transfer arrives late" if isinstance(fault, NotFound) else ""
+    )
+    code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
+    return EngineStopped(code, f"nothing was sent: {format_status(fault.told)}{advice}")
 
 
 def _build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineStopped:

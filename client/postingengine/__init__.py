@@ -37,7 +37,6 @@ from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.chain_amounts import amounts_moved
 from postingengine.conditions import Condition, with_conditions
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
-from postingengine.debts import check_debts
 from postingengine.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
 from postingengine.faults import (
@@ -55,9 +54,23 @@ from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_named_id
 from postingengine.ledger_codes import LedgerCodes
 from postingengine.metadata import Metadata
+from postingengine.payments import (
+    Adjust,
+    Commit,
+    Part,
+    Pay,
+    Payment,
+    PaymentChange,
+    PaymentLeg,
+    PaymentResult,
+    PaymentStatus,
+    Refund,
+    Release,
+    StoredPayment,
+)
 from postingengine.periods import parse_period
 from postingengine.reading import Consistency
-from postingengine.refunds import needs_earlier_attempt, refund_backwards, refund_in_proportion
+from postingengine.refunds import refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, id_for, is_second_part, key_legs, leg_id, split_by_percentages, split_by_shares
 from postingengine.sources import (
@@ -97,6 +110,7 @@ __all__ = [
     "AccountStatus",
     "AccountTotal",
     "AccountUpdate",
+    "Adjust",
     "Allowance",
     "Amount",
     "AnnotationChange",
@@ -113,6 +127,7 @@ __all__ = [
     "ChainState",
     "ChartCode",
     "Client",
+    "Commit",
     "Condition",
     "Consistency",
     "ControlChanges",
@@ -145,14 +160,24 @@ __all__ = [
     "NotFound",
     "Outcome",
     "Page",
+    "Part",
+    "Pay",
+    "Payment",
+    "PaymentChange",
+    "PaymentLeg",
+    "PaymentResult",
+    "PaymentStatus",
     "PostedBalance",
     "ReadPoint",
+    "Refund",
+    "Release",
     "ReservationState",
     "Result",
     "Search",
     "Share",
     "Side",
     "Step",
+    "StoredPayment",
     "StoredTransfer",
     "Time",
     "Total",
@@ -167,7 +192,6 @@ __all__ = [
     "Unavailable",
     "amounts_moved",
     "as_id",
-    "check_debts",
     "commit_legs",
     "has_hold_changed",
     "id_for",
@@ -180,7 +204,6 @@ __all__ = [
     "list_all_controls",
     "list_changed_controls",
     "minor_units",
-    "needs_earlier_attempt",
     "new_id",
     "original_of",
     "parse_named_id",

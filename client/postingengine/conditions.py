@@ -53,6 +53,13 @@ def is_condition(leg: Transfer) -> bool:
     return leg.kind == Kind.POST and leg.flags & _FLAGS == _FLAGS
 
 
+def read_condition(leg: Transfer) -> Condition:
+    """Return the condition that a stored leg stands for, with its bound in minor units."""
+    bound = -int(leg.amount) if leg.code & _NEGATIVE else int(leg.amount)
+    at_least, at_most = (None, bound) if leg.code & _AT_MOST else (bound, None)
+    return Condition(leg.debit, at_least, at_most, available=bool(leg.code & _AVAILABLE))
+
+
 def _build_leg(condition: Condition, index: int, first_leg: Transfer) -> Transfer:
     if not isinstance(condition, Condition):
         raise wrong_type(f"conditions must be `Condition` objects; got a {type(condition).__name__}", "conditions")

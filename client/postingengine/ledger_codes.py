@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from math import inf
 from typing import Final, TypeAlias
 
@@ -123,6 +124,11 @@ class LedgerCodes(LedgerCache[Ledgers]):
         if resolved := measured(amount, ledger, self.ledgers):
             return resolved
         raise no_ledger(ledger, self.ledgers)
+
+    async def find(self, ledger: LedgerName, deadline_s: float) -> Ledger:
+        """Return the ledger with a code or a number. Raise `InvalidItem` if there is none."""
+        _, number = await self.resolve(Decimal(0), ledger, deadline_s)  # A decimal needs the ledger's scale.
+        return self.ledgers[number]
 
     async def close(self) -> None:
         """Cancel the refresh that is in progress, if any."""

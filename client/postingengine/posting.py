@@ -7,6 +7,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from postingengine.account_settings import CONTROL_AMOUNTS
@@ -14,10 +15,12 @@ from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.backoff import Backoff
 from postingengine.debts import check_debts
-from postingengine.destinations import Destination, legs_to_destinations, parse_destinations
+from postingengine.destinations import Destination, parse_destinations
 from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
+from postingengine.payment_legs import build_payment_legs
+from postingengine.payments import Pay
 from postingengine.queries import Queries
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
@@ -324,9 +327,12 @@ class Posting(ABC):
         ]
         payment_id = new_chain_id([as_id(debit, "debit")], keyed_legs=keyed_legs) if id is None else id
         fields = (debit, NO_ID, minor, ledger_number, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
-        legs = legs_to_destinations(resolved, TransferDraft(*fields, 0, effective_at, description, metadata).freeze())
-        await check_debts(cast("Queries", self), resolved, payment_id, timeout_s)  # Each subclass has both bases.
-        return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
+        template = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
+        legs = build_payment_legs(Pay([debit], resolved), template, 0, keyed_legs=keyed_legs)
+        queries = cast("Queries", self)  # Each subclass has both bases.
+        read_accounts = partial(queries.accounts, timeout_s=timeout_s)
+        await check_debts(resolved, payment_id, read_accounts, partial(queries.transfers, timeout_s=timeout_s))
+        return await self.post_chain(legs, balances=balances, timeout_s=timeout_s)
 
     async def reserve_from(
         self,

@@ -119,6 +119,29 @@ def needs_earlier_attempt(
     return any(reversal.amount > remaining[as_id(reversal.followed)] for reversal in reversals)
 
 
+def refund_all(legs: Sequence[StoredTransfer], earlier_attempt: Sequence[StoredTransfer], id: Id) -> list[Transfer]:
+    """Return the reversals of everything that is left of stored posts and commits.
+
+    Each reversal has the amount `AMOUNT_ALL`, so that a retry can tell its earlier attempt from a partial refund.
+    """
+    originals = _sort_by_money_flow([(leg.transfer, leg.moved - (leg.reversed or 0)) for leg in legs])
+    sent = {as_id(leg.transfer.followed) for leg in earlier_attempt if leg.transfer.amount == AMOUNT_ALL}
+    repeated = [original for original, _ in originals if as_id(original.id) in sent]
+    # If nothing is left, the engine gives the refund its permanent refusal.
+    chosen = repeated or [original for original, left in originals if left] or [originals[0][0]]
+    return _build_reversals([(original, AMOUNT_ALL) for original in chosen], id)
+
+
+def measure_refunds(legs: Sequence[StoredTransfer]) -> tuple[int, int]:
+    """Return the minor units that entered stored posts and commits, and the part of them that is not refunded yet."""
+    originals = _sort_by_money_flow([(leg.transfer, leg.moved) for leg in legs])
+    reversed_by_id = {leg.transfer.id: leg.reversed or 0 for leg in legs}
+    transfers, moved = [original for original, _ in originals], [units for _, units in originals]
+    flow = _Flow(transfers, moved, moved)
+    remaining = [units - reversed_by_id[original.id] for original, units in originals]
+    return flow.total, _Flow(transfers, remaining, flow.from_outside).total
+
+
 def _build_refund(
     legs: Sequence[Transfer | StoredTransfer],
     amount: Amount,
@@ -166,12 +189,17 @@ def _build_refund(
             )
             or parts
         )
+    return _build_reversals(list(zip(transfers, parts, strict=True)), id)
+
+
+def _build_reversals(parts: Sequence[tuple[Transfer, int]], id: Id) -> list[Transfer]:
+    """Return the chain that reverses a part of each leg. The legs come in the order in which the money flows."""
     reversals = [
         replace(
             original.reverse(part, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
             reference=original.reference,
         )
-        for original, part in zip(transfers, parts, strict=True)
+        for original, part in parts
         if part
     ]
     reversals.reverse()  # An account gets its fee back before it returns the sale.
@@ -214,7 +242,8 @@ def _sort_by_destination(originals: Sequence[tuple[Transfer, int]]) -> list[tupl
     """
     first_indexes, keys, rank = dict[tuple[bytes, bytes], int](), list[tuple[int, int]](), 0
     for index, (leg, _) in enumerate(originals):
-        ends_tranche = leg.flags & (Flag.REMAINDER | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.REMAINDER
+        is_rest = leg.flags & (Flag.REMAINDER | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.REMAINDER
+        ends_tranche = is_rest and bool(originals[index - 1][0].flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT))
         if leg.flags & Flag.BALANCING_CREDIT:
             rank = first_indexes.setdefault((as_id(leg.debit), as_id(leg.credit)), index)
         elif not ends_tranche:

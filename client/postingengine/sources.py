@@ -28,7 +28,7 @@ from typing import Final
 from postingengine.amounts import AMOUNT_ALL
 from postingengine.faults import NotFound, invalid
 from postingengine.ids import Id, as_id, new_id_without_placement, new_returned_id
-from postingengine.shares import leg_id
+from postingengine.shares import leg_id, split_by_shares
 from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag, Kind, Transfer
 from postingengine.v1.outcomes import Outcome
@@ -75,14 +75,14 @@ async def read_hold(
     `read_chain` takes an id and `hidden_as_missing`, as `Client.chain` does.
     `hold` is the id of any source's leg. `ending_id` is the id of the commit or release, or None if that id is new.
     """
-    reservations = _select_payment(await read_chain(hold), as_id(hold))
+    reservations = select_payment(await read_chain(hold), as_id(hold))
     if ending_id is not None and has_hold_changed(reservations):
         with suppress(NotFound):
             return reservations, await read_chain(ending_id, hidden_as_missing=True)
     return reservations, ()
 
 
-def _select_payment(chain: Sequence[StoredTransfer], any_leg: bytes) -> list[StoredTransfer]:
+def select_payment(chain: Sequence[StoredTransfer], any_leg: bytes) -> list[StoredTransfer]:
     """Return a leg with the other sources of its payment. Every leg without REMAINDER starts a payment."""
     payment, is_found = list[StoredTransfer](), False
     for leg in chain:
@@ -152,21 +152,44 @@ def _build_ending(
             "by its own id",
             "hold",
         )
-    repeated_parts = _repeat_parts(hold, amount, earlier_attempt)
-    if amount and not repeated_parts and (conflict := _build_amount_conflict(hold, amount, earlier_attempt)):
+    return end_hold(hold, amount, earlier_attempt, new_returned_id() if id is None else id)
+
+
+def end_hold(
+    hold: Sequence[StoredTransfer],
+    amount: int,
+    earlier_attempt: Sequence[StoredTransfer],
+    id: Id,
+    *,
+    keep_rest: bool = False,
+    in_proportion: bool = False,
+) -> list[Transfer]:
+    """Return the legs that commit `amount` of a payment's reservations in order, or that release them if it is 0.
+
+    With `in_proportion`, the amount is first divided among the destinations, by the amounts that they have reserved.
+    """
+    parts = _repeat_parts(hold, amount, earlier_attempt, keep_rest=keep_rest)
+    if amount and not parts and (conflict := _build_amount_conflict(hold, amount, earlier_attempt)):
         return [conflict]
-    chain_id, legs = new_returned_id() if id is None else id, []
-    for index, (reservation, part) in enumerate(repeated_parts or _divide(hold, amount)):
-        own_id = _derive_id(chain_id, index)
-        legs.append(reservation.commit(part, id=own_id) if part else reservation.release(id=own_id))
+    if not parts:
+        is_divided = in_proportion and 0 < amount < AMOUNT_ALL
+        parts = _divide_in_proportion(hold, amount) if is_divided else _divide(hold, amount)
+    legs = []
+    for index, (reservation, part) in enumerate(pair for pair in parts if pair[1] or not keep_rest):
+        own_id = _derive_id(id, index)
+        legs.append(
+            reservation.commit(part, keep_rest=keep_rest, id=own_id) if part else reservation.release(id=own_id)
+        )
     return legs
 
 
-def _repeat_parts(hold: Sequence[StoredTransfer], amount: int, earlier_attempt: Sequence[StoredTransfer]) -> _Parts:
+def _repeat_parts(
+    hold: Sequence[StoredTransfer], amount: int, earlier_attempt: Sequence[StoredTransfer], *, keep_rest: bool
+) -> _Parts:
     """Return the parts of an earlier attempt, or none if it was another request, with which this one must conflict."""
     amounts = {as_id(leg.transfer.followed): int(leg.transfer.amount) for leg in earlier_attempt}
     parts = [(leg.transfer, amounts[id]) for leg in hold if (id := as_id(leg.transfer.id)) in amounts]
-    covers_hold = all(_has_ended(leg) or as_id(leg.transfer.id) in amounts for leg in hold)
+    covers_hold = keep_rest or all(_has_ended(leg) or as_id(leg.transfer.id) in amounts for leg in hold)
     return parts if covers_hold and min(sum(part for _, part in parts), AMOUNT_ALL) == amount else []
 
 
@@ -181,7 +204,7 @@ def _build_amount_conflict(
     for leg in earlier_attempt:
         commit, reservation = leg.transfer, reservations.get(as_id(leg.transfer.followed))
         if reservation and leg.outcome is Outcome.POSTED and commit.kind == Kind.COMMIT and commit.amount != amount:
-            return reservation.commit(amount, id=commit.id)
+            return reservation.commit(amount, keep_rest=Flag.KEEP_REST in commit.flags, id=commit.id)
     return None
 
 
@@ -191,10 +214,10 @@ def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
     A source whose money has expired or was released keeps its part, so that the engine refuses the commit instead of
     capturing less or charging another source. The last source with money gets any excess, for the same reason.
     """
-    last = max((index for index, leg in enumerate(hold) if _get_total(leg)), default=0)
+    last = max((index for index, leg in enumerate(hold) if get_total(leg)), default=0)
     parts, unpaid = [], amount
     for index, leg in enumerate(hold):
-        uncommitted = _get_total(leg) - (leg.committed or 0) if _has_ended(leg) else leg.remaining
+        uncommitted = _get_uncommitted(leg)
         if amount == AMOUNT_ALL:
             # A reservation without a state has no outcome yet, or was refused. It must not be taken for an empty one.
             parts.append(AMOUNT_ALL if uncommitted or leg.reservation_state is ReservationState.NONE else 0)
@@ -207,11 +230,33 @@ def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
     return needed or [(hold[last].transfer, 0)]  # The engine reports how the hold has ended.
 
 
+def _divide_in_proportion(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
+    """Divide an amount among the destinations, and each destination's part among its sources."""
+    destinations = list[list[StoredTransfer]]()
+    for leg in hold:
+        if Flag.REMAINDER not in leg.transfer.flags:
+            destinations.append([])
+        destinations[-1].append(leg)
+    weights = {index: sum(map(_get_uncommitted, legs)) for index, legs in enumerate(destinations)}
+    amounts = split_by_shares(amount, weights if any(weights.values()) else {0: 1})
+    return [
+        part
+        for index, legs in enumerate(destinations)
+        if index in amounts or not all(map(_has_ended, legs))
+        for part in _divide(legs, amounts.get(index, 0))
+    ]
+
+
+def _get_uncommitted(leg: StoredTransfer) -> int:
+    return get_total(leg) - (leg.committed or 0) if _has_ended(leg) else leg.remaining
+
+
 def _has_ended(leg: StoredTransfer) -> bool:
     return leg.reservation_state in _ENDED_STATES
 
 
-def _get_total(leg: StoredTransfer) -> int:
+def get_total(leg: StoredTransfer) -> int:
+    """Return the minor units of a reservation after its adjustments, including any committed part."""
     return leg.moved if leg.adjusted_amount is None else leg.adjusted_amount
 
 

@@ -357,6 +357,9 @@ class Client:
     annotate = _run_on_loop(AsyncClient.annotate)
     redact_transfer = _run_on_loop(AsyncClient.redact_transfer)
     annotate_transfers = _run_on_loop(AsyncClient.annotate_transfers)
+    post_payment = _run_on_loop(AsyncClient.post_payment)
+    post_payments = _run_on_loop(AsyncClient.post_payments)
+    payment = _run_on_loop(AsyncClient.payment)
 
     account = _run_in_caller_thread(Queries.account)
     accounts = _run_in_caller_thread(Queries.accounts)

@@ -608,6 +608,9 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
         (Role.ACCOUNTS,), _make_ledger_extractor(posting.UpdateAccountsRequest, "updates")
     ),
     POSTING_PREFIX + "PostTransfers": RoleRequirement((Role.POST,)),
+    # The handlers of payments make their posts and reads as separate calls, each of which is checked.
+    POSTING_PREFIX + "PostPayments": RoleRequirement((Role.POST,)),
+    POSTING_PREFIX + "GetPayment": RoleRequirement((Role.READ,)),
     POSTING_PREFIX + "StreamTransfers": RoleRequirement((Role.POST,)),
     # The handler checks each transfer (`AccessControl.require_annotatable`).
     POSTING_PREFIX + "AnnotateTransfers": RoleRequirement((Role.ANNOTATE,)),

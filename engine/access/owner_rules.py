@@ -385,6 +385,8 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
     ),
     POSTING_PREFIX + "PostTransfers": _CHECKED_PER_ITEM,
     POSTING_PREFIX + "StreamTransfers": _CHECKED_PER_ITEM,
+    POSTING_PREFIX + "PostPayments": _CHECKED_PER_ITEM,
+    POSTING_PREFIX + "GetPayment": _CHECKED_PER_ITEM,
     STREAM_READS: _CHECKED_PER_ITEM,
     POSTING_PREFIX + "AnnotateTransfers": OwnerRule(AnnotateTransfersRequest, _check_annotations),
     POSTING_PREFIX + "GetAccounts": OwnerRule(

@@ -16,6 +16,7 @@ from engine.access.callers import check_reader, get_caller_identity
 from engine.pacing.deadlines import time_to_answer_s
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver, UnaryHandler
+from engine.rpc.read_batches.internal_reads import NestedCall
 from engine.rpc.read_batches.queue import Read, ReadResult
 from engine.rpc.read_batches.results import DECLINED, ResultWriter
 from engine.rpc.streams import STREAMS_MAX
@@ -162,7 +163,7 @@ class _ReadStream:
             for number, (timeout_ms, request) in requests:
                 read = Read(request, now_s + timeout_ms / 1000, (), self._reply, number)
                 self.pending.add(read)
-                read.continue_with(cast(Any, method.call)(request, _FramedCall(self._context, read.deadline_s)))
+                read.continue_with(cast(Any, method.call)(request, NestedCall(self._context, read.deadline_s)))
 
     def _admit(self, name: str, read: Read) -> bool:
         try:
@@ -192,21 +193,3 @@ class _ReadStream:
             self._frames.put_nowait(frame)
         else:
             self._unsent_count -= count_results(frame)
-
-
-class _FramedCall:
-    """Presents one read of a stream as a separate call with the stream's credentials."""
-
-    def __init__(self, stream: Context, deadline_s: float) -> None:
-        self._deadline_s = deadline_s
-        self.auth_context, self.peer, self.invocation_metadata = (
-            stream.auth_context,
-            stream.peer,
-            stream.invocation_metadata,
-        )
-
-    def time_remaining(self) -> float:
-        return max(0.0, self._deadline_s - asyncio.get_running_loop().time())
-
-    async def abort(self, *_: object) -> None:
-        """Do nothing, so that the handler raises its `CallFailed` and the stream continues."""

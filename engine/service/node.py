@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
+import grpc
+
 from engine.access.authorization import DESCRIBE_CLUSTER, AccessControl
 from engine.access.caller_limits import CallerLimits, CallerRules
 from engine.access.callers import make_server
@@ -27,6 +29,7 @@ from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
 from engine.host.clock_offset import has_test_clock
 from engine.host.memory import read_used_memory_bytes
 from engine.host.threads import deprioritize_process
+from engine.payments.handlers import PaymentHandlers, index_by_rpc
 from engine.peer.v1 import peer_service_pb2
 from engine.process.capacities import Capacity, measure_connections
 from engine.process.new_groups import GroupConfigReloader
@@ -46,6 +49,7 @@ from engine.rpc.grpc.server import (
     UnaryHandler,
     build_bytes_handler,
     method_handlers,
+    wrap_unary_handler,
 )
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP, ClientTransportServer, Handler
@@ -616,7 +620,13 @@ def _make_servers(
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()
     direct_reads = DirectReads(replica, posting_servicer.read_queues, calls, rules.limits)
     services[POSTING_SERVICE.full_name]["StreamReads"] = direct_reads.handler()
+    payments = PaymentHandlers(replica_identity.config.limits)
+    services[POSTING_SERVICE.full_name] |= {
+        name: grpc.unary_unary_rpc_method_handler(wrap_unary_handler(handler, calls))
+        for name, handler in payments.handlers().items()
+    }
     server = make_server(replica_identity.replica.grpc, services, replica_identity.security, rules)
+    payments.connect(index_by_rpc(services), index_by_rpc(server.services))
     direct_reads.secured_handlers = secured_handlers = server.services[POSTING_SERVICE.full_name]
     return (
         server,

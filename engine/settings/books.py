@@ -225,6 +225,7 @@ def _build_settings(books: Books, copies: Mapping[int, Books | Fault]) -> messag
         chart=[chart_pb2.ChartCode(**asdict(entry) | asdict(details[entry.code])) for entry in books.chart.codes],
         chart_version=books.chart.version,
         locked_through=format_day_ordinal(locked_day) if locked_day else "",
+        locked_until=books.lock.through.cut_ns,
     )
     for group, copy in copies.items():
         if copy != books:

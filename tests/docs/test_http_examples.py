@@ -37,9 +37,11 @@ OPERATIONS_BY_TIME: Final = {
         *("list_ledgers", "create_account", "list_accounts", "create_accounts"),
         *("create_transfer", "list_transfers", "get_chain", "get_statement", "get_account"),
         *("reverse_transfer", "stream_events", "annotate_transfer", "get_transfer", "get_transfer_history"),
-        *("refund_chain", "redact_transfer"),
+        *("dry_run_refund_chain", "refund_chain", "redact_transfer"),
         *("create_hold", "list_holds", "adjust_hold", "commit_hold", "get_hold", "release_hold"),
-        *("create_chain", "create_batch", "create_split", "create_payment", "commit_payment", "release_payment"),
+        *("create_chain", "create_batch", "dry_run_create_split", "create_split"),
+        *("dry_run_create_payment", "create_payment", "dry_run_commit_payment", "commit_payment", "get_payment"),
+        *("dry_run_release_payment", "release_payment", "dry_run_create_allocation"),
         *("create_allocation", "get_totals", "update_account", "get_account_history"),
     ),
     datetime(2026, 2, 1, 9, tzinfo=UTC): (
@@ -100,7 +102,9 @@ def test_example_requests_get_the_documented_responses(tmp_path: Path) -> None:
         for now, names in OPERATIONS_BY_TIME.items():
             cluster.restart_at(now)
             for name in names:
-                if name == "release_payment":  # The commit has ended the first payment, so this example has its own.
+                if (
+                    name == "dry_run_release_payment"
+                ):  # The commit has ended the first payment, so this example has its own.
                     request, status = REQUESTS["create_payment"]
                     send(request.replace("name:sale-5", "name:sale-6"), status, cluster)
                 responses[name] = (read_first_event if name == "stream_events" else send)(*REQUESTS[name], cluster)

@@ -1,39 +1,56 @@
-"""Operations that pay or reserve from several accounts in order, that end such a hold, and that pay to several."""
+"""Operations on whole payments, whose legs come from the logic that the gateway shares with the servers.
 
-from collections.abc import Sequence
-from typing import Final
+Each operation converts its request to a `Payment`. The gateway then posts its legs, or lets the engine predict the
+result.
+"""
 
-from msgspec import UNSET
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, Final, cast
 
-from apps.gateway import inputs, outputs
+from msgspec import UNSET, UnsetType
+
+from apps.gateway import inputs, outputs, payment_outputs
 from apps.gateway.operations import Call, Operation
-from apps.gateway.problems import invalid_field
-from apps.gateway.resources.posting import (
-    Parties,
-    Posting,
-    post_derived_chain,
-    prepare_posting,
-    require_decided,
+from apps.gateway.problems import ProblemError, invalid_field
+from apps.gateway.resources.posting import Posting, parse_conditions, parse_flags, post_chain
+from apps.gateway.values import (
+    KIND_NAMES,
+    format_id,
+    format_time,
+    parse_amount,
+    parse_decimal,
+    parse_id,
+    parse_reference,
+    parse_time,
 )
-from apps.gateway.schema_types import ALL
-from apps.gateway.values import parse_amount, parse_id
 from postingengine import (
     AMOUNT_ALL,
+    Amount,
+    Commit,
     Destination,
-    Kind,
+    InvalidItem,
     Ledger,
-    StoredTransfer,
-    Transfer,
-    check_debts,
-    commit_legs,
-    legs_from_sources,
-    legs_to_destinations,
-    read_hold,
-    release_legs,
+    Part,
+    Pay,
+    Payment,
+    PaymentLeg,
+    Refund,
+    Release,
+    as_id,
 )
+from postingengine.payment_plans import plan_payment
+from postingengine.payment_turns import PaymentTurns
+from postingengine.spelling import ALL
+
+TURN_WAIT_S_MAX: Final = 10.0
+_turns: Final = PaymentTurns()
+
+type _Parse = Callable[[Call, Any], Awaitable[Payment]]
+"""A function that converts a request to a payment without conditions. Its name and docstring describe the operation."""
 
 
-async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
+async def create_payment(call: Call, body: inputs.NewPayment) -> Payment:
     """Pay or reserve from several accounts in order.
 
     Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
@@ -44,13 +61,12 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
     sources = [parse_id(source, f"sources[{index}]") for index, source in enumerate(body.sources)]
     if credit in sources:
         raise invalid_field("credit", "must differ from all accounts in `sources`")
-    parties = Parties(sources[0], credit, await call.session.ledger_by_code(body.ledger))
-    payment = prepare_posting(id, Kind[body.kind.upper()], parties, body, body.amount, expires_s=body.expires_after_s)
-    legs = legs_from_sources(sources, payment.to_transfer())
-    return await _post_legs(call, legs, parties.ledger, body)
+    ledger = await call.session.ledger_by_code(body.ledger)
+    pay = Pay(sources, [credit], reserve=body.kind == "reserve", expires_after_s=body.expires_after_s)
+    return _build_payment(id, pay, _parse_total(body.amount, ledger), ledger, body)
 
 
-async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.ChainReceipt:
+async def create_allocation(call: Call, body: inputs.NewAllocation) -> Payment:
     """Pay to several accounts in order.
 
     Each destination receives at most its debt or its cap, and the last one receives the rest. An account with a
@@ -63,63 +79,201 @@ async def create_allocation(call: Call, body: inputs.NewAllocation) -> outputs.C
     for index, item in enumerate(body.destinations):
         cap = None if item.cap is UNSET else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
         destinations.append(Destination(parse_id(item.credit, f"destinations[{index}].credit"), cap))
-    payment = prepare_posting(id, Kind.POST, Parties(debit, debit, ledger), body, body.amount)
-    legs = legs_to_destinations(destinations, payment.to_transfer())
-    await check_debts(call.session.client, destinations, id)
-    return await _post_legs(call, legs, ledger, body)
+    return _build_payment(id, Pay([debit], destinations), _parse_total(body.amount, ledger), ledger, body)
 
 
-async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:
+async def create_split(call: Call, body: inputs.NewSplit) -> Payment:
+    """Divide a payment among several accounts.
+
+    The parts add up to the amount exactly, and are posted as one chain. Each part is rounded down, and the remaining
+    minor units go to the parts that lost the most, or to the earlier part if two lost the same. A part of zero is
+    omitted. The first transfer gets the request's id, from which the other ids derive.
+    """
+    id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
+    ledger, parts = await call.session.ledger_by_code(body.ledger), dict[bytes, Part]()
+    amount = _parse_total(body.amount, ledger)
+    for index, part in enumerate(body.parts):
+        credit, field = parse_id(part.credit, f"parts[{index}].credit"), f"parts[{index}]"
+        if credit == debit or credit in parts:
+            message = "must differ from the debit account and from the accounts of the other parts"
+            raise invalid_field(f"{field}.credit", message)
+        number = parse_decimal(part.share, f"{field}.share")
+        parts[credit] = Part(credit, share=number) if body.by == "shares" else Part(credit, percent=number)
+    rest = [] if body.remainder_to is None else [parse_id(body.remainder_to, "remainder_to")]
+    if debit in rest:
+        raise invalid_field("remainder_to", "must differ from debit")
+    if rest and body.by != "percentages":
+        raise invalid_field("remainder_to", 'is allowed only if the request has "by": "percentages"')
+    return _build_payment(id, Pay([debit], [*parts.values(), *rest]), amount, ledger, body)
+
+
+async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> Payment:
     """Commit a hold from several accounts.
 
     The sources pay in their original order, and the rest is released. A source whose hold has ended is skipped, but the
     commit is refused if it needs money that expired or was released. The captured amount is the sum of the transfers
     of the kind `commit`. The request also needs the `read` role.
     """
-    id = call.choose_id(body.id)
-    hold, earlier_attempt = await read_hold(call.session.client.chain, call.path_id, id)
-    ledger = await _validate_hold(call, hold)
-    text = body.amount if isinstance(body.amount, str) else ALL
-    amount = AMOUNT_ALL if text == ALL else parse_amount(text, ledger, "amount")
-    legs = commit_legs(hold, amount, id=id, earlier_attempt=earlier_attempt)
-    return await _post_legs(call, legs, ledger, body)
+    return _build_payment(
+        call.choose_id(body.id), Commit(call.path_id, body.keep_rest), _parse_part(body.amount), None, body
+    )
 
 
-async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs.ChainReceipt:
+async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> Payment:
     """Release a hold from several accounts.
 
     A source whose hold has ended is skipped. The request also needs the `read` role.
     """
-    id = call.choose_id(body.id)
-    hold, earlier_attempt = await read_hold(call.session.client.chain, call.path_id, id)
-    ledger = await _validate_hold(call, hold)
-    legs = release_legs(hold, id=id, earlier_attempt=earlier_attempt)
-    return await _post_legs(call, legs, ledger, body)
+    return _build_payment(call.choose_id(body.id), Release(call.path_id), None, None, body)
 
 
-async def _validate_hold(call: Call, hold: Sequence[StoredTransfer]) -> Ledger:
-    """Reject a payment that is not a decided hold, and return its ledger."""
-    require_decided(hold)
-    first = hold[0].transfer
-    if any(leg.transfer.kind is not Kind.RESERVE or leg.transfer.ledger != first.ledger for leg in hold):
-        raise invalid_field("payment", 'must have been created with "kind": "reserve"')
-    return await call.session.ledger_by_number(int(first.ledger))
+async def refund_chain(call: Call, body: inputs.NewRefund) -> Payment:
+    """Refund a payment or a chain.
+
+    The id in the path can be that of any leg, or of a hold whose commits are to be refunded. Every leg is reversed in
+    the same proportion, atomically and in reverse order. If the order was paid and split in separate steps, name the
+    other steps in `other_chains`. The first reversal gets the request's id, from which the other ids derive. The
+    request also needs the `read` role. If earlier reversals have left a leg too little for its share, the refund is in
+    proportion to the remaining amounts. With `backwards`, the last part is instead reversed in full before the part
+    that precedes it.
+    """
+    others = [parse_id(text, f"other_chains[{index}]") for index, text in enumerate(body.other_chains)]
+    refund = Refund(call.path_id, body.backwards, others, parse_decimal(body.refunded_before, "refunded_before"))
+    return _build_payment(call.choose_id(body.id), refund, _parse_part(body.amount), None, body)
 
 
-async def _post_legs(
-    call: Call, legs: list[Transfer], ledger: Ledger, body: inputs.DerivedChainInput
-) -> outputs.ChainReceipt:
-    postings = [Posting.from_leg(leg, ledger, body) for leg in legs]
-    return await post_derived_chain(call, postings, body)
+def _parse_total(text: str, ledger: Ledger) -> int:
+    if not (amount := parse_amount(text, ledger, "amount")):
+        raise invalid_field("amount", "must be more than zero")
+    return amount
+
+
+def _parse_part(text: str | UnsetType) -> Amount:
+    return AMOUNT_ALL if text is UNSET or text == ALL else parse_decimal(text, "amount")
+
+
+def _build_payment(
+    id: bytes,
+    action: Pay | Commit | Release | Refund,
+    amount: Amount | None,
+    ledger: Ledger | None,
+    body: inputs.DerivedChainInput,
+) -> Payment:
+    return Payment(
+        action,
+        amount,
+        None if ledger is None else ledger.ledger,
+        id=id,
+        flags=parse_flags(body),
+        code=body.code,
+        reference=None if body.reference is None else parse_reference(body.reference),
+        description=body.description or "",
+        metadata=body.metadata or {},
+        effective_at=parse_time(body.effective_at, "effective_at"),
+        keyed_legs=body.keyed_legs,
+    )
+
+
+def _describe_invalid(call: Call, fault: InvalidItem, body: inputs.DerivedChainInput) -> ProblemError:
+    """Describe a fault of the shared logic with the names that the request has for its fields."""
+    if fault.field == "id" and body.keyed_legs:
+        return invalid_field("id", "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME")
+    if isinstance(body, inputs.NewSplit) and fault.field in ("shares", "percentages"):
+        return invalid_field("parts", f"cannot be used: {fault.message}")
+    name = fault.field.replace("others", "other_chains")
+    if isinstance(body, inputs.NewRefund) and name == "payment":
+        name = "transfer"
+    if fault.field.startswith(("payment", "others")) and fault.message.startswith(f"{fault.field} "):
+        return invalid_field(name, fault.message.removeprefix(f"{fault.field} "))
+    return ProblemError(call.session.describe_fault(fault))
+
+
+def _build_operations(
+    path: str, parse: _Parse, input_type: type[inputs.DerivedChainInput]
+) -> tuple[Operation, Operation]:
+    """Return the operation that posts a kind of payment, and the operation of its dry run."""
+
+    async def post(call: Call, body: inputs.DerivedChainInput) -> outputs.ChainReceipt:
+        payment, session = await parse(call, body), call.session
+        async with _turns.take([payment], TURN_WAIT_S_MAX):
+            try:
+                plan = await plan_payment(payment, session.client, session.find_ledger)
+                legs = plan.build_legs(payment.id)
+            except InvalidItem as fault:
+                raise _describe_invalid(call, fault, body) from None
+            postings = [Posting.from_leg(leg, plan.ledger, wants_balances=body.balances) for leg in legs]
+            has_sources = isinstance(body, inputs.NewPayment)
+            return await post_chain(
+                call, postings, body.conditions, has_listed_legs=False, has_listed_sources=has_sources
+            )
+
+    async def predict(call: Call, body: inputs.DerivedChainInput) -> payment_outputs.Prediction:
+        payment = replace(await parse(call, body), conditions=parse_conditions(body.conditions, None))
+        try:
+            result = await call.session.client.post_payment(payment, dry_run=True)
+        except InvalidItem as fault:
+            raise _describe_invalid(call, fault, body) from None
+        legs = list(map(_format_leg, result.legs))
+        return payment_outputs.Prediction(
+            result.outcome.name, result.replayed, f"{result.amount:f}", result.ledger, legs, result.failed_condition
+        )
+
+    summary = str(parse.__doc__).splitlines()[0].removesuffix(".")
+    post.__name__, post.__doc__ = parse.__name__, parse.__doc__
+    predict.__name__ = f"dry_run_{parse.__name__}"
+    predict.__doc__ = (
+        f"Dry run: {summary[0].lower()}{summary[1:]}.\n\nThe response has the outcome and the amounts that the request "
+        "would have now, also for a refusal. Nothing is stored. It also needs the `read` role for every account."
+    )
+    return (
+        Operation("POST", f"/v1/{path}", post, input_type, outputs.ChainReceipt, 201),
+        Operation("POST", f"/v1/dry-runs/{path}", predict, input_type, payment_outputs.Prediction),
+    )
+
+
+async def get_payment(call: Call, _: inputs.Input) -> payment_outputs.Payment:
+    """Read a payment.
+
+    The id in the path can be that of any leg. The response has the payment's state as a whole, and its later commits,
+    releases, adjustments and refunds.
+    """
+    payment = await call.session.client.payment(call.path_id)
+    changes = [
+        payment_outputs.PaymentChange(
+            format_id(change.id), KIND_NAMES[change.kind], f"{change.amount:f}", format_time(change.timestamp)
+        )
+        for change in payment.changes
+    ]
+    return payment_outputs.Payment(
+        format_id(as_id(payment.id)),
+        cast(Any, payment.status.name.lower()),
+        None if payment.outcome is None else payment.outcome.name,
+        payment.ledger,
+        amount=f"{payment.amount:f}",
+        reserved=f"{payment.reserved:f}",
+        posted=f"{payment.posted:f}",
+        released=f"{payment.released:f}",
+        refunded=f"{payment.refunded:f}",
+        refundable=f"{payment.refundable:f}",
+        transfers=list(map(_format_leg, payment.legs)),
+        changes=changes,
+        has_more_changes=payment.has_more_changes,
+    )
+
+
+def _format_leg(leg: PaymentLeg) -> payment_outputs.PaymentLeg:
+    debit, credit, original = format_id(leg.debit), format_id(leg.credit), leg.original and format_id(leg.original)
+    return payment_outputs.PaymentLeg(
+        format_id(leg.id), KIND_NAMES[leg.kind], debit, credit, f"{leg.amount:f}", leg.ledger, original or None
+    )
 
 
 OPERATIONS: Final = (
-    Operation("POST", "/v1/allocations", create_allocation, inputs.NewAllocation, outputs.ChainReceipt, 201),
-    Operation("POST", "/v1/payments", create_payment, inputs.NewPayment, outputs.ChainReceipt, 201),
-    Operation(
-        "POST", "/v1/payments/{payment}/commit", commit_payment, inputs.NewPaymentCommit, outputs.ChainReceipt, 201
-    ),
-    Operation(
-        "POST", "/v1/payments/{payment}/release", release_payment, inputs.NewPaymentRelease, outputs.ChainReceipt, 201
-    ),
+    *_build_operations("payments", create_payment, inputs.NewPayment),
+    *_build_operations("allocations", create_allocation, inputs.NewAllocation),
+    *_build_operations("splits", create_split, inputs.NewSplit),
+    *_build_operations("payments/{payment}/commit", commit_payment, inputs.NewPaymentCommit),
+    *_build_operations("payments/{payment}/release", release_payment, inputs.NewPaymentRelease),
+    *_build_operations("transfers/{transfer}/refunds", refund_chain, inputs.NewRefund),
+    Operation("GET", "/v1/payments/{payment}", get_payment, inputs.Input, payment_outputs.Payment),
 )

@@ -4,7 +4,7 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, NamedTuple, cast
 
 from msgspec import UnsetType
@@ -17,11 +17,9 @@ from apps.gateway.problems import (
     invalid_field,
     locate_in_item,
     problem_of_refusal,
-    request_error,
     require_finished,
 )
 from apps.gateway.resources.transfers import read_transfer
-from apps.gateway.schema_types import ALL
 from apps.gateway.values import (
     KIND_NAMES,
     NO_ID,
@@ -31,33 +29,34 @@ from apps.gateway.values import (
     format_time,
     parse_amount,
     parse_balance,
+    parse_decimal,
     parse_id,
     parse_reference,
     parse_time,
 )
 from postingengine import (
     AMOUNT_ALL,
-    ChainState,
+    Amount,
     Condition,
     Fault,
     Flag,
-    InvalidItem,
     Kind,
     Ledger,
     Metadata,
     NotAllowed,
-    NotFound,
     Outcome,
     Result,
     StoredTransfer,
     Transfer,
     as_id,
     is_second_part,
-    key_legs,
     original_of,
     second_source_id,
     with_conditions,
 )
+from postingengine.payment_legs import find_reservation_label
+from postingengine.payment_plans import find_cause
+from postingengine.spelling import ALL
 
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
@@ -89,22 +88,22 @@ class Posting(NamedTuple):
     wants_balances: bool
 
     @classmethod
-    def from_leg(cls, transfer: Transfer, ledger: Ledger, body: inputs.TransferInput) -> Posting:
-        """Convert a leg that the client has built from minor units, and add the request's optional fields to it."""
+    def from_leg(cls, leg: Transfer, ledger: Ledger, *, wants_balances: bool) -> Posting:
+        """Convert a leg of a payment, which has minor units."""
         return cls(
-            as_id(transfer.id),
-            transfer.kind,
-            Parties(as_id(transfer.debit), as_id(transfer.credit), ledger),
-            int(transfer.amount),
-            transfer.flags | _parse_flags(body),
-            as_id(transfer.followed),
-            cast(bytes | str, transfer.reference) if body.reference is None else parse_reference(body.reference),
-            body.code,
-            transfer.expires_after_s,
-            parse_time(body.effective_at, "effective_at"),
-            body.description or "",
-            body.metadata or _NO_METADATA,
-            body.balances,
+            as_id(leg.id),
+            leg.kind,
+            Parties(as_id(leg.debit), as_id(leg.credit), ledger),
+            int(leg.amount),
+            leg.flags,
+            as_id(leg.followed),
+            cast(bytes | str, leg.reference),
+            leg.code,
+            leg.expires_after_s,
+            cast(int, leg.effective_at),
+            leg.description,
+            leg.metadata,
+            wants_balances,
         )
 
     def to_transfer(self) -> Transfer:
@@ -237,7 +236,7 @@ async def post_chain(
     """
     transfers, balances = _convert_all(postings)
     if conditions:
-        transfers = with_conditions(_parse_conditions(conditions, postings[0].parties.ledger), transfers)
+        transfers = with_conditions(parse_conditions(conditions, postings[0].parties.ledger), transfers)
     try:
         all_results = await call.session.client.post_chain(transfers, balances=balances)
     except Fault as fault:
@@ -246,63 +245,19 @@ async def post_chain(
         if has_listed_legs:
             raise _locate_fault(call, fault, len(conditions)) from None
         raise
-    results = all_results[len(conditions) :]
-    if not any(result.conflict and result.outcome not in _CAUSED_BY_ANOTHER_LEG for result in results):
-        for index, result in enumerate(all_results[: len(conditions)]):
-            hides_conflict = not result.conflict and any(other.conflict for other in all_results)
-            if result.refused and result.outcome not in _CAUSED_BY_ANOTHER_LEG and not hides_conflict:
-                raise _locate_condition(problem_of_refusal(result), index)
-    refused = [index for index, result in enumerate(results) if result.refused]
-    if refused:
-        # A conflict comes first, because it means that an earlier request with that id may have moved money.
-        cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome in _CAUSED_BY_ANOTHER_LEG))
+    results, cause = all_results[len(conditions) :], find_cause([result.outcome for result in all_results])
+    if all_results[cause].refused:
+        # A changed payment changes its conditions too, so the payment's own field is the more useful one.
+        own_cause = find_cause([result.outcome for result in results])
+        if cause < len(conditions) and results[own_cause].outcome in _CAUSED_BY_ANOTHER_LEG:
+            raise _locate_condition(problem_of_refusal(all_results[cause]), cause)
+        cause = own_cause
         (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
         if has_listed_sources and problem.field == "debit":
             problem.field = f"sources[{cause}]"
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
-
-
-async def post_derived_chain(
-    call: Call, postings: list[Posting], body: inputs.DerivedChainInput
-) -> outputs.ChainReceipt:
-    """Post a chain that the gateway has built, with keyed leg ids if the request has `keyed_legs`."""
-    if body.keyed_legs:
-        try:
-            legs = key_legs([posting.to_transfer() for posting in postings])
-        except InvalidItem:
-            message = "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME"
-            raise invalid_field("id", message) from None
-        postings = [Posting(as_id(leg.id), *posting[1:]) for posting, leg in zip(postings, legs, strict=True)]
-    return await post_chain(
-        call, postings, body.conditions, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
-    )
-
-
-async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]:
-    """Read a leg's chain, which must have an outcome."""
-    legs = await call.session.client.chain(any_leg)
-    require_decided(legs)
-    return legs
-
-
-def require_decided(legs: Sequence[StoredTransfer]) -> None:
-    """Reject an open chain. Only a decided chain has final amounts, from which a retry derives the same legs."""
-    if any(leg.chain_state is ChainState.OPEN for leg in legs):
-        raise request_error(
-            503,
-            "NOT_READY",
-            "the chain has no outcome yet, so the money may have moved: resend the request later with the same id",
-        )
-
-
-async def find_earlier_attempt(call: Call, id: bytes) -> list[StoredTransfer]:
-    """Return the legs that are stored under a request's id, or none if the id is unused."""
-    try:
-        return await call.session.client.chain(id, hidden_as_missing=True)
-    except NotFound:
-        return []
 
 
 async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchReceipt:
@@ -362,12 +317,17 @@ def _locate_condition(problem: outputs.Problem, index: int) -> ProblemError:
     return ProblemError(problem)
 
 
-def _parse_conditions(conditions: list[inputs.Condition], ledger: Ledger) -> list[Condition]:
+def parse_conditions(conditions: list[inputs.Condition], ledger: Ledger | None) -> list[Condition]:
+    """Return the conditions of a request, in minor units if their ledger is known."""
+
+    def parse_bound(text: str, field: str) -> Amount:
+        return parse_decimal(text, field, is_signed=True) if ledger is None else parse_balance(text, ledger, field)
+
     parsed = []
     for index, condition in enumerate(conditions):
         field = f"conditions[{index}]"
         at_least, at_most = (
-            None if text is None else parse_balance(text, ledger, f"{field}.{name}")
+            None if text is None else parse_bound(text, f"{field}.{name}")
             for name, text in (("at_least", condition.at_least), ("at_most", condition.at_most))
         )
         parsed.append(
@@ -428,6 +388,9 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
             f" /v1/transfers/{id}/chain lists the ids of the other sources"
         )
         raise invalid_field(noun, message)
+    if not names_credit and any(find_reservation_label(call.path_id, leg) for leg in next_legs):
+        advice = f"commit or release them all under /v1/payments/{id}, or send `debit` and `credit` for the first part"
+        raise invalid_field(noun, f"has several destinations: {advice}")
     has_parts = noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs)
     if has_destinations or has_parts:
         message = (
@@ -481,7 +444,7 @@ def prepare_posting(
         raise invalid_field("amount", "is required", "FIELD_MISSING")
     else:
         amount = 0 if kind is Kind.RELEASE else AMOUNT_ALL
-    flags = _parse_flags(body) | (Flag.KEEP_REST if keep_rest else Flag.NONE)
+    flags = parse_flags(body) | (Flag.KEEP_REST if keep_rest else Flag.NONE)
     return Posting(
         id,
         kind,
@@ -499,7 +462,8 @@ def prepare_posting(
     )
 
 
-def _parse_flags(body: inputs.TransferInput) -> Flag:
+def parse_flags(body: inputs.TransferInput) -> Flag:
+    """Return the flags that a request names."""
     flags = Flag.NONE
     for name in set(body.flags):
         flags |= Flag[name.upper()]

@@ -22,6 +22,9 @@ type PostingServiceClient interface {
 	// Changes the limits, name, description or metadata of accounts, or freezes, unfreezes or closes them. Returns one
 	// result per update, in order. A retry with the same update ids is safe.
 	UpdateAccounts(ctx context.Context, in *UpdateAccountsRequest, opts ...grpc.CallOption) (*UpdateAccountsResponse, error)
+	// Posts whole payments, or commits, releases, adjusts or refunds them, and returns one result per payment, in order.
+	// The server builds the legs. A retry with the same ids is safe, also through the HTTP API or the command line.
+	PostPayments(ctx context.Context, in *PostPaymentsRequest, opts ...grpc.CallOption) (*PostPaymentsResponse, error)
 	// Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
 	// because each id takes effect at most once.
 	PostTransfers(ctx context.Context, in *PostTransfersRequest, opts ...grpc.CallOption) (*PostTransfersResponse, error)
@@ -38,6 +41,9 @@ type PostingServiceClient interface {
 	AnnotateTransfers(ctx context.Context, in *AnnotateTransfersRequest, opts ...grpc.CallOption) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error)
+	// Reads a payment with its legs, its state and its later commits and refunds. Fails with NOT_FOUND if no transfer has
+	// the id.
+	GetPayment(ctx context.Context, in *GetPaymentRequest, opts ...grpc.CallOption) (*GetPaymentResponse, error)
 	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
 	// `account` or the setting `unique_ids` leads to the group that has posted them.
 	GetTransfers(ctx context.Context, in *GetTransfersRequest, opts ...grpc.CallOption) (*GetTransfersResponse, error)
@@ -105,6 +111,15 @@ func (c *postingServiceClient) UpdateAccounts(ctx context.Context, in *UpdateAcc
 	return out, nil
 }
 
+func (c *postingServiceClient) PostPayments(ctx context.Context, in *PostPaymentsRequest, opts ...grpc.CallOption) (*PostPaymentsResponse, error) {
+	out := new(PostPaymentsResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/PostPayments", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *postingServiceClient) PostTransfers(ctx context.Context, in *PostTransfersRequest, opts ...grpc.CallOption) (*PostTransfersResponse, error) {
 	out := new(PostTransfersResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/PostTransfers", in, out, opts...)
@@ -157,6 +172,15 @@ func (c *postingServiceClient) AnnotateTransfers(ctx context.Context, in *Annota
 func (c *postingServiceClient) GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error) {
 	out := new(GetAccountsResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetAccounts", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *postingServiceClient) GetPayment(ctx context.Context, in *GetPaymentRequest, opts ...grpc.CallOption) (*GetPaymentResponse, error) {
+	out := new(GetPaymentResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetPayment", in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -321,6 +345,9 @@ type PostingServiceServer interface {
 	// Changes the limits, name, description or metadata of accounts, or freezes, unfreezes or closes them. Returns one
 	// result per update, in order. A retry with the same update ids is safe.
 	UpdateAccounts(context.Context, *UpdateAccountsRequest) (*UpdateAccountsResponse, error)
+	// Posts whole payments, or commits, releases, adjusts or refunds them, and returns one result per payment, in order.
+	// The server builds the legs. A retry with the same ids is safe, also through the HTTP API or the command line.
+	PostPayments(context.Context, *PostPaymentsRequest) (*PostPaymentsResponse, error)
 	// Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
 	// because each id takes effect at most once.
 	PostTransfers(context.Context, *PostTransfersRequest) (*PostTransfersResponse, error)
@@ -337,6 +364,9 @@ type PostingServiceServer interface {
 	AnnotateTransfers(context.Context, *AnnotateTransfersRequest) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error)
+	// Reads a payment with its legs, its state and its later commits and refunds. Fails with NOT_FOUND if no transfer has
+	// the id.
+	GetPayment(context.Context, *GetPaymentRequest) (*GetPaymentResponse, error)
 	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
 	// `account` or the setting `unique_ids` leads to the group that has posted them.
 	GetTransfers(context.Context, *GetTransfersRequest) (*GetTransfersResponse, error)
@@ -389,6 +419,9 @@ func (UnimplementedPostingServiceServer) CreateAccounts(context.Context, *Create
 func (UnimplementedPostingServiceServer) UpdateAccounts(context.Context, *UpdateAccountsRequest) (*UpdateAccountsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method UpdateAccounts not implemented")
 }
+func (UnimplementedPostingServiceServer) PostPayments(context.Context, *PostPaymentsRequest) (*PostPaymentsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method PostPayments not implemented")
+}
 func (UnimplementedPostingServiceServer) PostTransfers(context.Context, *PostTransfersRequest) (*PostTransfersResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method PostTransfers not implemented")
 }
@@ -400,6 +433,9 @@ func (UnimplementedPostingServiceServer) AnnotateTransfers(context.Context, *Ann
 }
 func (UnimplementedPostingServiceServer) GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetAccounts not implemented")
+}
+func (UnimplementedPostingServiceServer) GetPayment(context.Context, *GetPaymentRequest) (*GetPaymentResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetPayment not implemented")
 }
 func (UnimplementedPostingServiceServer) GetTransfers(context.Context, *GetTransfersRequest) (*GetTransfersResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetTransfers not implemented")
@@ -492,6 +528,24 @@ func _PostingService_UpdateAccounts_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PostingService_PostPayments_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PostPaymentsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).PostPayments(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/PostPayments",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).PostPayments(ctx, req.(*PostPaymentsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PostingService_PostTransfers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PostTransfersRequest)
 	if err := dec(in); err != nil {
@@ -568,6 +622,24 @@ func _PostingService_GetAccounts_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PostingServiceServer).GetAccounts(ctx, req.(*GetAccountsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PostingService_GetPayment_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetPaymentRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).GetPayment(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/GetPayment",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).GetPayment(ctx, req.(*GetPaymentRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -840,6 +912,10 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 			Handler:    _PostingService_UpdateAccounts_Handler,
 		},
 		{
+			MethodName: "PostPayments",
+			Handler:    _PostingService_PostPayments_Handler,
+		},
+		{
 			MethodName: "PostTransfers",
 			Handler:    _PostingService_PostTransfers_Handler,
 		},
@@ -850,6 +926,10 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetAccounts",
 			Handler:    _PostingService_GetAccounts_Handler,
+		},
+		{
+			MethodName: "GetPayment",
+			Handler:    _PostingService_GetPayment_Handler,
 		},
 		{
 			MethodName: "GetTransfers",

@@ -940,16 +940,18 @@ class CloseDayResponse(_message.Message):
     def __init__(self, days: _Optional[_Union[BusinessDays, _Mapping]] = ...) -> None: ...
 
 class BookSettings(_message.Message):
-    __slots__ = ("chart", "chart_version", "locked_through", "unreachable")
+    __slots__ = ("chart", "chart_version", "locked_through", "unreachable", "locked_until")
     CHART_FIELD_NUMBER: _ClassVar[int]
     CHART_VERSION_FIELD_NUMBER: _ClassVar[int]
     LOCKED_THROUGH_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     chart: _containers.RepeatedCompositeFieldContainer[_chart_pb2.ChartCode]
     chart_version: int
     locked_through: str
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
-    def __init__(self, chart: _Optional[_Iterable[_Union[_chart_pb2.ChartCode, _Mapping]]] = ..., chart_version: _Optional[int] = ..., locked_through: _Optional[str] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ...) -> None: ...
+    locked_until: int
+    def __init__(self, chart: _Optional[_Iterable[_Union[_chart_pb2.ChartCode, _Mapping]]] = ..., chart_version: _Optional[int] = ..., locked_through: _Optional[str] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., locked_until: _Optional[int] = ...) -> None: ...
 
 class ReadBookSettingsRequest(_message.Message):
     __slots__ = ()

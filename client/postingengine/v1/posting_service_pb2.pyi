@@ -5,6 +5,7 @@ from postingengine.v1 import event_pb2 as _event_pb2
 from postingengine.v1 import fault_pb2 as _fault_pb2
 from postingengine.v1 import finding_pb2 as _finding_pb2
 from postingengine.v1 import history_pb2 as _history_pb2
+from postingengine.v1 import payment_pb2 as _payment_pb2
 from postingengine.v1 import statement_pb2 as _statement_pb2
 from postingengine.v1 import totals_pb2 as _totals_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2

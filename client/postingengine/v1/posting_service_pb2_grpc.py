@@ -7,6 +7,7 @@ from postingengine.v1 import annotation_pb2 as postingengine_dot_v1_dot_annotati
 from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import finding_pb2 as postingengine_dot_v1_dot_finding__pb2
 from postingengine.v1 import history_pb2 as postingengine_dot_v1_dot_history__pb2
+from postingengine.v1 import payment_pb2 as postingengine_dot_v1_dot_payment__pb2
 from postingengine.v1 import posting_service_pb2 as postingengine_dot_v1_dot_posting__service__pb2
 from postingengine.v1 import totals_pb2 as postingengine_dot_v1_dot_totals__pb2
 
@@ -60,6 +61,11 @@ class PostingServiceStub:
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.UpdateAccountsRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.UpdateAccountsResponse.FromString,
                 _registered_method=True)
+        self.PostPayments = channel.unary_unary(
+                '/postingengine.v1.PostingService/PostPayments',
+                request_serializer=postingengine_dot_v1_dot_payment__pb2.PostPaymentsRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_payment__pb2.PostPaymentsResponse.FromString,
+                _registered_method=True)
         self.PostTransfers = channel.unary_unary(
                 '/postingengine.v1.PostingService/PostTransfers',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.PostTransfersRequest.SerializeToString,
@@ -79,6 +85,11 @@ class PostingServiceStub:
                 '/postingengine.v1.PostingService/GetAccounts',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetAccountsRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetAccountsResponse.FromString,
+                _registered_method=True)
+        self.GetPayment = channel.unary_unary(
+                '/postingengine.v1.PostingService/GetPayment',
+                request_serializer=postingengine_dot_v1_dot_payment__pb2.GetPaymentRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_payment__pb2.GetPaymentResponse.FromString,
                 _registered_method=True)
         self.GetTransfers = channel.unary_unary(
                 '/postingengine.v1.PostingService/GetTransfers',
@@ -181,6 +192,14 @@ class PostingServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PostPayments(self, request, context):
+        """Posts whole payments, or commits, releases, adjusts or refunds them, and returns one result per payment, in order.
+        The server builds the legs. A retry with the same ids is safe, also through the HTTP API or the command line.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PostTransfers(self, request, context):
         """Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
         because each id takes effect at most once.
@@ -212,6 +231,14 @@ class PostingServiceServicer:
 
     def GetAccounts(self, request, context):
         """Reads accounts with their balances, and returns one result per id, in order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPayment(self, request, context):
+        """Reads a payment with its legs, its state and its later commits and refunds. Fails with NOT_FOUND if no transfer has
+        the id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -339,6 +366,11 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.UpdateAccountsRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_posting__service__pb2.UpdateAccountsResponse.SerializeToString,
             ),
+            'PostPayments': grpc.unary_unary_rpc_method_handler(
+                    servicer.PostPayments,
+                    request_deserializer=postingengine_dot_v1_dot_payment__pb2.PostPaymentsRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_payment__pb2.PostPaymentsResponse.SerializeToString,
+            ),
             'PostTransfers': grpc.unary_unary_rpc_method_handler(
                     servicer.PostTransfers,
                     request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.PostTransfersRequest.FromString,
@@ -358,6 +390,11 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     servicer.GetAccounts,
                     request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetAccountsRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetAccountsResponse.SerializeToString,
+            ),
+            'GetPayment': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPayment,
+                    request_deserializer=postingengine_dot_v1_dot_payment__pb2.GetPaymentRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_payment__pb2.GetPaymentResponse.SerializeToString,
             ),
             'GetTransfers': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTransfers,
@@ -506,6 +543,33 @@ class PostingService:
             _registered_method=True)
 
     @staticmethod
+    def PostPayments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/PostPayments',
+            postingengine_dot_v1_dot_payment__pb2.PostPaymentsRequest.SerializeToString,
+            postingengine_dot_v1_dot_payment__pb2.PostPaymentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def PostTransfers(request,
             target,
             options=(),
@@ -603,6 +667,33 @@ class PostingService:
             '/postingengine.v1.PostingService/GetAccounts',
             postingengine_dot_v1_dot_posting__service__pb2.GetAccountsRequest.SerializeToString,
             postingengine_dot_v1_dot_posting__service__pb2.GetAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPayment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/GetPayment',
+            postingengine_dot_v1_dot_payment__pb2.GetPaymentRequest.SerializeToString,
+            postingengine_dot_v1_dot_payment__pb2.GetPaymentResponse.FromString,
             options,
             channel_credentials,
             insecure,

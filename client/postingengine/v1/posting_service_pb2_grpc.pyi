@@ -14,10 +14,12 @@ class PostingServiceStub:
     def __new__(cls, channel: grpc.aio.Channel) -> PostingServiceAsyncStub: ...
     CreateAccounts: grpc.UnaryUnaryMultiCallable[messages.CreateAccountsRequest, messages.CreateAccountsResponse]
     UpdateAccounts: grpc.UnaryUnaryMultiCallable[messages.UpdateAccountsRequest, messages.UpdateAccountsResponse]
+    PostPayments: grpc.UnaryUnaryMultiCallable[messages.PostPaymentsRequest, messages.PostPaymentsResponse]
     PostTransfers: grpc.UnaryUnaryMultiCallable[messages.PostTransfersRequest, messages.PostTransfersResponse]
     StreamTransfers: grpc.StreamStreamMultiCallable[messages.StreamTransfersRequest, messages.StreamTransfersResponse]
     AnnotateTransfers: grpc.UnaryUnaryMultiCallable[messages.AnnotateTransfersRequest, messages.AnnotateTransfersResponse]
     GetAccounts: grpc.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
+    GetPayment: grpc.UnaryUnaryMultiCallable[messages.GetPaymentRequest, messages.GetPaymentResponse]
     GetTransfers: grpc.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
     GetChain: grpc.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
@@ -37,10 +39,12 @@ class PostingServiceStub:
 class PostingServiceAsyncStub:
     CreateAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.CreateAccountsRequest, messages.CreateAccountsResponse]
     UpdateAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.UpdateAccountsRequest, messages.UpdateAccountsResponse]
+    PostPayments: grpc.aio.UnaryUnaryMultiCallable[messages.PostPaymentsRequest, messages.PostPaymentsResponse]
     PostTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.PostTransfersRequest, messages.PostTransfersResponse]
     StreamTransfers: grpc.aio.StreamStreamMultiCallable[messages.StreamTransfersRequest, messages.StreamTransfersResponse]
     AnnotateTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.AnnotateTransfersRequest, messages.AnnotateTransfersResponse]
     GetAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
+    GetPayment: grpc.aio.UnaryUnaryMultiCallable[messages.GetPaymentRequest, messages.GetPaymentResponse]
     GetTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
     GetChain: grpc.aio.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
@@ -63,6 +67,9 @@ class PostingServiceServicer:
     def UpdateAccounts(
         self, request: messages.UpdateAccountsRequest, context: grpc.aio.ServicerContext[messages.UpdateAccountsRequest, messages.UpdateAccountsResponse]
     ) -> Awaitable[messages.UpdateAccountsResponse]: ...
+    def PostPayments(
+        self, request: messages.PostPaymentsRequest, context: grpc.aio.ServicerContext[messages.PostPaymentsRequest, messages.PostPaymentsResponse]
+    ) -> Awaitable[messages.PostPaymentsResponse]: ...
     def PostTransfers(
         self, request: messages.PostTransfersRequest, context: grpc.aio.ServicerContext[messages.PostTransfersRequest, messages.PostTransfersResponse]
     ) -> Awaitable[messages.PostTransfersResponse]: ...
@@ -75,6 +82,9 @@ class PostingServiceServicer:
     def GetAccounts(
         self, request: messages.GetAccountsRequest, context: grpc.aio.ServicerContext[messages.GetAccountsRequest, messages.GetAccountsResponse]
     ) -> Awaitable[messages.GetAccountsResponse]: ...
+    def GetPayment(
+        self, request: messages.GetPaymentRequest, context: grpc.aio.ServicerContext[messages.GetPaymentRequest, messages.GetPaymentResponse]
+    ) -> Awaitable[messages.GetPaymentResponse]: ...
     def GetTransfers(
         self, request: messages.GetTransfersRequest, context: grpc.aio.ServicerContext[messages.GetTransfersRequest, messages.GetTransfersResponse]
     ) -> Awaitable[messages.GetTransfersResponse]: ...

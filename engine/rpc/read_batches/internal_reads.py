@@ -1,11 +1,13 @@
 """Lets a handler call other read handlers of its own server, so that nodes and routers can share its code."""
 
 import asyncio
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed
+from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import Metadata
 
 OVERLOAD_PAUSE_S: Final = 0.05
@@ -37,6 +39,28 @@ class InternalContext(NamedTuple):
     def peer(self) -> str:
         """Return the name under which the read appears as a caller."""
         return "internal"
+
+    async def abort(self, *_: object) -> None:
+        """Do nothing, so that the handler raises its `CallFailed`."""
+
+
+class NestedCall:
+    """Presents a part of a call or stream as a separate call with the same credentials."""
+
+    def __init__(self, outer: Context, deadline_s: float) -> None:
+        self._outer, self._deadline_s = outer, deadline_s
+        self.peer, self.invocation_metadata = outer.peer, outer.invocation_metadata
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        """Return the outer call's certificate."""
+        return self._outer.auth_context()
+
+    def time_remaining(self) -> float:
+        """Return the seconds until the deadline."""
+        return max(0.0, self._deadline_s - asyncio.get_running_loop().time())
+
+    async def abort(self, *_: object) -> None:
+        """Do nothing, so that the handler raises its `CallFailed` and the outer call continues."""
 
 
 async def read_when_admitted[Response: Message](

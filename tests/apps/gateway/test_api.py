@@ -404,8 +404,13 @@ def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(
     assert [leg["amount"] for leg in receipt["transfers"]] == ["90.00", "35.00"]
     problem = books.post(f"/v1/transfers/{books.id('end')}/reversals", {"id": books.id("undo")}, 400)
     assert (problem["field"], "/refunds" in problem["detail"]) == ("transfer", True)
-    problem = books.post(f"/v1/transfers/{hold}/refunds", {"id": books.id("undo"), "amount": "1"}, 400)
-    assert "refund the commit" in problem["detail"]
+    refund = {"id": books.id("undo"), "amount": "all"}
+    prediction = books.post(f"/v1/dry-runs/transfers/{hold}/refunds", refund, 200)
+    assert (prediction["outcome"], prediction["amount"], prediction["is_retry"]) == ("POSTED", "125.00", False)
+    receipt = books.post(f"/v1/transfers/{hold}/refunds", refund)
+    assert [leg["id"] for leg in receipt["transfers"]] == [leg["id"] for leg in prediction["transfers"]]
+    state = books.get(f"/v1/payments/{hold}")
+    assert (state["status"], state["refunded"], state["changes"][-1]["kind"]) == ("refunded", "125.00", "reverse")
     unknown_source = {"id": books.id("other"), "sources": [sources[0], books.id("missing")], "amount": "1"}
     assert books.post("/v1/payments", payment | unknown_source, 422)["field"] == "sources[1]"
 

@@ -1,4 +1,8 @@
-"""Tests that the gateway uses only the client's public interface. Import contracts cannot check individual names."""
+"""Tests that the gateway uses only the client's public interface. Import contracts cannot check individual names.
+
+The only exceptions are the modules that the gateway shares with the servers, so that a payment has the same legs in
+both.
+"""
 
 import ast
 import re
@@ -7,6 +11,8 @@ from pathlib import Path
 import postingengine
 from apps import gateway
 
+SHARED_MODULES = ("spelling", "payment_legs", "payment_plans", "payment_turns")
+
 
 def find_private_uses(source: str) -> list[str]:
     uses = []
@@ -14,7 +20,9 @@ def find_private_uses(source: str) -> list[str]:
         if isinstance(node, ast.Import):
             uses += [alias.name for alias in node.names if alias.name.startswith("postingengine")]
         elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("postingengine"):
-            public_names = postingengine.__all__ if node.module == "postingengine" else []
+            if node.module.removeprefix("postingengine.") in SHARED_MODULES:
+                continue
+            public_names = (*postingengine.__all__, *SHARED_MODULES) if node.module == "postingengine" else []
             uses += [f"{node.module}.{alias.name}" for alias in node.names if alias.name not in public_names]
         elif isinstance(node, ast.ClassDef):
             uses += [node.name for base in node.bases if ast.unparse(base) in ("AsyncClient", "Client")]

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from apps.gateway import values
 from apps.gateway.problems import ProblemError
-from postingengine import Ledger, id_of_name, whole_units
+from postingengine import Ledger, id_of_name, spelling, whole_units
 
 
 @given(st.text(st.characters(codec="utf-8"), max_size=20) | st.text(st.characters(codec="ascii"), max_size=20))
@@ -25,7 +25,7 @@ def test_gateway_derives_the_same_id_from_a_name_as_the_python_client(name: str)
         assert values.format_id(values.parse_id(f"name:{name}", "id")) == str(expected)
 
 
-@given(st.integers(0, values.AMOUNT_MAX), st.integers(0, 18))
+@given(st.integers(0, spelling.AMOUNT_MAX), st.integers(0, 18))
 def test_gateway_amount_round_trips_through_formatting_and_parsing(minor_units: int, scale: int) -> None:
     text = values.format_amount(minor_units, scale)
     assert Decimal(text) == whole_units(minor_units, scale)
@@ -44,7 +44,7 @@ def test_gateway_error_for_an_amount_with_too_many_digits_states_the_limit(text:
         values.parse_amount(text, Ledger(1, "EUR", 2), "amount")
 
 
-@given(st.integers(values.TIME_NS_MIN, values.TIME_NS_MAX))
+@given(st.integers(spelling.TIME_NS_MIN, spelling.TIME_NS_MAX))
 def test_gateway_timestamp_round_trips_with_nanosecond_precision(time_ns: int) -> None:
     assert values.parse_time(values.format_time(time_ns), "at") == time_ns
 

@@ -12,6 +12,7 @@ from engine.config import ClusterConfig, group_config, replica_config
 from engine.core.formats.records import Words
 from engine.core.reshard_history import list_group_lineage
 from engine.exit_codes import EngineStopped
+from engine.payments.handlers import PaymentHandlers
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
@@ -273,10 +274,12 @@ class RouterNode:
         searches.owners = self.owners = OwnerDirectory(derived_reads.read, OwnerNumbers())
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances
+        served |= (payments := PaymentHandlers(self.config.limits)).handlers()
         handlers: dict[str, Handler] = {
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
         }
+        payments.connect(handlers, handlers)
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
         asyncio.get_running_loop().create_task(directory.refresh_periodically())
 

@@ -3,11 +3,13 @@
 from typing import Any
 
 from engine.core.roles import Role
+from postingengine.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
+from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPaymentsRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 from tests.support.clusters.running_node import identity, transfer
 from tests.support.security.roles import NODES_ONLY
@@ -20,6 +22,12 @@ HOT, DOLLARS = identity(4), identity(5)
 
 PAYMENT = posting.PostTransfersRequest(transfers=[transfer(100, ALICE, BOB)])
 FORCED = posting.PostTransfersRequest(transfers=[transfer(101, ALICE, BOB, flags=[TransferFlag.TRANSFER_FLAG_FORCE])])
+WHOLE_PAYMENT = Payment(
+    id=format_id(identity(102)),
+    ledger=str(HERE),
+    amount="0.01",
+    pay={"sources": [format_id(ALICE)], "destinations": [{"account": format_id(BOB)}]},
+)
 CALLS: dict[str, tuple[Any, set[Role]]] = {
     "PostingService/CreateAccounts": (
         posting.CreateAccountsRequest(accounts=[Account(id=NEW, ledger=HERE)]),
@@ -30,6 +38,8 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
         {Role.ACCOUNTS},
     ),
     "PostingService/PostTransfers": (PAYMENT, {Role.POST}),
+    "PostingService/PostPayments": (PostPaymentsRequest(payments=[WHOLE_PAYMENT]), {Role.POST}),
+    "PostingService/GetPayment": (GetPaymentRequest(id=format_id(identity(99))), {Role.READ}),
     "PostingService/StreamTransfers": (posting.StreamTransfersRequest(batch_number=1, batch=PAYMENT), {Role.POST}),
     "PostingService/AnnotateTransfers": (
         AnnotateTransfersRequest(changes=[AnnotationChange(id=identity(9), transfer=identity(99), set={"case": "7"})]),

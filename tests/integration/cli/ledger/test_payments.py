@@ -153,14 +153,14 @@ def test_cli_reports_why_a_payment_was_refused_and_refuses_to_refund_it(shell: S
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("pay 1 --from @promo --from @cash --to @ann=1 --to @ben=1", "need --via"),
+        ("pay 1 --from @promo --from @cash --fill @ann --to @ben", "passes through as via"),
         ("pay 1 --from @cash --from @cash --to @ann", "twice"),
         ("pay 1 --from @cash --to @ann=1 --to @ben=5%", "every account a weight"),
         ("pay 1 --from @cash --to @ann --to @ben", "every account a weight"),
         ("pay 1 --from @cash --to @ann=60% --to @ben=50%", "add up to 100"),
         ("pay 1 --from @cash --to @ann=half", "is not a share"),
         ("pay 1 --from @cash --to @ann=nan --to @ben=1", "numbers"),
-        ("pay 1 --from @cash --to @ann=1 --to @ben=1 --reserve", "single --to"),
+        ("pay 1 --from @cash --to @ann --via @escrow --reserve", "cannot use via"),
         ("post @cash @ann 1 --metadata order", "KEY=VALUE"),
         ("post @cash @ann 1 --metadata a=1 --metadata a=2", "two values"),
         ("post @cash @ann 1 --metadata =1", "empty key"),
@@ -233,7 +233,7 @@ def test_pay_fills_debts_and_caps_in_order_and_refund_runs_backwards(shell: Shel
     assert shell.balances().keys() & {"fees", "ann", "ben", "escrow"} == {"fees"}
     assert shell.client.balance(shell.id("loan")).posted == -50
     assert isinstance(shell.run("refund 11.01 @order --backwards").exception, EngineStopped)
-    assert shell.run("pay 1 --from @cash --fill @loan --to @ben --reserve").exit_code == ExitCode.USAGE
+    assert shell.run("pay 1 --from @cash --fill @loan --to @ben=1").exit_code == ExitCode.USAGE
     shell.client.update_account(shell.client.account(shell.id("loan")).changed(balance_max=5000))
     shell.json(payment)  # A retry is still replayed.
     assert "more than its debt" in shell.run("pay 1 --from @cash --fill @loan --to @ben").output
@@ -275,3 +275,34 @@ def test_commands_post_only_if_their_conditions_are_met(shell: Shell) -> None:
         shell.client.reverse(shell.id("order"))
     shell.json("refund 3 @order --backwards")
     assert shell.balances() == {"promo": 100, "cash": 4900, "ann": 100, "ben": 900}
+
+
+def test_a_dry_run_stores_nothing_and_the_payment_command_shows_commits_and_refunds(shell: Shell) -> None:
+    reserve = "pay 30 --from @promo --from @cash --to @fees=10% --to @ann --reserve --id @order"
+    prediction = shell.json(f"{reserve} --dry-run")
+    assert (prediction["outcome"], [leg["amount"] for leg in prediction["legs"]]) == (
+        "POSTED",
+        ["3.00", "0.00", "7.00", "20.00"],
+    )
+    refusal = shell.run("pay 60.01 --from @promo --from @cash --to @ann --id @order --dry-run").exception
+    assert isinstance(refusal, EngineStopped)
+    assert "INSUFFICIENT_FUNDS" in str(refusal)
+    assert shell.balances() == {"promo": 1000, "cash": 5000}
+    assert [leg["id"] for leg in shell.json(reserve)] == [leg["id"] for leg in prediction["legs"]]
+    shell.json("commit @order 20 --keep-rest")
+    shell.json("refund 5 @order")
+    state = shell.json("payment @order")
+    assert [state[name] for name in ("status", "reserved", "refunded", "refundable")] == [
+        "RESERVED",
+        "10.00",
+        "5.00",
+        "15.00",
+    ]
+    assert [(change["kind"], change["amount"]) for change in state["changes"]] == [
+        ("COMMIT", "20.00"),
+        ("REVERSE", "5.00"),
+    ]
+    shell.json("release @order")
+    shell.json("refund all @order")
+    assert shell.run("payment @order").output.startswith("REFUNDED in EUR: amount 30.00, reserved 0.00, posted 20.00")
+    assert shell.balances() == {"promo": 1000, "cash": 5000}

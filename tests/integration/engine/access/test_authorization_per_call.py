@@ -128,7 +128,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
     return ""
 
 
-READS_OF_ALL_GROUPS = ("PostingService/GetChain", "PostingService/GetTransferHistory")
+READS_OF_ALL_GROUPS = ("PostingService/GetChain", "PostingService/GetPayment", "PostingService/GetTransferHistory")
 
 
 @pytest.mark.quick_cases(1)

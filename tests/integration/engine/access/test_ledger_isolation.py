@@ -23,6 +23,7 @@ from engine.core.roles import PER_LEDGER_ROLES
 from engine.core.settings import Ledger
 from engine.rpc.tls.certificates import client_name, router_name, spiffe_uri
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
+from postingengine.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountUpdate
@@ -31,6 +32,7 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
+from postingengine.v1.payment_pb2 import GetPaymentRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Uint128
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups
@@ -46,7 +48,7 @@ WRITES = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "SplitAccount", "MergeAccount"),
     *("TransferLeadership", "ChangeReplicas", "AddLedger", "RenameLedger", "ChangeRoles", "CloseDay"),
     *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains", "AnnotateTransfers", "AcceptTime"),
-    *("SetChart", "LockPeriod", "UnlockPeriod"),
+    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments"),
 }
 SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
@@ -122,6 +124,7 @@ def generate_reads_by_id(ledger, numbers):
         yield posting.GetTransferBalancesRequest(ids=[transfer_id])
         yield posting.GetChainRequest(id=transfer_id)
         yield GetTransferHistoryRequest(id=transfer_id)
+        yield GetPaymentRequest(id=format_id(transfer_id))
 
 
 def generate_reads(rng, visible_ledgers):

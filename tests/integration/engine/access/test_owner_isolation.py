@@ -26,11 +26,13 @@ from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from engine.rpc.tls.certificates import client_name
 from postingengine import AsyncClient, token_credentials
 from postingengine.read_frames import METHOD_NUMBERS, READS_MAGIC, STREAM_READS, encode_requests
+from postingengine.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
+from postingengine.v1.payment_pb2 import GetPaymentRequest, PostPaymentsRequest
 from postingengine.wire import leader_greeting_number
 from tests.support.apps.console_server import console
 from tests.support.clusters.running_node import CLUSTER_ID
@@ -123,6 +125,15 @@ def list_denied_requests(target):
     yield "GetTransfers", posting.GetTransfersRequest(ids=[target.payment, target.hold], account=CARD)
     yield "GetTransferHistory", history_pb2.GetTransferHistoryRequest(id=target.payment)
     yield "GetChain", posting.GetChainRequest(id=target.payment)
+    yield "GetPayment", GetPaymentRequest(id=format_id(target.payment))
+    spending = {"sources": [format_id(account)], "destinations": [{"account": format_id(CARD)}]}
+    for fields in (
+        {"ledger": "1", "amount": "0.01", "pay": spending},
+        {"amount": "all", "refund": {"payment": format_id(target.payment)}},
+        {"amount": "all", "commit": {"payment": format_id(target.hold)}},
+    ):
+        for is_dry_run in (False, True):
+            yield "PostPayments", PostPaymentsRequest(payments=[{"id": format_id(NEW), **fields}], dry_run=is_dry_run)
     yield "GetTransferBalances", posting.GetTransferBalancesRequest(ids=[target.payment])
     yield "ListTransfers", finding_pb2.ListTransfersRequest(owners=["cards", owner])
     yield "ListAccounts", finding_pb2.ListAccountsRequest(owners=["cards", owner])

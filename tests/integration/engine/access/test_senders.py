@@ -338,7 +338,7 @@ async def test_each_grpc_method_serves_only_its_senders(servers: Servers, listen
             if sender in LISTENERS[listener] and listener.split(maxsplit=1)[0] not in method.servers:
                 expected[path, sender] = Decision.UNIMPLEMENTED
     if listener == "node grpc":  # One of several groups refers these reads to a router before it looks at any ledger.
-        for name in ("GetTransferBalances", "GetChain", "GetTransferHistory"):
+        for name in ("GetTransferBalances", "GetChain", "GetPayment", "GetTransferHistory"):
             credentials, request = servers.find_credentials(Sender.OTHER_LEDGER), GRPC_METHODS[POSTING + name].request
             assert await servers.call(listener, credentials, POSTING + name, request) is Decision.SERVED  # No data.
             expected[POSTING + name, Sender.OTHER_LEDGER] = Decision.SERVED

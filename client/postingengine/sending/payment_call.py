@@ -1,0 +1,65 @@
+"""Sends one PostPayments call, and retries the payments that have no outcome yet."""
+
+from collections.abc import Sequence
+
+from postingengine import wire
+from postingengine.faults import ErrorStatus, Fault, decode_status, fault_of
+from postingengine.messages import log_index_pairs
+from postingengine.payment_messages import decode_payment_result
+from postingengine.payments import PaymentResult
+from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.retry import Attempts
+from postingengine.sending.stream import AttemptFailed
+from postingengine.spelling import parse_id
+from postingengine.v1.payment_pb2 import Payment, PostPaymentsRequest, PostPaymentsResponse
+
+
+class PaymentCall:
+    """The payments of one call, with the results that they have so far."""
+
+    def __init__(self, payments: Sequence[Payment], *, dry_run: bool, with_balances: bool) -> None:
+        self._payments, self._is_dry_run, self._with_balances = payments, dry_run, with_balances
+        self._results = dict[int, PaymentResult | Fault]()
+        self.log_indexes = list[tuple[int, int]]()
+        """The groups and log indexes that cover the results."""
+
+    async def run(self, attempts: Attempts) -> list[PaymentResult | Fault]:
+        """Return a result or a fault per payment, in order."""
+        try:
+            await attempts.run(lambda *arguments: self._attempt(attempts, *arguments))
+        except Fault as fault:
+            for index in self._list_unfinished():
+                self._fail(index, fault.told, fault.outcome_unknown, fault.attempts)
+        return [self._results[index] for index in range(len(self._payments))]
+
+    def _list_unfinished(self) -> list[int]:
+        return [index for index in range(len(self._payments)) if index not in self._results]
+
+    def _fail(self, index: int, status: ErrorStatus, is_unknown: bool, attempt_count: int) -> None:
+        ids = [parse_id(self._payments[index].id, "id")]
+        status = status._replace(item=index)
+        self._results[index] = fault_of(status, outcome_unknown=is_unknown, attempts=attempt_count, ids=ids)
+
+    async def _attempt(self, attempts: Attempts, endpoint: Endpoint, number: int, timeout_s: float) -> None:
+        """Send the unfinished payments. Raises `AttemptFailed` if any of them is worth another attempt."""
+        if self._is_dry_run:
+            self._results.clear()  # Each payment of a dry run sees the effects of the earlier ones.
+        indexes, transient_statuses = self._list_unfinished(), list[ErrorStatus]()
+        request = PostPaymentsRequest(
+            payments=[self._payments[index] for index in indexes],
+            dry_run=self._is_dry_run,
+            with_balances=self._with_balances,
+            attempt=number,
+        )
+        data = await endpoint.call(wire.POST_PAYMENTS, request.SerializeToString(), timeout_s)
+        response = PostPaymentsResponse.FromString(data)
+        self.log_indexes += log_index_pairs(response.log_indexes)
+        for index, result in zip(indexes, response.results, strict=True):
+            if not result.HasField("fault"):
+                self._results[index] = decode_payment_result(result)
+            elif (status := decode_status(result.fault)).is_transient:
+                transient_statuses.append(status)
+            else:
+                self._fail(index, status, attempts.may_be_logged or status.may_be_logged, number)
+        if transient_statuses:
+            raise AttemptFailed(max(transient_statuses, key=lambda status: status.may_be_logged))

@@ -1,0 +1,122 @@
+"""Parses the message of a payment, and encodes its legs as transfers."""
+
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any, Final, cast
+
+from postingengine.amounts import AMOUNT_ALL, uint128
+from postingengine.conditions import Condition
+from postingengine.destinations import Destination
+from postingengine.ids import NO_ID, as_id
+from postingengine.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.spelling import ALL, MisspelledField, parse_decimal, parse_id, parse_reference, parse_time
+from postingengine.texts import reference_fields
+from postingengine.transfers import Flag, Transfer
+from postingengine.v1 import payment_pb2 as api
+from postingengine.v1 import transfer_pb2
+
+CONDITIONS_MAX: Final = 100
+CODE_MAX: Final = 0xFFFF
+_FLAG_BITS: Final = tuple(map(int, Flag))
+_LINKED: Final = int(Flag.LINKED)
+
+
+def parse_payment(message: api.Payment) -> Payment:
+    """Return a message as the request of the shared payment logic. Raises `MisspelledField`."""
+    if len(message.conditions) > CONDITIONS_MAX:
+        raise MisspelledField("conditions", f"must be at most {CONDITIONS_MAX}; got {len(message.conditions)}")
+    if message.code > CODE_MAX:
+        raise MisspelledField("code", f"must be from 0 to {CODE_MAX}; got {message.code}")
+    if unknown_flags := set(message.flags).difference(_FLAG_BITS, (0,)):
+        raise MisspelledField("flags", f"has the unknown flag {min(unknown_flags)}")
+    amount, id = message.amount, parse_id(message.id, "id")
+    return Payment(
+        _parse_action(message),
+        AMOUNT_ALL if amount == ALL else parse_decimal(amount, "amount") if amount else None,
+        message.ledger or None,
+        id=id,
+        conditions=[_parse_condition(item, f"conditions[{index}]") for index, item in enumerate(message.conditions)],
+        flags=Flag(sum(set(message.flags))),
+        code=message.code,
+        reference=parse_reference(message.reference) if message.reference else None,
+        description=message.description,
+        metadata=message.metadata,
+        effective_at=parse_time(message.effective_at or None, "effective_at"),
+        keyed_legs=message.keyed_legs,
+    )
+
+
+def _parse_action(message: api.Payment) -> Pay | Commit | Release | Adjust | Refund:
+    match message.WhichOneof("action"):
+        case "pay":
+            return _parse_pay(message.pay)
+        case "commit":
+            return Commit(parse_id(message.commit.payment, "payment"), message.commit.keep_rest)
+        case "release":
+            return Release(parse_id(message.release.payment, "payment"))
+        case "adjust":
+            return Adjust(parse_id(message.adjust.payment, "payment"), message.adjust.expires_after_s)
+        case "refund":
+            refund = message.refund
+            before = parse_decimal(refund.refunded_before or "0", "refunded_before")
+            return Refund(
+                parse_id(refund.payment, "payment"), refund.backwards, _parse_ids(refund.others, "others"), before
+            )
+    raise MisspelledField("action", "is required: set one of pay, commit, release, adjust and refund", "FIELD_MISSING")
+
+
+def _parse_ids(texts: Sequence[str], field: str) -> list[bytes]:
+    return [parse_id(text, f"{field}[{index}]") for index, text in enumerate(texts)]
+
+
+def _parse_pay(pay: api.Payment.Pay) -> Pay:
+    last_index = len(pay.destinations) - 1
+    destinations = [
+        _parse_destination(item, f"destinations[{index}]", is_last=index == last_index)
+        for index, item in enumerate(pay.destinations)
+    ]
+    via = parse_id(pay.via, "via") if pay.via else None
+    return Pay(_parse_ids(pay.sources, "sources"), destinations, via, pay.reserve, pay.expires_after_s)
+
+
+def _parse_destination(item: api.Payment.Destination, field: str, *, is_last: bool) -> Destination | Part:
+    account, part = parse_id(item.account, f"{field}.account"), item.WhichOneof("part")
+    if part in ("share", "percent", "cap"):
+        number = parse_decimal(getattr(item, part), f"{field}.{part}")
+        return Destination(account, number) if part == "cap" else Part(account, **{part: number})
+    if item.debt and is_last:
+        advice = "add an account for the rest, or use the flag BALANCING_CREDIT to pay only the debts"
+        raise MisspelledField(f"{field}.debt", f"must not be set, because the last account receives the rest: {advice}")
+    if not (item.debt or is_last):
+        raise MisspelledField(field, "needs a share, a percent, a cap or debt, because only the last receives the rest")
+    return Destination(account)
+
+
+def _parse_condition(item: api.Payment.Condition, field: str) -> Condition:
+    if (name := item.WhichOneof("bound")) is None:
+        raise MisspelledField(field, "must have either at_least or at_most", "FIELD_MISSING")
+    bound: dict[str, Decimal] = {name: parse_decimal(getattr(item, name), f"{field}.{name}", is_signed=True)}
+    return Condition(parse_id(item.account, f"{field}.account"), available=item.available, **bound)
+
+
+def encode_leg(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
+    """Return the message of a leg that has minor units and a ledger number. Raises `InvalidItem`."""
+    reference, reference_text = reference_fields(leg.reference)
+    flags, followed = int(leg.flags) & ~_LINKED | is_linked, as_id(leg.followed)
+    return transfer_pb2.Transfer(
+        id=as_id(leg.id),
+        debit_account=as_id(leg.debit),
+        credit_account=as_id(leg.credit),
+        amount=uint128(int(leg.amount)),
+        ledger=int(leg.ledger),
+        kind=cast(Any, leg.kind),
+        flags=cast(Any, [bit for bit in _FLAG_BITS if flags & bit] if flags else None),
+        followed=None if followed == NO_ID else followed,
+        reference=reference,
+        reference_text=reference_text,
+        code=leg.code,
+        timeout_s=leg.expires_after_s,
+        effective_at=cast(int, leg.effective_at),
+        description=leg.description,
+        metadata=leg.metadata,
+    )

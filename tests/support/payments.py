@@ -1,0 +1,77 @@
+"""Builds the messages of whole payments, and sends them to a simulated cluster."""
+
+from typing import Any
+
+from engine.rpc.faults import fault_from_status
+from postingengine.amounts import signed
+from postingengine.spelling import format_id
+from postingengine.v1.outcomes import Outcome
+from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PaymentStatus, PostPaymentsRequest
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest
+from tests.equality.play import Player, id_of
+from tests.equality.reports import call
+
+
+def spell(name: str) -> str:
+    return format_id(id_of(name))
+
+
+def pay(
+    id: str,
+    amount: str,
+    sources: str,
+    destinations: str,
+    *,
+    via: str = "",
+    reserve: bool = False,
+    expires_after_s: int = 0,
+    **fields: Any,
+) -> Payment:
+    """Build a payment. A destination is `name`, `name:debt`, `name:cap=1`, `name:share=1` or `name:percent=1`."""
+    action = Payment.Pay(
+        sources=map(spell, sources.split()), via=via and spell(via), reserve=reserve, expires_after_s=expires_after_s
+    )
+    for name, _, part in (text.partition(":") for text in destinations.split()):
+        field, _, value = part.partition("=")
+        action.destinations.add(account=spell(name), **({field: value or True} if part else {}))
+    return Payment(id=spell(id), ledger="EUR", amount=amount, pay=action, **fields)
+
+
+def follow(action: str, id: str, payment: str, amount: str = "", flags: Any = (), **fields: Any) -> Payment:
+    """Build a commit, release, adjustment or refund. `fields` belong to the action."""
+    return Payment(id=spell(id), amount=amount, flags=flags, **{action: {"payment": spell(payment), **fields}})
+
+
+def describe(result: Any) -> str:
+    """Return a result's outcome, with a star if it is replayed, its amount and its legs' amounts, or else its fault."""
+    if fault := result.HasField("fault") and fault_from_status(result.fault):
+        return f"{fault.reason} {fault.field}".strip()
+    legs = f" = {' '.join(leg.amount for leg in result.legs)}" if result.outcome == Outcome.POSTED else ""
+    return f"{Outcome(result.outcome).name}{'*' * result.replayed} {result.amount}{legs}"
+
+
+async def send(player: Player, *payments: Payment, dry_run: bool = False) -> list[str]:
+    return list(map(describe, (await call(player, PostPaymentsRequest(payments=payments, dry_run=dry_run))).results))
+
+
+async def post(player: Player, payment: Payment) -> str:
+    """Post a payment, and check that a dry run has predicted its result and that a retry is replayed."""
+    (prediction,), (result,) = await send(player, payment, dry_run=True), await send(player, payment)
+    assert prediction == result, (prediction, result, payment)
+    for is_dry_run in (True, False):
+        (retry,) = await send(player, payment, dry_run=is_dry_run)
+        assert retry.replace("*", "") == result.replace("*", ""), (retry, result, is_dry_run, payment)
+    return result
+
+
+async def read_state(player: Player, id: str) -> str:
+    """Return a payment's status, and its amounts that are not zero."""
+    payment = await call(player, GetPaymentRequest(id=spell(id)))
+    names = ("amount", "reserved", "posted", "released", "refunded", "refundable")
+    amounts = [f"{name}={getattr(payment, name)}" for name in names if getattr(payment, name) != "0.00"]
+    return " ".join([PaymentStatus.Name(payment.status).removeprefix("PAYMENT_STATUS_"), *amounts])
+
+
+async def read_balances(player: Player, names: str) -> list[int]:
+    accounts = (await call(player, GetAccountsRequest(ids=map(id_of, names.split())))).accounts
+    return [signed(account.state.balances.balance) for account in accounts]
