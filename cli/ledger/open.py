@@ -180,7 +180,7 @@ def _format_leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str
     amount = unsigned(leg.amount)
     return [
         id_text(leg.id),
-        kind,
+        "condition" if leg.is_condition else kind,
         id_text(leg.debit_account),
         id_text(leg.credit_account),
         cluster.code(leg.ledger),

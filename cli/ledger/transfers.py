@@ -260,7 +260,8 @@ def _matches_filter(leg: OpenLeg, request: ListTransfersRequest) -> bool:
         sides = dict(zip(sides, reversed(sides.values()), strict=True))
     accounts = [sides[request.side]] if request.side else list(sides.values())
     return (
-        (not request.account or request.account in accounts)
+        not leg.is_condition
+        and (not request.account or request.account in accounts)
         and (not request.reference or request.reference == leg.reference)
         and (not request.reference_text or is_same_text(request.reference_text, leg.reference_text))
         and contains_pairs(leg.metadata, request.metadata)

@@ -309,7 +309,7 @@ class OpenReservation(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., timestamp: _Optional[int] = ..., deadline: _Optional[int] = ..., age_ns: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., decider: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., annotations: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class OpenLeg(_message.Message):
-    __slots__ = ("id", "kind", "debit_account", "credit_account", "ledger", "amount", "debit_group", "credit_group", "code", "reference", "reference_text", "description", "metadata")
+    __slots__ = ("id", "kind", "debit_account", "credit_account", "ledger", "amount", "debit_group", "credit_group", "code", "reference", "reference_text", "description", "metadata", "is_condition")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -330,6 +330,7 @@ class OpenLeg(_message.Message):
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    IS_CONDITION_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     kind: _transfer_pb2.TransferKind
     debit_account: bytes
@@ -343,7 +344,8 @@ class OpenLeg(_message.Message):
     reference_text: str
     description: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debit_group: _Optional[int] = ..., credit_group: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    is_condition: bool
+    def __init__(self, id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debit_group: _Optional[int] = ..., credit_group: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., is_condition: _Optional[bool] = ...) -> None: ...
 
 class OpenChain(_message.Message):
     __slots__ = ("id", "group", "decider", "groups", "waits_for", "timestamp", "deadline", "age_ns", "position", "legs", "state")

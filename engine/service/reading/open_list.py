@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.conditions import is_condition
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import LEDGER, OPEN, RECORD_WORDS, Words, as_words
@@ -286,6 +287,7 @@ def _build_leg_message(event: Event, side: LegGroups, amount: int) -> OpenLeg:
         credit_group=side.credit,
         code=event.code,
         reference=id_or_empty(event.reference),
+        is_condition=is_condition(event),
     )
 
 

@@ -47,6 +47,12 @@ def test_search_shows_the_outcome_of_a_decided_in_flight_transfer() -> None:
         assert ([one.outcome for one in told.transfers], told.missing) == (outcomes, missing), state
 
 
+def test_search_omits_an_in_flight_condition() -> None:
+    opened = payment()
+    opened.chains[0].legs[0].is_condition = True
+    assert search_transfers(server(opened), ListTransfersRequest(account=PAYER, consistency=STALE), 5).transfers == []
+
+
 def test_search_filters_apply_to_in_flight_transfers() -> None:
     debit, credit = EntrySide.ENTRY_SIDE_DEBIT, EntrySide.ENTRY_SIDE_CREDIT
 
