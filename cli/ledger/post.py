@@ -32,7 +32,7 @@ from operations.common.references import Reference
 from operations.common.values import id_text
 from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
-from postingengine import AMOUNT_ALL, Condition, Flag, Kind, Transfer, with_conditions
+from postingengine import AMOUNT_ALL, Condition, Flag, Kind, Outcome, Transfer, with_conditions
 from postingengine.ids import NO_ID
 
 DEPENDENT_KINDS: Final = {
@@ -42,6 +42,7 @@ DEPENDENT_KINDS: Final = {
     "adjust": Kind.ADJUST,
 }
 ALL_REMAINING_ARGUMENT: Final = "all"
+ZERO_AMOUNT: Final = re.compile(r"0+(\.0+)?")
 NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]+")
 
 
@@ -76,7 +77,19 @@ class _AmountCommand(click.Command):
 )
 @click.option("--keep-rest", is_flag=True, help="With --commit, keep the remaining amount reserved.")
 @click.option(
-    "--up-to", is_flag=True, help="Move only what DEBIT has available, up to AMOUNT, and show the amount that moved."
+    "--up-to",
+    is_flag=True,
+    help="Move only what DEBIT has available, up to AMOUNT, and show the amount that moved. "
+    "With --reverse, take back only what CREDIT has available.",
+)
+@click.option(
+    "--or-prevent", is_flag=True, help="With --release, if the reservation is missing, refuse it when it arrives."
+)
+@click.option(
+    "--expect-total",
+    metavar="AMOUNT",
+    help="With --adjust, the total that the reservation must have now. With --reverse, the amount that must have been "
+    "reversed so far.",
 )
 @force_option
 @click.option(
@@ -106,6 +119,8 @@ def post(
     timeout: int,
     keep_rest: bool,
     up_to: bool,
+    or_prevent: bool,
+    expect_total: str | None,
     force: bool,
     limit_exempt: bool,
     effective_at_ns: int,
@@ -130,6 +145,9 @@ def post(
     """
     ledger = resolve_ledger(server, debit, code_or_number)
     kind, original_id = _select_kind(reserve, followed)
+    if or_prevent and kind != Kind.RELEASE:
+        raise click.UsageError("--or-prevent requires --release")
+    expected_total = _parse_expected_total(expect_total, kind, ledger)
     id = transfer_id or generate_transfer_id(server, debit)
     transfer = Transfer(
         id=id,
@@ -138,7 +156,8 @@ def post(
         amount=_parse_transfer_amount(amount, kind, ledger),
         ledger=ledger.number,
         kind=kind,
-        flags=_build_flags(keep_rest, up_to, force, late, limit_exempt),
+        flags=_build_flags(kind, keep_rest, up_to, or_prevent, force, late, limit_exempt),
+        expected_total=expected_total,
         followed=original_id,
         reference=reference.reference_text or reference.reference or NO_ID,
         description=description,
@@ -164,7 +183,8 @@ def post(
         is_news = is_requested or result.moved != transfer.amount
         if result.posted and is_news and (details := format_details(ledger, transfer, result)):
             click.echo(details, err=not is_requested)  # Without these options, scripts expect a single line.
-    require_posted(server, [transfer], [result])
+    if result.outcome != Outcome.RESERVATION_PREVENTED:  # That refusal is what --or-prevent asks for.
+        require_posted(server, [transfer], [result])
 
 
 def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[Kind, bytes]:
@@ -189,10 +209,21 @@ def _parse_transfer_amount(text: str, kind: Kind, ledger: LedgerInfo) -> int:
     return parse_amount_argument(text, ledger.scale)
 
 
-def _build_flags(keep_rest: bool, up_to: bool, force: bool, late: bool, limit_exempt: bool) -> Flag:
+def _parse_expected_total(text: str | None, kind: Kind, ledger: LedgerInfo) -> int | None:
+    if text is None:
+        return None
+    if kind not in (Kind.ADJUST, Kind.REVERSE):
+        raise click.UsageError("--expect-total requires --adjust or --reverse")
+    return 0 if ZERO_AMOUNT.fullmatch(text) else parse_amount_argument(text, ledger.scale, "--expect-total")
+
+
+def _build_flags(
+    kind: Kind, keep_rest: bool, up_to: bool, or_prevent: bool, force: bool, late: bool, limit_exempt: bool
+) -> Flag:
     flags = {
         Flag.KEEP_REST: keep_rest,
-        Flag.BALANCING_DEBIT: up_to,
+        Flag.UP_TO_AVAILABLE if kind == Kind.REVERSE else Flag.BALANCING_DEBIT: up_to,
+        Flag.OR_PREVENT: or_prevent,
         Flag.FORCE: force,
         Flag.LATE: late,
         Flag.LIMIT_EXEMPT: limit_exempt,

@@ -21,7 +21,7 @@ from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.statements import Side
 from postingengine.texts import reference_told
-from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
+from postingengine.transfers import EVENT_RECORD, RECORD_BYTES, decode_flags
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 
@@ -402,7 +402,7 @@ class EventBatch:
                 timestamp,
                 effective_at or timestamp,
                 requested_amounts.get(index, amount) if requested_amounts else amount,
-                flags,
+                decode_flags(kind, flags) if flags else 0,
                 timeout_s if kind in _EXPIRING_KINDS else 0,
                 leg,
                 names[caller_number],

@@ -379,6 +379,7 @@ def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
         message.effective_at,
         message.description,
         decode_metadata(metadata) if metadata else NO_METADATA,
+        unsigned(message.expected_total) if flags and message.HasField("expected_total") else None,
     ).freeze()
 
 

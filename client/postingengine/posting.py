@@ -205,6 +205,8 @@ class Posting(ABC):
         try:
             resolved = self._resolve_at_once(transfer.amount, transfer.ledger, deadline_s)
             minor, ledger = resolved or await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
+            if transfer.expected_total is not None:
+                transfer = await self._resolve_expected_total(transfer, transfer.expected_total, deadline_s)
             record = pack_transfer(transfer, minor, ledger)
         except InvalidItem as fault:
             fault.of_item(0)
@@ -374,6 +376,7 @@ class Posting(ABC):
         *,
         ledger: LedgerName,
         keep_rest: bool = False,
+        force: bool = False,
         id: Id | None = None,
         code: int = 0,
         reference: Reference = NO_ID,
@@ -388,11 +391,12 @@ class Posting(ABC):
         - `debit`, `credit`, `ledger`: the same values as in the reservation.
         - `amount`: at most the amount that is still reserved. The default is all of it.
         - `keep_rest`: keep the remaining amount reserved for further commits, instead of releasing it.
+        - `force`: post `amount` even if the reservation is smaller or has expired, or if an account is frozen.
         - `id`: the commit's own idempotency key, which must differ from the reservation's.
 
         The other arguments and the errors are those of `post`. A retry is safe only with the same `id`.
         """
-        flags = Flag.KEEP_REST if keep_rest else Flag.NONE
+        flags = Flag(Flag.KEEP_REST * keep_rest | Flag.FORCE * force)
         commit = follower(
             Kind.COMMIT,
             reservation,
@@ -417,6 +421,8 @@ class Posting(ABC):
         new_amount: Amount,
         *,
         ledger: LedgerName,
+        expected_total: Amount | None = None,
+        force: bool = False,
         expires_after_s: int = 0,
         id: Id | None = None,
         code: int = 0,
@@ -431,6 +437,8 @@ class Posting(ABC):
         - `reservation`: the id of the reservation.
         - `debit`, `credit`, `ledger`: the same values as in the reservation.
         - `new_amount`: the reservation's new total, including any part that is already committed.
+        - `expected_total`: the current total. If the reservation has another, the outcome is TOTAL_DIFFERS.
+        - `force`: let an increase pass limits and blocks.
         - `expires_after_s`: if it is not 0, the reservation expires this many seconds after the adjustment.
         - `id`: the adjustment's own idempotency key, which must differ from the reservation's.
 
@@ -449,11 +457,11 @@ class Posting(ABC):
             code,
             reference,
             description,
+            Flag.FORCE if force else Flag.NONE,
             metadata=metadata,
         )
-        return await self.post_transfer(
-            replace(adjustment, expires_after_s=expires_after_s), balances=balances, timeout_s=timeout_s
-        )
+        adjustment = replace(adjustment, expires_after_s=expires_after_s, expected_total=expected_total)
+        return await self.post_transfer(adjustment, balances=balances, timeout_s=timeout_s)
 
     async def release(
         self,
@@ -462,6 +470,7 @@ class Posting(ABC):
         credit: Id,
         *,
         ledger: LedgerName,
+        or_prevent: bool = False,
         id: Id | None = None,
         code: int = 0,
         reference: Reference = NO_ID,
@@ -475,10 +484,24 @@ class Posting(ABC):
         `reservation` is its id, and `debit`, `credit` and `ledger` must match it. `id` is the release's own idempotency
         key. The other arguments and the errors are those of `post`. A retry with the same `id` returns the original
         outcome.
+
+        With `or_prevent`, a reservation that has not arrived yet is refused when it does, and the outcome of the
+        release is RESERVATION_PREVENTED.
         """
-        id = self._generate_id(debit) if id is None else id
+        id, flags = self._generate_id(debit) if id is None else id, Flag.OR_PREVENT if or_prevent else Flag.NONE
         release = follower(
-            Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description, metadata=metadata
+            Kind.RELEASE,
+            reservation,
+            debit,
+            credit,
+            0,
+            ledger,
+            id,
+            code,
+            reference,
+            description,
+            flags,
+            metadata=metadata,
         )
         return await self.post_transfer(release, balances=balances, timeout_s=timeout_s)
 
@@ -524,13 +547,20 @@ class Posting(ABC):
             for transfer in transfers:
                 resolved = self._resolve_at_once(transfer.amount, transfer.ledger, deadline_s)
                 minor, ledger = resolved or await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
-                listed_transfers.append(transfer)
+                expected = transfer.expected_total
+                listed_transfers.append(
+                    transfer if expected is None else await self._resolve_expected_total(transfer, expected, deadline_s)
+                )
                 minor_amounts.append(minor)
                 ledgers.append(ledger)
         except InvalidItem as fault:
             fault.of_item(len(ledgers))
             raise
         return listed_transfers, minor_amounts, ledgers
+
+    async def _resolve_expected_total(self, transfer: Transfer, total: Amount, deadline_s: float) -> Transfer:
+        minor, _ = await self._resolve_amount(total, transfer.ledger, deadline_s)
+        return replace(transfer, expected_total=minor)
 
     async def _resolve_items[RequestItem: (Account, AccountUpdate)](
         self, items: Iterable[RequestItem], deadline_s: float

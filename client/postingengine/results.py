@@ -157,7 +157,7 @@ def read_moved(packed_moved: bytes, index: int) -> int:
 def stated_amount(record: bytes | bytearray, offset: int = 0) -> int | None:
     """Return what the packed transfer at `offset` moves if it takes effect, or None if only the engine knows."""
     low, high, kind, flags = _AMOUNT_KIND_AND_FLAGS.unpack_from(record, offset)
-    amount: int = low | high << 64
+    amount: int = low if kind == Kind.ADJUST and flags & Flag.KEEP_REST else low | high << 64  # See `EXPECTS_TOTAL`.
     return None if kind not in _STATED_KINDS or flags & ~_STATED_FLAGS or amount == AMOUNT_ALL else amount
 
 

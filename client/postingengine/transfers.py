@@ -79,7 +79,8 @@ class Flag(IntFlag):
     """Like `BALANCING_DEBIT`, but for the credit account. It fills an account up to its maximum balance, if it has one.
     With both flags, the smaller amount moves."""
     FORCE = 8
-    """Skip balance limits, maximum balances, velocity limits and blocks.
+    """Skip balance limits, maximum balances, velocity limits and blocks. A forced COMMIT must state its amount, which
+    may exceed the reservation, and passes after an expiry or a freeze.
     If roles are enforced, this requires the role `force`."""
     KEEP_REST = 16
     """COMMIT: keep the remaining amount reserved for further commits. `with_conditions` also sets it."""
@@ -89,10 +90,25 @@ class Flag(IntFlag):
     """POST only, for the bank's own fees and interest: payment, day and month limits neither check nor count it."""
     REMAINDER = 128
     """In a chain: pay the part of the amount that the preceding balancing legs left unpaid. `post_from` sets it."""
+    UP_TO_AVAILABLE = 256
+    """REVERSE outside a chain, for a recall: move as much as both accounts allow, up to the amount."""
+    OR_PREVENT = 512
+    """RELEASE outside a chain: if the reservation has not arrived, refuse it when it does. The outcome is then
+    RESERVATION_PREVENTED."""
+    EXPECTS_TOTAL = 1024
+    """Marks a stored transfer that has an `expected_total`. You need not set it."""
 
 
 _LINKED: Final = int(Flag.LINKED)
 """The LINKED flag as a plain int, because arithmetic on an `IntFlag` is too slow for every post."""
+_FLAGS_BYTE_MAX: Final = 0xFF
+_REVERSED_TOTAL_MODULUS: Final = (1 << 32) - 1
+_OPTION_BITS: Final[dict[int, tuple[int, int]]] = {
+    Kind.RELEASE: (Flag.OR_PREVENT.value, Flag.KEEP_REST.value),
+    Kind.REVERSE: (Flag.UP_TO_AVAILABLE.value, Flag.BALANCING_CREDIT.value),
+    Kind.ADJUST: (Flag.EXPECTS_TOTAL.value, Flag.KEEP_REST.value),
+}
+"""For some kinds, a flag above the flags byte, and the bit that stands for it in a packed record of that kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,35 +147,51 @@ class Transfer:
     """Free text such as the purpose: one line of up to 256 bytes. It cannot be erased, so leave out personal data."""
     metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
     """Your own searchable pairs of strings, such as `{"order": "17"}`: up to 20 pairs and 1024 bytes in all."""
+    expected_total: Amount | None = None
+    """The reservation's current total for an ADJUST, or the total reversed so far for a REVERSE. If the ledger has
+    another total, the outcome is TOTAL_DIFFERS."""
 
-    def commit(self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, id: Id | None = None) -> Transfer:
+    def commit(
+        self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, force: bool = False, id: Id | None = None
+    ) -> Transfer:
         """Build a COMMIT of this reservation for `amount`, by default all that remains. Nothing is posted yet.
 
-        With `keep_rest`, the remaining amount stays reserved. `id` is the commit's own id, and defaults to a new one.
+        With `keep_rest`, the remaining amount stays reserved. `force` sets `Flag.FORCE`, and needs an `amount`. `id` is
+        the commit's own id, and defaults to a new one.
         """
-        return self._build_dependent(Kind.COMMIT, amount, id, Flag.KEEP_REST if keep_rest else Flag.NONE)
+        return self._build_dependent(Kind.COMMIT, amount, id, Flag.KEEP_REST * keep_rest | Flag.FORCE * force)
 
-    def release(self, *, id: Id | None = None) -> Transfer:
-        """Build a RELEASE of the remaining amount of this reservation. Nothing is posted yet."""
-        return self._build_dependent(Kind.RELEASE, 0, id)
+    def release(self, *, or_prevent: bool = False, id: Id | None = None) -> Transfer:
+        """Build a RELEASE of this reservation. `or_prevent` sets `Flag.OR_PREVENT`. Nothing is posted yet."""
+        return self._build_dependent(Kind.RELEASE, 0, id, Flag.OR_PREVENT * or_prevent)
 
-    def adjust(self, new_amount: Amount, *, expires_after_s: int = 0, id: Id | None = None) -> Transfer:
+    def adjust(
+        self,
+        new_amount: Amount,
+        *,
+        expected_total: Amount | None = None,
+        expires_after_s: int = 0,
+        force: bool = False,
+        id: Id | None = None,
+    ) -> Transfer:
         """Build an ADJUST that sets the total of this reservation, and optionally its expiry. Nothing is posted yet."""
-        return replace(self._build_dependent(Kind.ADJUST, new_amount, id), expires_after_s=expires_after_s)
+        adjustment = self._build_dependent(Kind.ADJUST, new_amount, id, Flag.FORCE * force)
+        return replace(adjustment, expires_after_s=expires_after_s, expected_total=expected_total)
 
-    def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> Transfer:
+    def reverse(self, amount: Amount | None = None, *, up_to_available: bool = False, id: Id | None = None) -> Transfer:
         """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.
 
         The default is this transfer's stated amount, which is refused after a partial reversal. For a balancing or
-        remainder leg, the default is `AMOUNT_ALL`, which reverses everything that is left.
+        remainder leg, the default is `AMOUNT_ALL`, which reverses everything that is left. `up_to_available` sets
+        `Flag.UP_TO_AVAILABLE`.
         """
         if amount is None:
             is_balancing = self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER)
             amount = AMOUNT_ALL if is_balancing else self.amount
-        return self._build_dependent(Kind.REVERSE, amount, id)
+        return self._build_dependent(Kind.REVERSE, amount, id, Flag.UP_TO_AVAILABLE * up_to_available)
 
-    def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> Transfer:
-        return follower(kind, self.id, self.debit, self.credit, amount, self.ledger, id, 0, NO_ID, "", flags)
+    def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: int) -> Transfer:
+        return follower(kind, self.id, self.debit, self.credit, amount, self.ledger, id, 0, NO_ID, "", Flag(flags))
 
     def linked(self) -> Transfer:
         """Return a copy with the LINKED flag, which chains it to the next transfer of a batch."""
@@ -187,6 +219,7 @@ class TransferDraft:
     effective_at: Time
     description: str
     metadata: Mapping[str, str]
+    expected_total: Amount | None = None
 
     def freeze(self) -> Transfer:
         """Turn this object into a `Transfer`, and return it."""
@@ -218,8 +251,12 @@ def follower(
 def pack_transfer(transfer: Transfer, minor: int, ledger: int | None = None, is_linked: bool = False) -> bytes:
     """Encode a transfer as a 128-byte record, with `minor` as its amount in minor units.
 
-    `ledger` replaces the transfer's ledger, and `is_linked` adds LINKED. Raise `InvalidItem` for an invalid field.
+    `ledger` replaces the transfer's ledger, and `is_linked` adds LINKED. An expected total must be in minor units
+    already. Raise `InvalidItem` for an invalid field.
     """
+    flags, expires_after_s = operator.index(transfer.flags) | is_linked, transfer.expires_after_s
+    if transfer.kind in _OPTION_BITS or flags > _FLAGS_BYTE_MAX or transfer.expected_total is not None:
+        flags, minor, expires_after_s = _encode_options(transfer, flags, minor)
     return pack(
         transfer.kind,
         transfer.id,
@@ -230,12 +267,44 @@ def pack_transfer(transfer: Transfer, minor: int, ledger: int | None = None, is_
         transfer.followed,
         transfer.reference,
         transfer.code,
-        operator.index(transfer.flags) | _LINKED if is_linked else transfer.flags,
-        transfer.expires_after_s,
+        flags,
+        expires_after_s,
         transfer.effective_at,
         transfer.description,
         transfer.metadata,
     )
+
+
+def _encode_options(transfer: Transfer, flags: int, minor: int) -> tuple[int, int, int]:
+    """Return the flags, the amount and the timeout of a record, as `TransferFlag` in transfer.proto describes them."""
+    kind, expected, expires_after_s = transfer.kind, transfer.expected_total, transfer.expires_after_s
+    if kind == Kind.REVERSE and expires_after_s:
+        raise invalid("a reversal has no expiry: leave expires_after_s out", "timeout_s", "TIMEOUT_UNEXPECTED")
+    if expected is None:
+        if flags & Flag.EXPECTS_TOTAL.value:
+            raise invalid("flags has EXPECTS_TOTAL, so expected_total is required", "expected_total")
+    elif kind not in (Kind.ADJUST, Kind.REVERSE):
+        raise invalid("only an adjustment or a reversal has an expected_total: leave it out", "expected_total")
+    elif not isinstance(expected, int) or expected < 0:
+        raise invalid(f"expected_total must be a number of minor units; got {expected!r}", "expected_total")
+    elif kind == Kind.REVERSE:
+        flags, expires_after_s = flags & ~Flag.EXPECTS_TOTAL.value, expected % _REVERSED_TOTAL_MODULUS + 1
+    elif max(minor, expected) > _MASK_64:
+        problem = f"an adjustment with expected_total needs totals below 2^64; got {max(minor, expected)}"
+        raise invalid(f"{problem}: leave expected_total out", "expected_total")
+    else:
+        flags, minor = flags | Flag.EXPECTS_TOTAL.value, minor | expected << 64
+    named_flag, bit = _OPTION_BITS.get(kind, (0, 0))
+    if invalid_flags := flags & (bit | ~(_FLAGS_BYTE_MAX | named_flag)):
+        problem = f"flags has {Flag(invalid_flags).name or invalid_flags}, which is not valid for this kind of transfer"
+        raise invalid(f"{problem}: leave it out", "flags", "FLAG_UNKNOWN")
+    return flags ^ (named_flag | bit if flags & named_flag else 0), minor, expires_after_s
+
+
+def decode_flags(kind: int, flags: int) -> int:
+    """Return the bits of `Flag` for the flags byte of a packed record."""
+    named_flag, bit = _OPTION_BITS.get(kind, (0, 0))
+    return flags ^ (named_flag | bit) if flags & bit else flags
 
 
 def pack(

@@ -95,6 +95,10 @@ class Outcome(IntEnum):
     AMOUNT_EXCEEDS_ORIGINAL = 109
     AMOUNT_ALREADY_COMMITTED = 110
     """An adjustment's new amount does not exceed the part of the reservation that is already committed."""
+    RESERVATION_PREVENTED = 111
+    """A RELEASE found no reservation, and has prevented it (`engine.core.scheme_options`)."""
+    TOTAL_DIFFERS = 112
+    """The reservation's total, or the reversed total of the original, is not the one that the transfer expects."""
 
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
@@ -177,6 +181,7 @@ PRECEDENCE: Final = (
     Outcome.PERIOD_LOCKED,
     Outcome.DAY_CLOSED,
     Outcome.LEDGER_UNKNOWN,
+    Outcome.RESERVATION_PREVENTED,
     Outcome.FOLLOWED_MISSING,
     Outcome.ACCOUNT_ID_RESERVED,
     Outcome.ACCOUNT_IS_INTERNAL,
@@ -193,6 +198,7 @@ PRECEDENCE: Final = (
     Outcome.RESERVATION_ALREADY_COMMITTED,
     Outcome.RESERVATION_ALREADY_RELEASED,
     Outcome.RESERVATION_EXPIRED,
+    Outcome.TOTAL_DIFFERS,
     Outcome.AMOUNT_EXCEEDS_RESERVATION,
     Outcome.AMOUNT_EXCEEDS_ORIGINAL,
     Outcome.AMOUNT_ALREADY_COMMITTED,

@@ -179,7 +179,7 @@ def _encode_account(account: Account, settings: _Settings, texts: Texts) -> byte
         *(require_id(account.id, "id"), NO_ID, NO_ID, overdraft.low, overdraft.high, NO_ID),
         encode_reference(account, texts, (account.debit_block, account.credit_block)),
         *(0, 0, account.ledger, 0, require_at_most(account.code, CODE_MAX, "code")),
-        *(Kind.CREATE_ACCOUNT, encode_flags(account.flags, AccountFlag), 0, 0),
+        *(Kind.CREATE_ACCOUNT, encode_flags(account.flags, AccountFlag._value2member_map_), 0, 0),
     )
 
 

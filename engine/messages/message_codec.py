@@ -4,17 +4,18 @@ It handles one item at a time, so it suits interactive use and low rates. `engin
 checks.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 import numpy as np
 
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
-from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Words, as_words
+from engine.core.formats.records import RECORD_BYTES, Flag, Kind, Words, as_words
 from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons
+from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, encode_reversed_total
 from engine.messages.texts import TextRefused, Texts, register_item_texts
 from engine.rpc.faults import Fault, Reason, invalid
-from postingengine.amounts import int128
+from postingengine.amounts import int128, unsigned
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Int128
@@ -22,6 +23,9 @@ from postingengine.v1.types_pb2 import Int128
 ID_BYTES: Final = 16
 CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
+_FLAGS_BYTE_MAX: Final = 0xFF
+_RESERVE: Final = int(Kind.RESERVE)
+_TRANSFER_FLAGS: Final = frozenset(TransferFlag.values())
 
 
 class UnencodableField(Exception):
@@ -74,25 +78,54 @@ def items_to_rows[Item](
 
 
 def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:
-    amount = transfer.amount
+    amount, kind = transfer.amount, transfer.kind
+    flags, high, timeout_s = encode_flags(transfer.flags, _TRANSFER_FLAGS), amount.high, transfer.timeout_s
+    if kind > _RESERVE or flags > _FLAGS_BYTE_MAX or transfer.HasField("expected_total"):
+        flags, high, timeout_s = _encode_options(transfer, flags)
     return RECORD_STRUCT.pack(
         require_id(transfer.id, "id"),
         require_id(transfer.debit_account, "debit_account"),
         require_id(transfer.credit_account, "credit_account"),
         amount.low,
-        amount.high,
+        high,
         optional_id(transfer.followed, "followed"),
         encode_reference(transfer, texts),
         transfer.effective_at,
         0,
         transfer.ledger,
-        transfer.timeout_s,
+        timeout_s,
         require_at_most(transfer.code, CODE_MAX, "code"),
-        require_at_most(transfer.kind, KIND_MAX, "kind"),
-        encode_flags(transfer.flags, Flag),
+        require_at_most(kind, KIND_MAX, "kind"),
+        flags,
         0,
         0,
     )
+
+
+def _encode_options(transfer: Transfer, flags: int) -> tuple[int, int, int]:
+    """Return the flags, the upper word of the amount and the timeout of a row (`engine.core.scheme_options`)."""
+    kind, high, timeout_s, bits = transfer.kind, transfer.amount.high, transfer.timeout_s, flags & _FLAGS_BYTE_MAX
+    for named_flag in NamedFlag:
+        bit = NAMED_FLAG_BITS.get((kind, named_flag))
+        if flags & (named_flag if bit is None else bit):
+            name = named_flag.name if bit is None else Flag(bit).name
+            message = f"flag {name} is not valid for this kind of transfer: leave it out"
+            raise UnencodableField(Reason.FLAGS_INVALID, "flags", message)
+        bits |= bit if bit and flags & named_flag else 0
+    if transfer.HasField("expected_total") != bool(flags & NamedFlag.EXPECTS_TOTAL):
+        message = "expected_total and the flag EXPECTS_TOTAL belong together: set both or neither"
+        raise UnencodableField(Reason.FLAGS_INVALID, "expected_total", message)
+    if kind == Kind.REVERSE and timeout_s:
+        raise UnencodableField(Reason.VALUE_OUT_OF_RANGE, "timeout_s", "a REVERSE has no timeout: leave it zero")
+    if not flags & NamedFlag.EXPECTS_TOTAL:
+        return bits, high, timeout_s
+    if kind == Kind.REVERSE:
+        return bits, high, encode_reversed_total(unsigned(transfer.expected_total))
+    if high or transfer.expected_total.high:
+        largest = max(unsigned(transfer.amount), unsigned(transfer.expected_total))
+        message = f"an ADJUST with expected_total needs totals below 2^64; got {largest}: leave expected_total out"
+        raise UnencodableField(Reason.VALUE_OUT_OF_RANGE, "expected_total", message)
+    return bits, transfer.expected_total.low, timeout_s
 
 
 def _linked_flag(transfer: Transfer) -> int:
@@ -135,11 +168,11 @@ def require_at_most(value: int, maximum: int, field: str) -> int:
     return value
 
 
-def encode_flags(flags: Sequence[int], flag_type: type[Flag] | type[AccountFlag]) -> int:
+def encode_flags(flags: Sequence[int], known_flags: Container[int]) -> int:
     """Return the bits of a list of distinct, known flags."""
     bits = 0
     for flag in flags[:]:  # Iterating over a protobuf list is slower than copying it.
-        if flag and (flag not in flag_type._value2member_map_ or flag & bits):
+        if flag and (flag not in known_flags or flag & bits):
             message = f"flag {flag} is unknown, or set twice: list each known flag at most once"
             raise UnencodableField(Reason.FLAGS_INVALID, "flags", message)
         bits |= flag

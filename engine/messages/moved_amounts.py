@@ -1,9 +1,9 @@
 """Works out the amount that each transfer of a batch moved, for the batch's response.
 
 Most requests determine the amount: a transfer that took effect moved its `amount`, and a refused transfer moved
-nothing. The amount is *open* for a balancing transfer, a release, and a commit or reversal of everything that is left.
-Only the journal knows an open amount, so a server looks it up after the outcome. The journal never changes, so a retry
-gets the same amount. A batch without open amounts needs no lookup.
+nothing. The amount is *open* for a balancing transfer, a release, an adjustment, and a commit or reversal of everything
+that is left. Only the journal knows an open amount, so a server looks it up after the outcome. The journal never
+changes, so a retry gets the same amount. A batch without open amounts needs no lookup.
 """
 
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ _FLAGS_OFFSET: Final = 123
 _AMOUNT_TOP_OFFSET: Final = 63
 _STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
 """The flags that have no influence on the amount."""
-_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE), int(Kind.ADJUST))
+_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE))
 """The kinds that move their stated amount, unless a flag or `AMOUNT_ALL` says otherwise."""
 _IS_OPEN_KIND: Final = ~np.isin(np.arange(256), _STATED_KINDS)
 _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS

@@ -89,7 +89,7 @@ class ReplicaCore:
             table_limits=choose_table_limits(place.config.limits, self.memory_bytes_max),
             build_applier=Applier if storage is None else partial(FetchingApplier, storage),
             clock_ns=clock.stamp_ns,
-            allows_newest_version=partial(self.gate.allows, FORMAT_LEVEL),
+            find_gate_fault=partial(self.gate.find_fault, level=FORMAT_LEVEL),
             has_buckets=partial(getattr, self.buckets, "has_buckets"),
             on_record=self.activity.record,
             address_of=self.members.address_of,

@@ -29,6 +29,7 @@ from engine.core.cross_group.step_responses import StepReply
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import AMOUNT_ALL, LAST_WORD, LINKED_BIT, Kind, Words
 from engine.core.outcomes import Outcome
+from engine.core.scheme_options import is_recall
 from engine.rpc.faults import CallFailed, Fault, Reason
 from router.cross_group.lookups import send_step
 from router.posting.batch_results import BatchResults
@@ -82,7 +83,7 @@ async def check_credit_limit(
     # A reversal credits its debit account, and debits its credit account.
     credited_amount, debited_amount = (driver.states[group].amounts[0] for group in groups)
     may_be_credit_limit = credited_amount < debited_amount or groups.debit == groups.credit
-    if event.kind != Kind.REVERSE or event.amount != AMOUNT_ALL or not may_be_credit_limit:
+    if event.kind != Kind.REVERSE or event.amount != AMOUNT_ALL or is_recall(event) or not may_be_credit_limit:
         return decide
     remaining_amounts = await splits.read_remaining(transaction.coordinator, [event.followed], deadline_s)
     if (remaining := remaining_amounts.get(event.followed, 0)) <= credited_amount:

@@ -68,9 +68,9 @@ class Outcome(IntEnum):
     CREDIT_ACCOUNT_CLOSED = 65
     """The credit account is permanently closed."""
     DEBIT_ACCOUNT_FROZEN = 66
-    """The debit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire."""
+    """The debit account is frozen. Its reservations cannot be raised, and can be committed only with FORCE."""
     CREDIT_ACCOUNT_FROZEN = 67
-    """The credit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire."""
+    """The credit account is frozen. Its reservations cannot be raised, and can be committed only with FORCE."""
     DEBIT_ACCOUNT_OVERFLOW = 68
     """The debit account's posted and reserved debits would reach 2^127."""
     CREDIT_ACCOUNT_OVERFLOW = 69
@@ -112,15 +112,19 @@ class Outcome(IntEnum):
     RESERVATION_ALREADY_COMMITTED = 105
     """The reservation was already committed, and nothing remains of it."""
     RESERVATION_ALREADY_RELEASED = 106
-    """The reservation was already released."""
+    """The reservation was already released. For a RESERVE, a RELEASE with OR_PREVENT arrived first."""
     RESERVATION_EXPIRED = 107
-    """The reservation has expired."""
+    """The reservation has expired, so only a COMMIT with FORCE can still use it."""
     AMOUNT_EXCEEDS_RESERVATION = 108
     """The amount exceeds what remains of the reservation."""
     AMOUNT_EXCEEDS_ORIGINAL = 109
     """The reversals would add up to more than the original transfer."""
     AMOUNT_ALREADY_COMMITTED = 110
     """The new amount of an adjustment must be greater than the part of the reservation that is already committed."""
+    RESERVATION_PREVENTED = 111
+    """A RELEASE with OR_PREVENT found no reservation. That reservation will be refused if it arrives, so nothing is reserved."""
+    TOTAL_DIFFERS = 112
+    """The reservation's total, or the total reversed so far, differs from `expected_total`: read it again, and use a new id."""
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131

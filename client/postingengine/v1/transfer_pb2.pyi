@@ -31,6 +31,9 @@ class TransferFlag(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRANSFER_FLAG_LATE: _ClassVar[TransferFlag]
     TRANSFER_FLAG_LIMIT_EXEMPT: _ClassVar[TransferFlag]
     TRANSFER_FLAG_REMAINDER: _ClassVar[TransferFlag]
+    TRANSFER_FLAG_UP_TO_AVAILABLE: _ClassVar[TransferFlag]
+    TRANSFER_FLAG_OR_PREVENT: _ClassVar[TransferFlag]
+    TRANSFER_FLAG_EXPECTS_TOTAL: _ClassVar[TransferFlag]
 
 class ChainState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -62,6 +65,9 @@ TRANSFER_FLAG_KEEP_REST: TransferFlag
 TRANSFER_FLAG_LATE: TransferFlag
 TRANSFER_FLAG_LIMIT_EXEMPT: TransferFlag
 TRANSFER_FLAG_REMAINDER: TransferFlag
+TRANSFER_FLAG_UP_TO_AVAILABLE: TransferFlag
+TRANSFER_FLAG_OR_PREVENT: TransferFlag
+TRANSFER_FLAG_EXPECTS_TOTAL: TransferFlag
 CHAIN_STATE_UNSPECIFIED: ChainState
 CHAIN_STATE_OPEN: ChainState
 CHAIN_STATE_POSTED: ChainState
@@ -73,7 +79,7 @@ RESERVATION_STATE_RELEASED: ReservationState
 RESERVATION_STATE_EXPIRED: ReservationState
 
 class Transfer(_message.Message):
-    __slots__ = ("id", "debit_account", "credit_account", "amount", "ledger", "kind", "flags", "followed", "reference", "code", "timeout_s", "effective_at", "reference_text", "description", "metadata")
+    __slots__ = ("id", "debit_account", "credit_account", "amount", "ledger", "kind", "flags", "followed", "reference", "code", "timeout_s", "effective_at", "reference_text", "description", "metadata", "expected_total")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +102,7 @@ class Transfer(_message.Message):
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_TOTAL_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     debit_account: bytes
     credit_account: bytes
@@ -111,7 +118,8 @@ class Transfer(_message.Message):
     reference_text: str
     description: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., ledger: _Optional[int] = ..., kind: _Optional[_Union[TransferKind, str]] = ..., flags: _Optional[_Iterable[_Union[TransferFlag, str]]] = ..., followed: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., timeout_s: _Optional[int] = ..., effective_at: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    expected_total: _types_pb2.Uint128
+    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., ledger: _Optional[int] = ..., kind: _Optional[_Union[TransferKind, str]] = ..., flags: _Optional[_Iterable[_Union[TransferFlag, str]]] = ..., followed: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., timeout_s: _Optional[int] = ..., effective_at: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., expected_total: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
 
 class PackedText(_message.Message):
     __slots__ = ("key", "reference", "reference_text", "description", "metadata", "metadata_key")

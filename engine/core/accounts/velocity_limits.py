@@ -59,6 +59,7 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.core.formats.words import LOW_64_BITS
+from engine.core.scheme_options import is_forced_commit
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
@@ -155,7 +156,7 @@ def _read_amount(words: Sequence[int], word_offset: int) -> int:
 
 def is_payment(event: Event) -> bool:
     """Return whether velocity limits check and count a transfer."""
-    return event.kind in (Kind.POST, Kind.RESERVE) and not event.flags & Flag.LIMIT_EXEMPT
+    return (event.kind in (Kind.POST, Kind.RESERVE) and not event.flags & Flag.LIMIT_EXEMPT) or is_forced_commit(event)
 
 
 def is_encodable_limit(amount: int, digits_max: int = DIGITS_MAX) -> bool:

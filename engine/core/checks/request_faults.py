@@ -53,6 +53,8 @@ class Fault(IntEnum):
     REMAINDER_WITHOUT_PAYMENT = 35
     ADJUST_IN_CHAIN = 36
     CONDITION_INVALID = 37
+    FORCED_COMMIT_WITHOUT_AMOUNT = 38
+    OPTION_IN_CHAIN = 39
 
 
 FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
@@ -131,13 +133,21 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
     Fault.REMAINDER_WITHOUT_PAYMENT: (
         "flags",
-        "A REMAINDER leg must follow a balancing leg of the same chain, with the same kind, ledger and amount.",
+        "A REMAINDER leg must follow a balancing or REMAINDER leg of the same chain, with the same kind and ledger.",
     ),
     Fault.ADJUST_IN_CHAIN: ("flags", "An adjustment cannot be a leg of a chain: send it by itself."),
     Fault.CONDITION_INVALID: (
         "flags",
         "A condition must precede the other legs of a chain, and have a code from 65528, an amount below 2^127 and no "
         "further flags except LATE: build it with a client.",
+    ),
+    Fault.FORCED_COMMIT_WITHOUT_AMOUNT: (
+        "amount",
+        "A forced COMMIT cannot take all that remains, because the reservation may have expired: state the amount.",
+    ),
+    Fault.OPTION_IN_CHAIN: (
+        "flags",
+        "A transfer with OR_PREVENT or UP_TO_AVAILABLE cannot be a leg of a chain: send it by itself.",
     ),
 }
 """Maps each fault to the API field that it concerns and a one-sentence message.

@@ -33,6 +33,7 @@ from engine.core.conditions import is_condition
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind
+from engine.core.scheme_options import is_forced_commit
 
 _INTERNAL_PREFIX: Final = b"\xff" * 8
 _AMOUNT_BOUND: Final = 1 << 127
@@ -89,7 +90,7 @@ def list_effects(chain: PlannedTransaction, limits_credits: Mapping[bytes, bool]
             if not is_spender and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
                 effects[account].append(Effect(leg, group, amount, False))
             elif is_spender and event.kind in (Kind.COMMIT, Kind.RELEASE):
-                effects[account].append(Effect(leg, group, returned, False))
+                effects[account].append(Effect(leg, group, returned - amount * is_forced_commit(event), False))
             elif is_spender and amount:
                 effects[account].append(Effect(leg, group, -amount, not event.flags & Flag.FORCE))
     return effects

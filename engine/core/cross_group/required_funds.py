@@ -12,6 +12,7 @@ from engine.core.cross_group.move_legs import is_move_leg
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import AMOUNT_ALL, Kind, to_signed
+from engine.core.scheme_options import find_funding_kind
 
 _POSTING_KINDS: Final = (Kind.POST, Kind.REVERSE)
 
@@ -118,7 +119,13 @@ def legs_in_group(
             is_bounded = leg in bounded_legs
             returned_amount = 0 if is_bounded else returned_amounts[leg]
             yield GroupLeg(
-                event.kind, event.ledger, amount, debited_account, credited_account, returned_amount, is_bounded
+                find_funding_kind(event),
+                event.ledger,
+                amount,
+                debited_account,
+                credited_account,
+                returned_amount,
+                is_bounded,
             )
 
 

@@ -50,6 +50,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.required_funds import find_usable_returns
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
+from engine.core.scheme_options import compute_returned_amount, is_forced_commit
 
 
 def plan_resolved(
@@ -73,10 +74,9 @@ def plan_resolved(
         if event.kind in DEPENDENT_KINDS:
             remaining = left.get(event.followed, 0)
             amount = remaining if amount == AMOUNT_ALL else amount
-            unused = max(remaining - amount, 0)
-            ends_reservation = event.kind != Kind.REVERSE and not event.flags & Flag.KEEP_REST
-            amounts_by_leg[leg] = amount, unused if ends_reservation else 0
-            left[event.followed] = 0 if ends_reservation else unused
+            returned = 0 if event.kind == Kind.REVERSE else max(compute_returned_amount(event, amount, remaining), 0)
+            amounts_by_leg[leg] = amount, returned
+            left[event.followed] = max(remaining - returned - (0 if is_forced_commit(event) else amount), 0)
         left[event.id] = amount
     highest_group = max((original.coordinator for original in originals.values()), default=sides[-1].credit)
     coordinator, first_group = highest_group, sides[-1].credit
@@ -107,6 +107,6 @@ def relies_on_returned_amount(transaction: PlannedTransaction) -> bool:
     if any(is_variable(event) for event, _ in legs) or len(ends) > len({account for account, _ in ends}):
         return False
     return any(
-        group != transaction.coordinator and not legs[leg][0].flags & Flag.KEEP_REST
+        group != transaction.coordinator and (is_forced_commit(legs[leg][0]) or not legs[leg][0].flags & Flag.KEEP_REST)
         for leg, group in find_usable_returns(legs)
     )

@@ -22,6 +22,8 @@ In the journal, the amount is the amount that moved, or the requested amount if 
 holds the returned amount, and a RELEASE row holds 0. An ADJUST row holds the signed change, modulo 2^128. `leg` is the
 record's index in its chain, and is 0 on the wire.
 
+Some flags and fields have further meanings in dependent transfers (`engine.core.scheme_options`).
+
 Account commands encode velocity limits and controls in words 4, 5, 8, 9 and 12 (`engine.core.accounts.velocity_limits`,
 `engine.core.accounts.controls`).
 
@@ -112,7 +114,7 @@ class Flag(IntFlag):
     BALANCING_DEBIT = 2
     BALANCING_CREDIT = 4
     FORCE = 8
-    """Skips balance limits, maximum balances, velocity limits and blocks. Valid for POST, RESERVE and REVERSE."""
+    """Skips balance limits, maximum balances, velocity limits and blocks. Valid for every kind but RELEASE."""
     KEEP_REST = 16
     """Keeps the remaining amount reserved after a COMMIT, so that further commits are possible."""
     LATE = 32
@@ -120,7 +122,7 @@ class Flag(IntFlag):
     LIMIT_EXEMPT = 64
     """Exempts a POST from being checked or counted by velocity limits. The balance is checked as usual."""
     REMAINDER = 128
-    """Makes a leg pay the part of its amount that the preceding balancing legs of the same payment left unpaid."""
+    """Makes a leg pay, up to its own amount, the part of a payment that the preceding legs left unpaid."""
 
     __rand__ = int.__rand__  # type: ignore[assignment]
     """Makes `int & Flag` return a plain int.

@@ -10,7 +10,7 @@ import numpy as np
 from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.kernel.in_doubt import IN_DOUBT_BIT, activate_wait_table, check_wait_table, is_tentative
 from engine.core.cross_group.kernel.locks import check_locks
-from engine.core.cross_group.kernel.variable_legs import check_exact_leg, is_remainder, is_variable
+from engine.core.cross_group.kernel.variable_legs import cap_wanted_amount, check_exact_leg, is_remainder, is_variable
 from engine.core.formats.records import AMOUNT, FOLLOWED, ID, LAST_WORD, TIMESTAMP
 from engine.core.kernel.accounts import (
     ACCEPTED,
@@ -38,7 +38,6 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.chain_totals import clear_chain_totals, set_chain_totals
 from engine.core.kernel.check_transfer import check_transfer
 from engine.core.kernel.constants import (
-    FLAG_KEEP_REST,
     FLAG_LINKED,
     KIND_ADJUST,
     KIND_CREATE_ACCOUNT,
@@ -48,6 +47,7 @@ from engine.core.kernel.constants import (
     STATE_NONE,
     STATE_RELEASED,
 )
+from engine.core.kernel.preventions import index_prevention
 from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,
@@ -58,6 +58,7 @@ from engine.core.kernel.reservations import (
     release_reservation,
     reserve,
 )
+from engine.core.kernel.scheme_options import extract_funding_kind, is_forced_commit
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
@@ -140,7 +141,8 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
         if in_chain and is_variable(work.batch[record_index, LAST_WORD]):
             if not is_remainder(work.batch[record_index, LAST_WORD]):
                 unpaid_low, unpaid_high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
-            refusal, low, high = check_exact_leg(tables, work, record_index, unpaid_low, unpaid_high)
+            low, high = cap_wanted_amount(work, record_index, unpaid_low, unpaid_high)
+            refusal, low, high = check_exact_leg(tables, work, record_index, low, high)
             unpaid_low, unpaid_high = subtract(unpaid_low, unpaid_high, low, high)
             target = np.int64(-1)
         else:
@@ -155,6 +157,7 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
                 _discard_chain(tables, work, start, end, row_index, record_index, refusal)
                 return row_index
             store_and_index_row(tables, work, record_index, leg_row, refusal, leg, group)
+            index_prevention(tables, work, leg_row)
             if in_chain:
                 _fail_chain(tables, work, start, end, row_index, record_index)
             break
@@ -315,7 +318,10 @@ def _execute_non_post(
             log_reservation_opened(work, reservation_row)
     elif kind == COMMIT or kind == RELEASE:
         save_commit_origin(tables, work, row_index)
-        _settle_original(tables, work, record_index, row_index, target, in_chain)
+        if is_forced_commit(work.batch[row_index, LAST_WORD]):
+            post_amount(tables, debit, credit, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1])
+        if target >= 0:
+            _settle_original(tables, work, record_index, row_index, target, in_chain)
     elif kind == REVERSE:
         add_reversed(work, target, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1], in_chain)
         post_amount(tables, credit, debit, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1])
@@ -342,11 +348,7 @@ def _settle_original(
         release_reservation(tables, target)
         mark_ended(work, original, RELEASED)
     elif commit_reservation(
-        tables,
-        target,
-        work.batch[row_index, AMOUNT],
-        work.batch[row_index, AMOUNT + 1],
-        extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO,
+        tables, target, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1], last_word
     ):
         mark_ended(work, original, COMMITTED)
     else:
@@ -412,7 +414,7 @@ def save_reversal_origin(
             if stored_index < preloaded_count
             else work.batch[stored_index - preloaded_count, TIMESTAMP]
         )
-        if extract_kind(read_stored_last_word(work, stored_index)) == COMMIT:
+        if extract_funding_kind(read_stored_last_word(work, stored_index)) == COMMIT:
             time_ns = work.origins[stored_index]
         elif time_ns == ZERO:  # The original is an earlier leg of a chain that is being executed tentatively.
             time_ns = tables.counters[NOW]

@@ -80,6 +80,7 @@ from engine.core.kernel.room import (
     exceeds_room,
     is_side_limited,
 )
+from engine.core.kernel.scheme_options import has_two_totals, is_recall
 from engine.core.kernel.stored_records import REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, saturating_subtract, subtract
 from engine.core.split.kernel.marks import (
@@ -112,6 +113,13 @@ def read_requested_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64
 
     In a two-phase commit step, the transfer's own amount field may hold a prepared amount instead.
     """
+    low, high = read_requested_words(work, record_index)
+    return low, ZERO if has_two_totals(work.batch[record_index, LAST_WORD]) else high
+
+
+@helper
+def read_requested_words(work: WorkArrays, record_index: I64) -> tuple[U64, U64]:
+    """Return a transfer's amount field as the caller sent it."""
     if len(work.sides) == 0:
         return work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     return work.requested[record_index, 0], work.requested[record_index, 1]
@@ -121,7 +129,7 @@ def read_requested_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64
 def check_variable_amount(
     tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool, low: U64, high: U64
 ) -> tuple[U64, U64, U64]:
-    """Validate a balancing transfer or a full reversal of at most (low, high), and return (refusal, low, high).
+    """Validate a balancing transfer, recall or full reversal of at most (low, high), and return (refusal, low, high).
 
     If the transfer spans two groups, only one of them can determine the amount. The other group prepares as much as it
     can, and the transfer is refused if that is not enough.
@@ -133,6 +141,8 @@ def check_variable_amount(
     )
     prepared_low, prepared_high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     is_reversal, has_local_side = extract_kind(last_word) == REVERSE, debit != LEG_REMOTE
+    if is_recall(last_word):
+        return _measure_recall(tables, work, record_index, low, high) if has_local_side else (ACCEPTED, low, high)
     is_debit_remote = has_local_side and tables.accounts[debit, FLAGS_WORD] & TRANSIT != ZERO
     is_credit_remote = has_local_side and tables.accounts[credit, FLAGS_WORD] & TRANSIT != ZERO
     by_credit = (
@@ -169,6 +179,30 @@ def check_variable_amount(
         debited_here = has_local_side and not (is_credit_remote if is_reversal else is_debit_remote)
         refusal = OUTCOME_CREDIT_LIMIT_EXCEEDED if debited_here else OUTCOME_INSUFFICIENT_FUNDS
     return refusal, low, high
+
+
+@outlined
+def _measure_recall(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64
+) -> tuple[U64, U64, U64]:
+    """Cap a recall at what this group's accounts allow, and return (refusal, low, high)."""
+    is_forced = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO
+    for side in range(np.int64(0), np.int64(2)):
+        account_row = work.debit_rows[record_index] if side else work.credit_rows[record_index]
+        if tables.accounts[account_row, FLAGS_WORD] & TRANSIT != ZERO:
+            continue
+        if side == 0 or (is_side_limited(tables, account_row, side) and not is_forced):
+            is_complete, cap_low, cap_high = compute_balancing_cap(tables, work, account_row, side)
+            if is_less(cap_low, cap_high, low, high):
+                reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
+                if not is_complete:
+                    return reason | UNDERFUNDED_BIT, low, high
+                if has_undecided(tables, work, account_row):
+                    return reason | IN_DOUBT_BIT, low, high
+                low, high = cap_low, cap_high
+        posted, reserved, _, _ = describe_side(side)
+        low, high = _cap_at_overflow(tables.accounts, account_row, posted, reserved, low, high)
+    return check_balance_limits(tables, work, record_index, low, high) if low | high != ZERO else ACCEPTED, low, high
 
 
 @outlined

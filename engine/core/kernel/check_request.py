@@ -57,6 +57,7 @@ from engine.core.kernel.constants import (
     FAULT_FOLLOWED_ITSELF,
     FAULT_FOLLOWED_MISSING,
     FAULT_FOLLOWED_UNEXPECTED,
+    FAULT_FORCED_COMMIT_WITHOUT_AMOUNT,
     FAULT_ID_ALL_ONES,
     FAULT_ID_TWICE_IN_CHAIN,
     FAULT_ID_ZERO,
@@ -64,6 +65,7 @@ from engine.core.kernel.constants import (
     FAULT_LEDGER_ZERO,
     FAULT_LEG_NOT_ZERO,
     FAULT_NONE,
+    FAULT_OPTION_IN_CHAIN,
     FAULT_OUTCOME_NOT_ZERO,
     FAULT_OVERDRAFT_TOO_LARGE,
     FAULT_REMAINDER_WITHOUT_PAYMENT,
@@ -77,20 +79,31 @@ from engine.core.kernel.constants import (
     KIND_POST,
     KIND_RELEASE,
     KIND_RESERVE,
+    KIND_REVERSE,
     KIND_UPDATE_ACCOUNT,
+)
+from engine.core.kernel.scheme_options import (
+    EXPECTS_TOTAL,
+    OR_PREVENT,
+    UP_TO_AVAILABLE,
+    has_two_totals,
+    is_forced_commit,
+    is_recall,
+    may_prevent,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.placement import hash_id
 
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
-_COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
+_COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE)
 _OTHER_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.LATE)
 _RESERVE_FLAGS: Final = _OTHER_FLAGS | FLAG_REMAINDER
 _POST_FLAGS: Final = _RESERVE_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
 _CONDITION_FLAGS: Final = np.uint64(CONDITION_FLAGS)
 _CONDITION_CODE_MIN: Final = np.uint64(CONDITION_CODE_MIN)
 _LATE: Final = np.uint64(Flag.LATE)
-_RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
+_RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE) | OR_PREVENT
+_ADJUST_FLAGS: Final = _OTHER_FLAGS | EXPECTS_TOTAL
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
 _CLOSED: Final = np.uint64(AccountFlag.CLOSED)
@@ -154,7 +167,10 @@ def _check_account_ids(row: U64Array) -> I64:
 def _check_amount_field(row: U64Array) -> I64:
     if _read_kind(row) == KIND_RELEASE:
         return FAULT_NONE if _is_zero(row, 6) else FAULT_AMOUNT_UNEXPECTED
-    return FAULT_AMOUNT_ZERO if _is_zero(row, 6) else FAULT_NONE
+    if is_forced_commit(row[LAST_WORD]) and _is_all_ones(row, 6):
+        return FAULT_FORCED_COMMIT_WITHOUT_AMOUNT
+    is_zero = row[AMOUNT] == ZERO if has_two_totals(row[LAST_WORD]) else _is_zero(row, 6)
+    return FAULT_AMOUNT_ZERO if is_zero else FAULT_NONE
 
 
 @helper
@@ -176,14 +192,16 @@ def _check_transfer_flags(row: U64Array) -> I64:
         allowed_flags = _RESERVE_FLAGS
     elif kind == KIND_COMMIT:
         allowed_flags = _COMMIT_FLAGS
-    elif kind == KIND_RELEASE or kind == KIND_ADJUST:
+    elif kind == KIND_RELEASE:
         allowed_flags = _RELEASE_FLAGS
+    elif kind == KIND_ADJUST:
+        allowed_flags = _ADJUST_FLAGS
     if flags & ~(allowed_flags | _BALANCING) != ZERO:
         return FAULT_FLAG_UNKNOWN
-    if flags & _BALANCING != ZERO and kind > KIND_RESERVE:
+    if flags & _BALANCING & ~(UP_TO_AVAILABLE if kind == KIND_REVERSE else ZERO) != ZERO and kind > KIND_RESERVE:
         return FAULT_BALANCING_OF_WRONG_KIND
-    can_expire = kind == KIND_RESERVE or kind == KIND_ADJUST
-    return FAULT_TIMEOUT_UNEXPECTED if not can_expire and row[LEDGER] >> SHIFT_32 != ZERO else FAULT_NONE
+    uses_timeout = kind == KIND_RESERVE or kind >= KIND_REVERSE
+    return FAULT_TIMEOUT_UNEXPECTED if not uses_timeout and row[LEDGER] >> SHIFT_32 != ZERO else FAULT_NONE
 
 
 @helper
@@ -290,13 +308,10 @@ def _is_duplicate_in_chain(
 
 @helper
 def _continues_payment(previous_leg: U64Array, leg: U64Array) -> bool:
-    """Return whether a leg follows a balancing leg of the same kind, ledger and amount."""
-    differing_bits = (previous_leg[AMOUNT] ^ leg[AMOUNT]) | (previous_leg[AMOUNT + 1] ^ leg[AMOUNT + 1])
-    differing_bits |= ((previous_leg[LEDGER] ^ leg[LEDGER]) & LOW_32_MASK) | (
-        _read_kind(previous_leg) ^ _read_kind(leg)
-    )
-    is_balancing = _read_flags(previous_leg) & _BALANCING != ZERO and not _is_condition(previous_leg)
-    return bool(differing_bits == ZERO and is_balancing)
+    """Return whether a leg follows a balancing or REMAINDER leg of the same kind and ledger."""
+    differing_bits = ((previous_leg[LEDGER] ^ leg[LEDGER]) & LOW_32_MASK) | (_read_kind(previous_leg) ^ _read_kind(leg))
+    is_variable = _read_flags(previous_leg) & (_BALANCING | FLAG_REMAINDER) != ZERO and not _is_condition(previous_leg)
+    return bool(differing_bits == ZERO and is_variable)
 
 
 @helper
@@ -326,6 +341,9 @@ def _check_chain(
             faults[record_index] = FAULT_REMAINDER_WITHOUT_PAYMENT
         if faults[record_index] == FAULT_NONE and _read_kind(batch[record_index]) == KIND_ADJUST:
             faults[record_index] = FAULT_ADJUST_IN_CHAIN
+        last_word = batch[record_index, LAST_WORD]
+        if faults[record_index] == FAULT_NONE and (may_prevent(last_word) or is_recall(last_word)):
+            faults[record_index] = FAULT_OPTION_IN_CHAIN
         follows_transfer = record_index > start and not _is_condition(batch[record_index - 1])
         if faults[record_index] == FAULT_NONE and follows_transfer and _is_condition(batch[record_index]):
             faults[record_index] = FAULT_CONDITION_INVALID

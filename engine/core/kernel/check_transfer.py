@@ -24,7 +24,7 @@ from engine.core.formats.records import (
     LEDGER_WORD,
     OPEN,
 )
-from engine.core.formats.words import LOW_32_MASK
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
@@ -59,6 +59,7 @@ from engine.core.kernel.check_amount import (
     check_velocity_limits,
     is_full_reversal,
     read_requested_amount,
+    read_requested_words,
 )
 from engine.core.kernel.constants import (
     FLAG_FORCE,
@@ -91,6 +92,8 @@ from engine.core.kernel.constants import (
     OUTCOME_RESERVATION_ALREADY_COMMITTED,
     OUTCOME_RESERVATION_ALREADY_RELEASED,
     OUTCOME_RESERVATION_EXPIRED,
+    OUTCOME_RESERVATION_PREVENTED,
+    OUTCOME_TOTAL_DIFFERS,
     STATE_RELEASED,
     STATE_RESERVED,
 )
@@ -101,6 +104,7 @@ from engine.core.kernel.controls import (
     DEBITS_BLOCKED,
     read_blocks,
 )
+from engine.core.kernel.preventions import is_prevented
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
@@ -110,6 +114,13 @@ from engine.core.kernel.reservations import (
     is_coordinated_here,
     is_reservation_locked,
     read_ended,
+)
+from engine.core.kernel.scheme_options import (
+    encode_reversed_total,
+    has_two_totals,
+    is_forced_commit,
+    is_recall,
+    may_prevent,
 )
 from engine.core.kernel.stored_records import (
     COMMIT,
@@ -150,7 +161,8 @@ def check_transfer(
 
     `refusal` is `ACCEPTED` or an outcome, which may carry `UNDERFUNDED_BIT` or `IN_DOUBT_BIT`. (low, high) is the
     128-bit amount to move. `target` is the reservation's table index for a COMMIT, RELEASE or ADJUST, and the
-    original transfer's stored index (see `WorkArrays`) for a REVERSE.
+    original transfer's stored index (see `WorkArrays`) for a REVERSE. It is -1 if a forced commit's reservation has
+    ended.
 
     `is_coordinator` is true for every local transfer. A cross-group leg with no account in this group (`LEG_REMOTE`) is
     checked against its original only by the coordinator.
@@ -173,6 +185,10 @@ def check_transfer(
         if refusal == ACCEPTED and kind == KIND_ADJUST:
             refusal, low, high = _check_adjustment(tables, work, record_index, target, is_coordinator)
             return refusal, low, high, target
+    if refusal == OUTCOME_FOLLOWED_MISSING and may_prevent(work.batch[record_index, LAST_WORD]):
+        return _prevent_reservation(tables, work, record_index, is_coordinator), low, high, target
+    if refusal == ACCEPTED and kind == RESERVE and has_local_side and is_prevented(work, record_index):
+        return OUTCOME_RESERVATION_ALREADY_RELEASED, low, high, target
     if refusal == ACCEPTED and kind != RELEASE and has_local_side:
         refusal = _check_account_status(tables, work, record_index)
         if refusal == ACCEPTED and has_velocity_rows(
@@ -183,7 +199,11 @@ def check_transfer(
                 if is_payment(work.batch[record_index, LAST_WORD])
                 else ACCEPTED
             )
-    if refusal == ACCEPTED and kind != COMMIT and kind != RELEASE:
+    if (
+        refusal == ACCEPTED
+        and kind != RELEASE
+        and (kind != COMMIT or is_forced_commit(work.batch[record_index, LAST_WORD]))
+    ):
         if extract_flag_bits(work.batch[record_index, LAST_WORD]) & BALANCING != ZERO or (
             kind == REVERSE and is_full_reversal(work, record_index)
         ):
@@ -191,6 +211,16 @@ def check_transfer(
         elif has_local_side:
             refusal = check_balance_limits(tables, work, record_index, low, high)
     return refusal, low, high, target
+
+
+@outlined
+def _prevent_reservation(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> U64:
+    """Return the refusal of a RELEASE that prevents its missing reservation."""
+    if is_coordinator:
+        return OUTCOME_RESERVATION_PREVENTED
+    stored_index = find_original(tables, work, record_index)
+    is_prepared = stored_index >= 0 and read_stored_state(work, stored_index) == STATE_RESERVED
+    return _ORIGINAL_LOCKED if is_prepared else OUTCOME_FOLLOWED_MISSING
 
 
 @outlined
@@ -202,6 +232,8 @@ def check_without_amount(tables: LedgerTables, work: WorkArrays, record_index: I
     refusal = _check_accounts(tables, work, record_index, True)
     if refusal != ACCEPTED or is_condition(work.batch[record_index, LAST_WORD]):
         return refusal
+    if is_prevented(work, record_index):
+        return OUTCOME_RESERVATION_ALREADY_RELEASED
     return _check_account_status(tables, work, record_index)
 
 
@@ -389,9 +421,21 @@ def _check_original(
             refusal, low, high = _explain_missing_reservation(tables, work, record_index), ZERO, ZERO
         else:
             refusal, low, high = _check_open_reservation(tables, work, record_index, target)
+        if is_forced_commit(work.batch[record_index, LAST_WORD]) and _yields_to_force(refusal, is_coordinator):
+            refusal, low, high = ACCEPTED, work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            if target >= 0 and tables.reservations[target, OPEN] != ONE:
+                target = np.int64(-1)
     if OUTCOME_FOLLOWED_OF_WRONG_KIND <= refusal <= OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS:
         refusal = _explain_mismatch(tables, work, record_index, find_original(tables, work, record_index), refusal)
     return refusal, low, high, target
+
+
+@helper
+def _yields_to_force(refusal: U64, is_coordinator: bool) -> bool:
+    """Return whether a forced commit overrides a refusal. Only the coordinator knows how a reservation has ended."""
+    if refusal == OUTCOME_RESERVATION_ALREADY_COMMITTED or refusal == OUTCOME_RESERVATION_ALREADY_RELEASED:
+        return not is_coordinator
+    return bool(refusal == OUTCOME_RESERVATION_EXPIRED or refusal == OUTCOME_AMOUNT_EXCEEDS_RESERVATION)
 
 
 @helper
@@ -443,6 +487,10 @@ def _check_adjustment(
         return _ORIGINAL_LOCKED, ZERO, ZERO
     reservation = tables.reservations[reservation_row]
     old_low, old_high = reservation[RESERVED], reservation[RESERVED + 1]
+    if has_two_totals(work.batch[record_index, LAST_WORD]):
+        _, expected_total = read_requested_words(work, record_index)
+        if old_low != expected_total or old_high != ZERO:
+            return OUTCOME_TOTAL_DIFFERS, ZERO, ZERO
     new_low, new_high = read_requested_amount(work, record_index)
     committed_low, committed_high = subtract(old_low, old_high, reservation[REMAINING], reservation[REMAINING + 1])
     if not is_less(committed_low, committed_high, new_low, new_high):
@@ -551,7 +599,16 @@ def _check_reversal(
     if read_ended(work, stored_index) == LOCKED:
         return _ORIGINAL_LOCKED, low, high, stored_index
     remaining_low, remaining_high = _compute_reversible_amount(work, stored_index, is_coordinator)
-    if is_full_reversal(work, record_index):
+    expected_total = work.batch[record_index, LEDGER] >> SHIFT_32
+    if is_coordinator and expected_total != ZERO:
+        moved_low, moved_high = _compute_reversible_amount(work, stored_index, False)
+        reversed_low, reversed_high = subtract(moved_low, moved_high, remaining_low, remaining_high)
+        if encode_reversed_total(reversed_low, reversed_high) != expected_total:
+            return OUTCOME_TOTAL_DIFFERS, low, high, stored_index
+    takes_available = is_recall(work.batch[record_index, LAST_WORD])
+    if takes_available and is_less(low, high, remaining_low, remaining_high):
+        return ACCEPTED, low, high, stored_index
+    if takes_available or is_full_reversal(work, record_index):
         return (
             OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if remaining_low | remaining_high == ZERO else ACCEPTED,
             remaining_low,
@@ -600,9 +657,9 @@ def _check_flagged_accounts(
         return OUTCOME_DEBIT_ACCOUNT_CLOSED
     if credit_flags & CLOSED != ZERO:
         return OUTCOME_CREDIT_ACCOUNT_CLOSED
-    if (debit_flags | credit_flags) & FROZEN != ZERO:
-        return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit_flags & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN
     last_word = work.batch[record_index, LAST_WORD]
+    if (debit_flags | credit_flags) & FROZEN != ZERO and not is_forced_commit(last_word):
+        return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit_flags & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN
     if extract_kind(last_word) == COMMIT or extract_flag_bits(last_word) & FLAG_FORCE != ZERO:
         return ACCEPTED
     debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]

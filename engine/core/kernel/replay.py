@@ -25,7 +25,6 @@ from engine.core.kernel.arrays import (
     U64Array,
 )
 from engine.core.kernel.constants import (
-    FLAG_KEEP_REST,
     KIND_ADJUST,
     KIND_BUCKET,
     KIND_CREATE_ACCOUNT,
@@ -33,6 +32,7 @@ from engine.core.kernel.constants import (
     KIND_SETTINGS,
 )
 from engine.core.kernel.reservations import commit_reservation, release_reservation, reserve
+from engine.core.kernel.scheme_options import is_forced_commit
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
@@ -40,7 +40,6 @@ from engine.core.kernel.stored_records import (
     RESERVE,
     REVERSE,
     UPDATE_ACCOUNT,
-    extract_flag_bits,
     extract_kind,
     extract_outcome,
     is_payment,
@@ -62,17 +61,17 @@ def _find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
 
 @outlined
 def _replay_settlement(tables: LedgerTables, rows: Words, row_index: I64, kind: U64) -> bool:
-    """Replay a COMMIT, RELEASE or EXPIRE row, and return False if its reservation is not open."""
+    """Replay a COMMIT, RELEASE or EXPIRE row, and return False if its reservation must be open but is not."""
     reservation_row = find_reservation(tables, rows[row_index, FOLLOWED], rows[row_index, FOLLOWED + 1])
     if reservation_row < 0:
-        return False
+        return is_forced_commit(rows[row_index, LAST_WORD])
     if kind == COMMIT:
         commit_reservation(
             tables,
             reservation_row,
             rows[row_index, AMOUNT],
             rows[row_index, AMOUNT + 1],
-            extract_flag_bits(rows[row_index, LAST_WORD]) & FLAG_KEEP_REST != ZERO,
+            rows[row_index, LAST_WORD],
         )
     elif kind == RELEASE or kind == KIND_EXPIRE:
         release_reservation(tables, reservation_row)
@@ -121,6 +120,8 @@ def _replay_row(tables: LedgerTables, rows: Words, row_index: I64, origin_ns: U6
     elif kind == KIND_ADJUST:
         return apply_adjustment(tables, rows, row_index, rows[row_index, TIMESTAMP])
     else:
+        if is_forced_commit(rows[row_index, LAST_WORD]):
+            post_amount(tables, debit, credit, rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1])
         return _replay_settlement(tables, rows, row_index, kind)
     return True
 

@@ -47,8 +47,9 @@ from engine.core.kernel.arrays import (
     U64Array,
     WorkArrays,
 )
+from engine.core.kernel.scheme_options import is_forced_commit, keeps_rest
 from engine.core.kernel.tables import delete_entry, insert_entry, prefetch_row
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 
@@ -393,23 +394,31 @@ def reserve(
 
 @helper
 def compute_returned_amount(
-    tables: LedgerTables, reservation_row: I64, low: U64, high: U64, keep_rest: bool
+    tables: LedgerTables, reservation_row: I64, low: U64, high: U64, last_word: U64
 ) -> tuple[U64, U64]:
-    """Return the unused amount that a reservation frees when the 128-bit amount (low, high) is committed from it.
-
-    The result is 0 if the remainder stays reserved (KEEP_REST).
-    """
-    if keep_rest:
-        return ZERO, ZERO
-    return subtract(
-        tables.reservations[reservation_row, REMAINING], tables.reservations[reservation_row, REMAINING + 1], low, high
+    """Return how much of a reservation a RELEASE, or a COMMIT of (low, high), frees. `last_word` is the transfer's."""
+    left_low, left_high = (
+        tables.reservations[reservation_row, REMAINING],
+        tables.reservations[reservation_row, REMAINING + 1],
     )
+    if is_forced_commit(last_word):
+        return (
+            (low, high) if keeps_rest(last_word) and is_less(low, high, left_low, left_high) else (left_low, left_high)
+        )
+    return (ZERO, ZERO) if keeps_rest(last_word) else subtract(left_low, left_high, low, high)
+
+
+@helper
+def compute_covered_amount(low: U64, high: U64, last_word: U64) -> tuple[U64, U64]:
+    """Return the part of a COMMIT's amount that its reservation pays. The caller posts a forced commit itself."""
+    return (ZERO, ZERO) if is_forced_commit(last_word) else (low, high)
 
 
 @outlined
-def commit_reservation(tables: LedgerTables, reservation_row: I64, low: U64, high: U64, keep_rest: bool) -> bool:
-    """Post an amount from a reservation, and return whether the reservation ended."""
-    returned_low, returned_high = compute_returned_amount(tables, reservation_row, low, high, keep_rest)
+def commit_reservation(tables: LedgerTables, reservation_row: I64, low: U64, high: U64, last_word: U64) -> bool:
+    """Apply a COMMIT of (low, high) to its reservation, and return whether the reservation ended."""
+    returned_low, returned_high = compute_returned_amount(tables, reservation_row, low, high, last_word)
+    low, high = compute_covered_amount(low, high, last_word)
     settle_reservation(tables, reservation_row, low, high, returned_low, returned_high)
     if not is_reservation_empty(tables, reservation_row):
         return False

@@ -54,6 +54,7 @@ from engine.core.kernel.constants import (
     RESULT_FLAG_SHORT,
     STATE_NONE,
 )
+from engine.core.kernel.scheme_options import extract_funding_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
 
 POST: Final = np.uint64(Kind.POST)
@@ -91,7 +92,7 @@ def is_payment(last_word: U64) -> bool:
     """Return whether velocity limits apply to a transfer, given the 64-bit word of its row that holds its kind and
     flags.
     """
-    return bool(extract_kind(last_word) <= RESERVE and not is_exempt(last_word))
+    return bool(extract_funding_kind(last_word) <= RESERVE and not is_exempt(last_word))
 
 
 @helper

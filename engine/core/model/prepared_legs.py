@@ -10,6 +10,7 @@ from engine.core.formats.records import AccountFlag, Flag, Kind, to_signed
 from engine.core.kernel.arrays import LOCK_COLUMNS, SETTLING
 from engine.core.model.rules import InDoubt, LedgerRules, Refusal
 from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
+from engine.core.scheme_options import find_funding_kind
 
 _FROZEN_OUTCOMES: Final = (Outcome.DEBIT_ACCOUNT_FROZEN, Outcome.CREDIT_ACCOUNT_FROZEN)
 
@@ -44,7 +45,11 @@ def _check_control(ledger: LedgerRules, event: Event, amount: int) -> InDoubt | 
     if event.kind == Kind.UPDATE_ACCOUNT:
         must_wait = _has_prepared_legs(ledger, event.debit) and _must_follow_legs(ledger, event)
         return InDoubt(Outcome.DEBIT_ACCOUNT_FROZEN) if must_wait else None
-    if event.kind in (Kind.COMMIT, Kind.RELEASE) or not amount or (event.kind == Kind.ADJUST and to_signed(amount) < 0):
+    if (
+        find_funding_kind(event) in (Kind.COMMIT, Kind.RELEASE)
+        or not amount
+        or (event.kind == Kind.ADJUST and to_signed(amount) < 0)
+    ):
         return None
     for field, account_id in enumerate((event.debit, event.credit)):
         side = field ^ (event.kind == Kind.REVERSE)

@@ -102,6 +102,11 @@ class StoredRecord:
         return (self.reservation_start.amount if self.reservation_start else self.moved) + self.adjusted_by
 
     @property
+    def open_amount(self) -> int:
+        """The remaining amount of a reservation that has not ended, or else 0."""
+        return 0 if self.ended else self.remaining
+
+    @property
     def accounts(self) -> tuple[bytes, bytes] | None:
         """The debit and credit account on which this group books the record, or None if both are remote."""
         return (self.event.debit, self.event.credit) if self.placement is None else self.placement.accounts

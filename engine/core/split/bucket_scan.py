@@ -30,7 +30,7 @@ def _read_bucket_flags(tables: LedgerTables, rows: Words, row: int, word: int) -
 def _may_balance_or_force_bucket(tables: LedgerTables, rows: Words) -> bool:
     for row in range(len(rows)):
         kind, flags = read_kind_and_flags(rows, row)
-        if kind >= Kind.CREATE_ACCOUNT or (kind == Kind.REVERSE and flags & _FORCE_OR_REMAINDER):
+        if kind >= Kind.CREATE_ACCOUNT or (kind == Kind.REVERSE and flags & (_FORCE_OR_REMAINDER | _BALANCING_CREDIT)):
             return True
         for word, balancing_flag, limit_flag in (
             (DEBIT, _BALANCING_DEBIT, DEBIT_LIMITED),

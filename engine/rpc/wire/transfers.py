@@ -51,15 +51,16 @@ from engine.core.formats.status_columns import (
     REVERSED,
 )
 from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, find_text_keys
+from engine.core.kernel.scheme_options import NAMED_EXPECTATION, extract_named_flags, has_two_totals
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.rpc.wire.fields import encode_field_header
-from postingengine.v1.transfer_pb2 import ChainState, ReservationState
+from postingengine.v1.transfer_pb2 import ChainState, ReservationState, TransferFlag
 
 Bytes = npt.NDArray[np.uint8]
 ReadTexts = Callable[[Collection[bytes]], Mapping[bytes, bytes]]
 """A function like `StoredTexts.read_stored_values`."""
 
-TRANSFER_BYTES_MAX: Final = 384
+TRANSFER_BYTES_MAX: Final = 400
 """Maximum encoded size of one transfer, excluding the contents of its texts."""
 TEXT_GROWTH_MAX: Final = 9
 """Maximum number of encoded bytes per stored byte of text. A pair of metadata needs three headers of three bytes."""
@@ -70,6 +71,7 @@ _SIXTEEN_BITS, _EFFECT_MAX = np.uint64(0xFFFF), np.uint64(EFFECTIVE_OUTCOME_MAX)
 _LOWER, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
 _ADJUST, _LINKED = np.uint64(Kind.ADJUST), np.uint64(Flag.LINKED)
 _REFERENCE_TEXT, _DESCRIPTION, _METADATA = int(TextKind.REFERENCE), int(TextKind.DESCRIPTION), int(TextKind.METADATA)
+_FLAG_BITS: Final = max(TransferFlag.values()).bit_length()
 _EQUALS_SIGN: Final = ord("=")
 _CHAIN_OPEN = np.uint64(ChainState.CHAIN_STATE_OPEN)
 _CHAIN_POSTED = np.uint64(ChainState.CHAIN_STATE_POSTED)
@@ -158,10 +160,10 @@ def _write_optional_id(buffer: Bytes, offset: int, field: int, low: np.uint64, h
 
 
 @outlined
-def _write_amount(buffer: Bytes, offset: int, field: int, words: Words, column: int) -> int:
-    """Write the two words from `column` on as a Uint128 message field."""
+def _write_amount(buffer: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
+    """Write a Uint128 message field."""
     start = _write_varint(buffer, offset, np.uint64(field << 3 | 2)) + 1
-    end = _write_fixed64_field(buffer, _write_fixed64_field(buffer, start, 1, words[column]), 2, words[column + 1])
+    end = _write_fixed64_field(buffer, _write_fixed64_field(buffer, start, 1, low), 2, high)
     buffer[start - 1] = np.uint8(end - start)
     return end
 
@@ -187,11 +189,11 @@ def _write_message_header(buffer: Bytes, begin: int, field: int, end: int) -> in
 
 @helper
 def _write_flags(buffer: Bytes, offset: int, field: int, flags: np.uint64) -> int:
-    """Write a bit mask as a packed repeated field, with one value per set bit of its lowest byte."""
+    """Write a bit mask as a packed repeated field, with one value per set bit."""
     if flags == _ZERO:
         return offset
     end = offset + 2
-    for bit in range(8):
+    for bit in range(_FLAG_BITS):
         flag = flags & (_ONE << np.uint64(bit))
         if flag != _ZERO:
             end = _write_varint(buffer, end, flag)
@@ -247,14 +249,20 @@ def _write_requested_transfer(
     end = _write_id(buffer, end, 1, row[ID], row[ID + 1])
     end = _write_id(buffer, end, 2, row[DEBIT], row[DEBIT + 1])
     end = _write_id(buffer, end, 3, row[CREDIT], row[CREDIT + 1])
-    end = _write_amount(buffer, end, 4, requested, 0)
+    high, timeout_s = requested[1], row[LEDGER] >> _HALF_BITS
+    flags = extract_named_flags(last_word, timeout_s)
+    if has_two_totals(last_word):
+        end, high = _write_amount(buffer, end, 16, high, _ZERO), _ZERO
+    elif flags & NAMED_EXPECTATION:
+        end, timeout_s = _write_amount(buffer, end, 16, timeout_s - _ONE, _ZERO), _ZERO
+    end = _write_amount(buffer, end, 4, requested[0], high)
     end = _write_varint_field(buffer, end, 5, row[LEDGER] & _LOWER)
     end = _write_varint_field(buffer, end, 6, kind)
-    end = _write_flags(buffer, end, 7, (last_word >> FLAGS_SHIFT) & _BYTE)
+    end = _write_flags(buffer, end, 7, flags)
     end = _write_optional_id(buffer, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
     end = _write_reference_and_texts(buffer, end, row, text, linked_text)
     end = _write_varint_field(buffer, end, 10, last_word & _SIXTEEN_BITS)
-    end = _write_varint_field(buffer, end, 11, row[LEDGER] >> _HALF_BITS)
+    end = _write_varint_field(buffer, end, 11, timeout_s)
     return _write_message_header(buffer, offset, 1, _write_fixed64_field(buffer, end, 12, row[EFFECTIVE_AT]))
 
 
@@ -276,7 +284,7 @@ def _write_known_amounts(buffer: Bytes, end: int, status: Words) -> int:
     """Write the fields of a StoredTransfer that not every transfer has, or that not every group knows."""
     for bit, field, column in _OPTIONAL_AMOUNTS:
         if status[KNOWN] & bit:
-            end = _write_amount(buffer, end, field, status, column)
+            end = _write_amount(buffer, end, field, status[column], status[column + 1])
     if status[KNOWN] & KNOWS_RESERVATION:
         end = _write_varint_field(buffer, end, 9, _RESERVATION_STATES[status[RESERVATION_END]])
         end = _write_varint_field(buffer, end, 15, _ONE if status[KNOWN] & KNOWS_EXPIRY_EVERYWHERE else _ZERO)

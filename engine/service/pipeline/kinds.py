@@ -21,6 +21,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import CLAIMS_VERSION, FORMAT_VERSION, RUN_RULES, RecordKind
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.core.ledger_state import LedgerState
+from engine.core.scheme_options import mask_payment_rules
 from engine.rpc.faults import CallFailed, Reason, invalid, stale_placement
 from engine.service.applying.inline_applier import Results
 from engine.service.pipeline import steps, texts, transfers
@@ -75,6 +76,7 @@ TRANSFERS: Final = WriteKind(
     bytes_max=lambda limits: limits.admission_queue_bytes_max,
     bytes_target=lambda queue: transfers.count_target_rows(queue.limits) * RECORD_BYTES,
     validate=transfers.validate_transfers,
+    needs_newest_version=lambda write: bool(mask_payment_rules(as_words(write.items)).any()),
     fill=transfers.fill_transfers,
     pack=transfers.pack_transfers,
     respond=transfers.store_transfer_results,
@@ -97,6 +99,7 @@ STEPS: Final = WriteKind(
     bytes_max=lambda limits: limits.step_queue_bytes_max,
     bytes_target=steps.compute_step_target,
     validate=steps.validate_step_ids,
+    needs_newest_version=steps.needs_payment_rules,
     fill=steps.fill_steps,
     pack=steps.pack_steps,
     respond=steps.store_step_responses,
@@ -108,6 +111,7 @@ RUNS: Final = dataclasses.replace(
     version=RUN_RULES,
     bytes_target=steps.compute_run_target,
     validate=steps.validate_run_ids,
+    needs_newest_version=lambda _: False,
     fill=steps.fill_runs,
     pack=steps.pack_runs,
     respond=steps.store_run_results,

@@ -53,6 +53,7 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.records import Words
+from engine.core.scheme_options import PAYMENT_RULES_FEATURE
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.pacing.deadlines import DeadlineWatch
@@ -160,7 +161,7 @@ class Pipeline:
         table_limits: TableRows,
         build_applier: Callable[..., Applier],
         clock_ns: TimestampSource,
-        allows_newest_version: Callable[[], bool],
+        find_gate_fault: Callable[[str], Fault | None],
         has_buckets: Callable[[], bool],
         on_record: Callable[[], None],
         address_of: Callable[[str | None], str],
@@ -169,10 +170,13 @@ class Pipeline:
         """Start with empty queues, and create the applier with `build_applier`.
 
         `on_record` runs after each committed record has arrived. `address_of` maps a replica's name to its API address.
-        `failed` receives errors that must end the process.
+        `find_gate_fault` returns the fault for a feature if the newest version may not be logged yet. `failed` receives
+        errors that must end the process.
         """
         self._machine, self._log, self._limits, self._clock_ns = machine, log, config.limits, clock_ns
-        self._allows_newest_version, self._has_buckets = allows_newest_version, has_buckets
+        self._find_gate_fault, self._has_buckets = find_gate_fault, has_buckets
+        self._has_admitted_newest = False
+        """Whether an admitted write needed the newest version. The gate could close again before its record."""
         self._on_record, self._address_of, self._on_fatal_error = on_record, address_of, failed
         self.before_first_record: list[Callable[[], None]] = []
         """The callbacks that must run once before this replica applies a record of its group's own log."""
@@ -238,6 +242,9 @@ class Pipeline:
         kind = write.kind
         if kind.validate is not None:
             kind.validate(write, self._machine.ledger_state)
+        needs_gate = not self._machine.store.has_newest_version and kind.needs_newest_version(write)
+        if needs_gate and (fault := self._find_gate_fault(PAYMENT_RULES_FEATURE)):
+            raise CallFailed(fault)
         if kind.list_remote_times is not None:
             self.pause.require_allowed(write)
         self._require_accepting(frees=write.frees)
@@ -251,6 +258,7 @@ class Pipeline:
             self.queues[TEXTS].append(text_write)
             self.texts.track(text_write)
         self.queues[kind].append(write)
+        self._has_admitted_newest |= needs_gate
         write.first_seen_ns, write.on_release, self.admitted[write] = self._clock_ns(), self._release, None
         self._deadlines.add(write)
         self.map_budget.begin(write.admitted_bytes)
@@ -444,8 +452,8 @@ class Pipeline:
         return Stamp(time_ns, kind.version or self._choose_version(), duplicates)
 
     def _choose_version(self) -> int:
-        is_allowed = self._machine.store.has_newest_version or self._allows_newest_version()
-        return NEWEST_VERSION if is_allowed else PREVIOUS_VERSION
+        is_allowed = self._machine.store.has_newest_version or self._has_admitted_newest
+        return NEWEST_VERSION if is_allowed or self._find_gate_fault("newer formats") is None else PREVIOUS_VERSION
 
     def count_duplicates(self, count: int) -> None:
         """Let the next record report retried transfers, which leave no journal rows. A crash loses the count."""

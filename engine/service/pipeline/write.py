@@ -332,6 +332,8 @@ class WriteKind:
     """Returns the size of a full record. Behind another record, a record waits until it is half full."""
     validate: Callable[[AnyWrite, LedgerState], None] | None = None
     """Raises `CallFailed` if the group must not admit a write. The ledger rules run later, when a record is applied."""
+    needs_newest_version: Callable[[AnyWrite], bool] = lambda _: False
+    """Returns whether the previous release would reject a write, which must then wait for the upgrade gate."""
     fill: Callable[[WriteQueue], list[Slice]]
     """Takes the contents of the next record from the queue. They are empty only if every waiting write had expired."""
     pack: Callable[[list[Slice]], Packed]

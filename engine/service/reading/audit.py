@@ -29,6 +29,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.ledger_state import LedgerState
+from engine.core.scheme_options import mask_forced_commits
 from engine.core.split.buckets import parse_bucket_report, read_states_at
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
@@ -155,7 +156,7 @@ def merge_batched_legs(ledger_state: LedgerState, transactions: Words, first_row
     # Share accounts are system accounts too, but they do not stand for another group.
     is_incoming, is_outgoing = are_transit(debit), are_transit(credit)
     peers = np.where(is_incoming, debit[:, 1], credit[:, 1]) >> SHIFT_16 & LOW_16_MASK
-    kinds = extract_kinds(first_rows[:, LAST_WORD])
+    kinds = np.where(mask_forced_commits(first_rows), np.uint64(Kind.POST), extract_kinds(first_rows[:, LAST_WORD]))
     # One leg of a longer chain can be reversed by a separate transaction whose coordinator owns neither account.
     keys = np.stack(
         (

@@ -9,6 +9,7 @@ from typing import Final, cast
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.apply.batch_io import ReservationEnd
 from engine.core.business_days import NO_CLOSED_DAY, CalendarState, ClosedDay, format_day_ordinal
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind, Words
@@ -87,8 +88,18 @@ async def reservation_ages(
             statements, partial(scan_settled_reservations, previous=chunk, first=cutoff_position, end=end)
         )
     ) is not None:
-        for start in range(0, len(chunk.ids), LOOKUP_IDS_MAX):
-            ids: Words = chunk.ids[start : start + LOOKUP_IDS_MAX]
+        settled_ids = [chunk.ids]
+        for start in range(0, len(chunk.forced_ids), LOOKUP_IDS_MAX):
+            ids: Words = chunk.forced_ids[start : start + LOOKUP_IDS_MAX]
+            totals = await replica.read(
+                CURRENT_STATE, deadline_s, partial(machine.loader.ids.read_dependent_totals, ids)
+            )
+            settled_ids.append(
+                ids[totals.ended != ReservationEnd.EXPIRED]
+            )  # An expiry after the cutoff has its own row.
+        all_ids = np.concatenate(settled_ids)
+        for start in range(0, len(all_ids), LOOKUP_IDS_MAX):
+            ids = all_ids[start : start + LOOKUP_IDS_MAX]
             reserve_positions = await replica.read(
                 CURRENT_STATE, deadline_s, partial(machine.loader.find_positions, ids)
             )

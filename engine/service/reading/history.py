@@ -23,11 +23,11 @@ from engine.core.formats.records import (
     LEG_MASK,
     LEG_SHIFT,
     TIMESTAMP,
-    Flag,
     Kind,
     extract_outcomes,
 )
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.scheme_options import extract_named_flags, split_totals
 from engine.messages.message_codec import ID_BYTES, ids_to_words
 from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import CallFailed, fault_from_status
@@ -298,19 +298,22 @@ def _find_row(block: Block, transfer: bytes, first: int) -> int | None:
 def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int) -> TransferEvent:
     (event,) = unpack(block.rows[row].tobytes())
     step, caller = Step(event.step), read_row_caller(block, row)
+    amount, flags = event.amount, extract_named_flags(block.rows[row : row + 1]).item()
+    if event.kind == Kind.ADJUST:
+        amount, _ = split_totals(event._replace(amount=join_words(block.requested_amounts()[row])))
     message = TransferEvent(
         transfer_id=event.id,
         kind=cast("EventKind", event.kind),
         step=_STEPS[Step.EXPIRE if event.kind == Kind.EXPIRE else step],
         outcome=cast("OutcomeMessage", 0 if event.outcome == Outcome.SECURED else event.outcome),
-        amount=uint128(join_words(block.requested_amounts()[row]) if event.kind == Kind.ADJUST else event.amount),
+        amount=uint128(amount),
         timestamp=event.timestamp,
         group=group,
         position=block.header.first_position + row,
         log_index=block.header.log_index,
         block_hash=block.header.hash,
         ledger=event.ledger,
-        flags=[cast("TransferFlag", int(flag)) for flag in Flag(event.flags)],
+        flags=[cast("TransferFlag", flag) for flag in TransferFlag.values() if flag & flags],
     )
     if caller is not None and step not in LATER_STEPS:
         message.asked_by, message.asked_at, message.attempt = caller.identity, caller.first_seen_ns, caller.attempt

@@ -16,11 +16,13 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.apply.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import CREDIT, DEBIT, KIND_BYTE, TIMESTAMP, Flag, Kind, to_signed
 from engine.core.formats.status_columns import ADJUSTED_DEADLINE_NS
 from engine.core.outcomes import took_effect
+from engine.core.scheme_options import is_forced_commit
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.host.eager_tasks import enter_task
@@ -80,7 +82,7 @@ class AccountChange(NamedTuple):
     """The change to the account's posted and reserved totals, or None if the journal row cannot be undone.
 
     An account update cannot be undone. Neither can the end of a reservation, if an older engine version stored the
-    reservation without recording committed amounts.
+    reservation without recording committed amounts, or a forced commit with KEEP_REST that may have exceeded it.
     """
     counted_since_ns: int = 0
     """For an account with velocity limits, the time at which the original payment started to count against them."""
@@ -235,6 +237,14 @@ async def transfers_at(
                 stored_transfer.remaining.CopyFrom(uint128(total - unsigned(stored_transfer.committed)))
             elif stored_transfer.HasField("given_back"):
                 stored_transfer.given_back.CopyFrom(uint128(total - unsigned(stored_transfer.committed)))
+        elif (
+            is_forced_commit(event) and stored_transfer.reservation_state == ReservationState.RESERVATION_STATE_EXPIRED
+        ):
+            committed_amount = unsigned(stored_transfer.committed) - event.amount
+            stored_transfer.committed.CopyFrom(uint128(committed_amount))
+            stored_transfer.given_back.CopyFrom(
+                uint128(max(0, read_reserved_total(stored_transfer) - committed_amount))
+            )
         elif event.kind in (Kind.COMMIT, Kind.RELEASE):
             committed_amount = unsigned(stored_transfer.committed) - event.amount * (event.kind == Kind.COMMIT)
             stored_transfer.committed.CopyFrom(uint128(committed_amount))
@@ -365,7 +375,7 @@ def _counted_since_ns(machine: StateMachine, event: Event) -> int:
     transfer_id = event.id if is_counted_itself else event.followed
     while (position := machine.loader.find_positions(ids_to_words([transfer_id])))[0] >= 0:
         (event,) = unpack(machine.loader.stored_rows_at(position.astype(np.uint64)).rows.tobytes())
-        if event.kind != Kind.COMMIT:
+        if event.kind != Kind.COMMIT or is_forced_commit(event):
             break
         transfer_id = event.followed
     return 0 if event.flags & Flag.LIMIT_EXEMPT else event.timestamp
@@ -383,6 +393,10 @@ def _compute_effects(
     amount, kind, loader = event.amount, event.kind, machine.loader
     if kind == Kind.REVERSE:
         return sides, (AccountCounters(credits_posted=amount), AccountCounters(debits_posted=amount))
+    if is_forced_commit(event):
+        if (freed := _find_freed_amount(machine, event) if event.step == Step.NONE else returned) is None:
+            return sides, (None, None)
+        return sides, (AccountCounters(amount, 0, -freed, 0), AccountCounters(0, amount, 0, -freed))
     if (
         kind in (Kind.COMMIT, Kind.RELEASE, Kind.EXPIRE)
         and event.step == Step.NONE
@@ -406,9 +420,26 @@ def _compute_effects(
     )
 
 
+def _find_freed_amount(machine: StateMachine, commit: Event) -> int | None:
+    """Return how much of its reservation a local forced commit freed, or None if the totals do not show that."""
+    loader, reservation_id = machine.loader, ids_to_words([commit.followed])
+    position = loader.find_positions(reservation_id).astype(np.uint64)
+    reservation = loader.stored_rows_at(position).rows
+    if loader.versions_at(position)[0] < COMMITTED_TOTALS_VERSION:
+        return None
+    uncommitted = to_signed(join_words(compute_uncommitted_amounts(machine, reservation_id, reservation)[0]))
+    has_expired = loader.ids.read_dependent_totals(reservation_id).ended[0] == ReservationEnd.EXPIRED
+    if commit.flags & Flag.KEEP_REST:
+        return None if has_expired or uncommitted < 0 else commit.amount
+    return 0 if has_expired else uncommitted + commit.amount  # Such a commit before the expiry would have ended it.
+
+
 def _undo_change(snapshot: AccountSnapshot, row_index: int, change: AccountChange, delta: AccountCounters) -> None:
     """Undo one journal row's effect on an account's copied balances and velocity limit totals."""
     subtract_change(snapshot, row_index, delta)
     if limits := snapshot.limits.get(row_index):
         counted_amount = -sum(delta) if change.event.kind == Kind.REVERSE else sum(delta)
-        limits[change.side] = subtract_from_limit(limits[change.side], counted_amount, change.counted_since_ns)
+        # A forced commit counts its amount at its own time, and refunds the reservation's.
+        own_amount = change.event.amount if is_forced_commit(change.event) else 0
+        limit = subtract_from_limit(limits[change.side], counted_amount - own_amount, change.counted_since_ns)
+        limits[change.side] = subtract_from_limit(limit, own_amount, change.event.timestamp)

@@ -37,6 +37,7 @@ from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
 from engine.core.kernel.controls import BUCKET_BLOCK_SHIFT, BUCKET_BLOCKS
 from engine.core.ledger_state import LedgerState
+from engine.core.scheme_options import UP_TO_AVAILABLE, mask_forced_commits
 
 Mask = npt.NDArray[np.bool_]
 
@@ -128,11 +129,13 @@ class BucketUse:
             is_bucket &= is_local
         self.is_bucket: Mask = is_bucket
         is_limited = account_flags & np.where(kinds == Kind.REVERSE, _LIMIT_FLAGS[::-1], _LIMIT_FLAGS) != 0
-        draws_on_limit = is_bucket & is_limited & is_one_of(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
+        needs_funds = is_one_of(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
+        draws_on_limit = is_bucket & is_limited & (needs_funds | mask_forced_commits(rows)[:, None])
         self.is_forced: Mask = draws_on_limit & (flags & np.uint64(Flag.FORCE) != 0)
-        self.is_balancing: Mask = is_bucket & (kinds <= Kind.RESERVE) & (flags & _BALANCING_FLAGS != 0)
+        self.is_balancing: Mask = is_bucket & (kinds <= Kind.REVERSE) & (flags & _BALANCING_FLAGS != 0)
         """The sides that may take less than the stated amount, because they are balancing or pay a remainder."""
-        self.is_balancing |= draws_on_limit & ~self.is_forced & (flags & _REMAINDER_FLAG != 0)
+        yields_to_limits = np.where(kinds == Kind.REVERSE, np.uint64(UP_TO_AVAILABLE), _REMAINDER_FLAG)
+        self.is_balancing |= draws_on_limit & ~self.is_forced & (flags & yields_to_limits != 0)
         self.is_spending: Mask = draws_on_limit & (~self.is_forced | self.is_balancing)
         """The sides that a balance limit can refuse or cap."""
         is_update = is_bucket & (kinds == Kind.UPDATE_ACCOUNT) & np.array([True, False])

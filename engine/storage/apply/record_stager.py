@@ -58,6 +58,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.records import ID, Kind, Words, copy_word_pairs
 from engine.core.kernel.apply import scan_batch
 from engine.core.kernel.arrays import DEADLINE_COUNT, GROUP, LAST_TIMESTAMP, WorkArrays
+from engine.core.kernel.preventions import mark_prevented_rows
 from engine.core.split.apply_marks import attach_marks
 from engine.core.split.marks import MARK_BYTES
 from engine.storage.apply.batch_loader import BatchLoader
@@ -106,6 +107,8 @@ class StagedRecord(msgspec.Struct, gc=False):
     record: LogRecord
     claimed_rows: Indexes
     """The indexes of the record's unclaimed rows whose ids have claims. Such a record needs step 3."""
+    prevented_rows: Indexes
+    """The indexes of the record's reservations that an earlier record has prevented. Such a record needs step 3."""
     row_count: int = 0
     """The number of journal rows that the record produces if every transfer is stored and no reservation expires."""
     transfers: StagedBatch | None = None
@@ -141,7 +144,8 @@ class RecordStager:
         """Do steps 1 and 2 for the next record. Raises `LogRecordDamaged` or `StepsDecodeError`."""
         record = decode_log_record(data)
         claimed_rows = find_claimed_rows(self._index, record) if self._index.has_claims else NO_INDEXES
-        staged = StagedRecord(record, claimed_rows, len(record.rows))
+        prevented_rows = self._index.find_prevented(record.rows) if self._index.has_preventions else NO_INDEXES
+        staged = StagedRecord(record, claimed_rows, prevented_rows, len(record.rows))
         if record.kind is _EVENTS:
             self._allocate_buffer(staged)
             staged.hashed_ids = self._stage_transfers(staged, record.rows, self._is_small(staged) and not record.extra)
@@ -164,10 +168,11 @@ class RecordStager:
         if (transfers := staged.transfers) is not None:
             lookup = find(batch := transfers.work.batch)
             stored_rows = mark_claimed_rows(loader.load_for_events(batch, lookup), claimed_rows)
-            work = replace_preloaded_rows(transfers.work, stored_rows)
+            work = replace_preloaded_rows(transfers.work, mark_prevented_rows(stored_rows, staged.prevented_rows))
             staged.transfers = attach_marks(self._ledger_state, StagedBatch(work, *transfers[1:]), marks)
         if (steps := staged.steps) is not None:
             stored_rows, lookup = loader.load_steps(steps.steps, may_register=is_committed)
+            stored_rows = mark_prevented_rows(stored_rows, staged.prevented_rows)
             work = replace_preloaded_rows(steps.work, mark_claimed_rows(stored_rows, claimed_rows))
             steps = StagedSteps(steps.steps, work, stage_amounts(steps.steps, work, steps.arrays), steps.payload)
             staged.steps = attach_marks(self._ledger_state, steps, marks)
@@ -193,14 +198,14 @@ class RecordStager:
         _remember_prepared_rows(work, stored_count, self._step_arrays.returned, self._prepared)
 
     def _is_small(self, staged: StagedRecord) -> bool:
-        """Return whether step 2 may be tried. It knows neither marks, claims nor the effects of an expiry."""
+        """Return whether step 2 may be tried. It knows no marks, claims, preventions or effects of an expiry."""
         record, counters = staged.record, self._ledger_state.counter_words
         may_have_marks = len(record.preamble) > MARK_BYTES
         if not 0 < staged.row_count <= SMALL_ROWS_MAX or (may_have_marks and read_encoded_marks(record.preamble)):
             return False
         time_ns = max(record.timestamp_ns, counters[LAST_TIMESTAMP] + 1)
         is_due = counters[DEADLINE_COUNT] and self._ledger_state.tables.deadlines.item(0) <= time_ns
-        return not (is_due or len(staged.claimed_rows)) and short_path.is_taken()
+        return not (is_due or len(staged.claimed_rows) or len(staged.prevented_rows)) and short_path.is_taken()
 
     def _allocate_buffer(self, staged: StagedRecord) -> None:
         if staged.row_count > SMALL_ROWS_MAX:

@@ -1,4 +1,4 @@
-"""Defines the five families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
+"""Defines the six families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
 
 An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE, REVERSE or ADJUST) refers to.
 
@@ -27,6 +27,7 @@ family      words    meaning
             3        the first generation that has an entry for one of those ids
 `SETTLED`   0        key of a span of 128 journal positions (`engine.storage.ids.settlements`)
             1        distance to the COMMIT rows << 16 | number of RESERVE rows << 8 | offset of the first in the span
+`PREVENTED` 0,1      two fingerprints of a prevented reservation's id and accounts (`engine.storage.ids.preventions`)
 ==========  =======  ==============================================================================================
 
 Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
@@ -92,6 +93,7 @@ class EntryFamily(IntEnum):
     CLAIMS = 3
     RANGES = 4
     SETTLED = 5
+    PREVENTED = 6
 
 
 RANGE_WORDS: Final = 4
@@ -101,6 +103,7 @@ ENTRY_WORDS: Final = {
     EntryFamily.CLAIMS: 8,
     EntryFamily.RANGES: RANGE_WORDS,
     EntryFamily.SETTLED: 2,
+    EntryFamily.PREVENTED: 2,
 }
 """Number of 64-bit words in each kind of id index entry."""
 

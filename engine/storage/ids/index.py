@@ -34,6 +34,7 @@ from engine.storage.ids.filter import SEGMENT_KEYS, RecentIdFilter
 from engine.storage.ids.later_legs import find_non_first_legs, number_ids
 from engine.storage.ids.memtable import MEMTABLE_ENTRIES, ClaimMemtable, Memtable, sum_dependent_entries
 from engine.storage.ids.parts import OLD, RECENT
+from engine.storage.ids.preventions import build_prevention_entries, build_reservation_entries
 from engine.storage.ids.ranges import IdRanges
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.ids.runs import PART_BYTES
@@ -169,11 +170,15 @@ class IdempotencyIndex:
         self._dependent_memtable = Memtable(ENTRY_WORDS[EntryFamily.FOLLOWED], limits.newest_entries)
         self._claim_memtable = ClaimMemtable(limits.newest_entries)
         self._settled_memtable = Memtable(ENTRY_WORDS[EntryFamily.SETTLED], MEMTABLE_ENTRIES_MIN)
+        self._prevention_memtable = Memtable(ENTRY_WORDS[EntryFamily.PREVENTED], MEMTABLE_ENTRIES_MIN)
+        self.has_preventions = bool(self.stored_runs.runs[EntryFamily.PREVENTED])
+        """Whether any reservation has been prevented in this journal."""
         self._memtables: dict[EntryFamily, Memtable | ClaimMemtable] = {
             EntryFamily.IDS: self._id_memtable,
             EntryFamily.FOLLOWED: self._dependent_memtable,
             EntryFamily.CLAIMS: self._claim_memtable,
             EntryFamily.SETTLED: self._settled_memtable,
+            EntryFamily.PREVENTED: self._prevention_memtable,
         }
         self._has_settled_ranges = bool(self.stored_runs.runs[EntryFamily.SETTLED])
         self._unused_keys = np.empty(1, np.uint64)
@@ -291,6 +296,20 @@ class IdempotencyIndex:
         if count:
             self._dependent_memtable.insert(dependent_entries, count)
             self._ranges.record(dependent_entries[:count], _ENTRY_ID_WORD)
+        prevention_entries = self._get_scratch_array(EntryFamily.PREVENTED, len(rows))
+        if count := build_prevention_entries(rows, self._seed, prevention_entries):
+            self._prevention_memtable.insert(prevention_entries, count)
+            self.has_preventions = True
+
+    def find_prevented(self, rows: Words) -> npt.NDArray[np.int64]:
+        """Return the indexes of the prevented reservations among `rows`, shape (n, 16). An index may repeat."""
+        entries, indexes = self._get_scratch_array(EntryFamily.PREVENTED, len(rows)), np.empty(len(rows), np.int64)
+        if not (count := build_reservation_entries(as_kernel_array(rows, np.uint64), self._seed, entries, indexes)):
+            return indexes[:0]
+        matches = self._collect_matches(
+            EntryFamily.PREVENTED, entries[:count, 0].copy(), _repeat_scope(_ANY_SCOPE, count)
+        )
+        return indexes[matches.key_indexes[matches.entries[:, 1] == entries[matches.key_indexes, 1]]]
 
     def add_claims(self, claims: Words) -> ClaimDecision:
         """Decide the id claims of one log record, shape (n, 7), and store each claim that is the first of its id.

@@ -38,7 +38,7 @@ without the pause a bulk load would run slower in an older ledger. The merges ca
 """
 WAITING_GENERATIONS_MAX: Final = 4
 """If more flushed generations than this wait in memory, the next save writes all of them."""
-_SMALL_FAMILIES: Final = (EntryFamily.RANGES, EntryFamily.SETTLED)
+_SMALL_FAMILIES: Final = (EntryFamily.RANGES, EntryFamily.SETTLED, EntryFamily.PREVENTED)
 """The families that do not count against `PARTS_PER_SAVE`, because one generation usually fills only a few pages."""
 
 

@@ -33,7 +33,7 @@ from engine.core.formats.status_columns import (
 )
 from engine.core.kernel import reservations
 from engine.core.kernel.tables import find_hashed
-from engine.core.kernel.u128 import ZERO, add, subtract
+from engine.core.kernel.u128 import ZERO, add, saturating_subtract, subtract
 from engine.core.placement import hash_id
 from engine.storage.ids.entries import ENDED_MASK, POSITION_SHIFT, committed_key, fingerprint
 from engine.storage.ids.memtable import combine_entries
@@ -94,7 +94,10 @@ def _apply_to_reservation(
     status[RESERVATION_END] = end
     if details[RECORD_VERSION] >= np.uint64(COMMITTED_TOTALS_VERSION):
         status[COMMITTED], status[COMMITTED + 1] = commits[_ENTRY_AMOUNT], commits[_ENTRY_AMOUNT + 1]
-        status[GIVEN_BACK], status[GIVEN_BACK + 1] = subtract(low, high, status[COMMITTED], status[COMMITTED + 1])
+        # A forced commit can exceed the reservation.
+        status[GIVEN_BACK], status[GIVEN_BACK + 1] = saturating_subtract(
+            low, high, status[COMMITTED], status[COMMITTED + 1]
+        )
         status[KNOWN] |= KNOWS_COMMITTED | KNOWS_GIVEN_BACK
     if end == _EXPIRED and not extract_bits(row[LAST_WORD], 61, 3) and groups == (group, group, group):
         status[KNOWN] |= KNOWS_EXPIRY_EVERYWHERE

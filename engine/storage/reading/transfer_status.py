@@ -32,6 +32,7 @@ from engine.core.formats.status_columns import (
     NEEDS_REVERSED,
     OUTCOME,
 )
+from engine.core.kernel.scheme_options import has_two_totals
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.storage.journal.compact_block import Indexes
@@ -79,6 +80,8 @@ def _set_decided_amount(status: Words, row: Words, requested: Words, details: Wo
         return NEEDS_RELEASED_AMOUNT if status[MOVED] | status[MOVED + 1] == ZERO else 0
     if kind == _ADJUST:  # The row stores the change, but callers get the new total.
         _set_moved(status, requested, 0)
+        if has_two_totals(row[LAST_WORD]):
+            status[MOVED + 1] = ZERO
     else:
         _set_moved(status, row, AMOUNT)
     return 0

@@ -26,6 +26,7 @@ from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.reservations import POSITION, RESERVED_AT
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.scheme_options import mask_forced_commits
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.sums.day_totals import DECIDED_STEPS
@@ -44,6 +45,8 @@ class SettledReservations(NamedTuple):
 
     ids: Words
     """The distinct ids of the `n` reservations that were committed, released or expired. Shape (n, 2)."""
+    forced_ids: Words
+    """The same for forced commits, which `ids` omits. Such a commit may come long after its reservation expired."""
     end: int
     """The journal position up to which the scan for ended reservations has read."""
 
@@ -71,6 +74,7 @@ def scan_settled_reservations(
     this.
     """
     id_arrays, position, count = list[Words](), first if previous is None else previous.end, 0
+    forced_arrays = list[Words]()
     with closing(journal.spans_from(position, end, needs_hashes=False)) as spans:
         for span in spans:
             position = span.end_position
@@ -80,12 +84,18 @@ def scan_settled_reservations(
                 np.isin(extract_kinds(rows[:, LAST_WORD]), _ENDING_KINDS)
                 & (extract_outcomes(rows[:, LAST_WORD]) <= EFFECTIVE_OUTCOME_MAX)
             ]
+            is_forced = mask_forced_commits(rows)
+            forced_arrays.append(rows[is_forced, FOLLOWED : FOLLOWED + 2])
+            rows = rows[~is_forced]
             is_expiry = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
             id_arrays.append(np.where(is_expiry, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2]))
             count += len(span.rows)
             if count >= ROWS_PER_SCAN:
                 break
-    return SettledReservations(np.unique(np.concatenate(id_arrays), axis=0), position) if count else None
+    if not count:
+        return None
+    ids, forced_ids = (np.unique(np.concatenate(arrays), axis=0) for arrays in (id_arrays, forced_arrays))
+    return SettledReservations(ids, forced_ids, position)
 
 
 def count_reservations_by_age(

@@ -14,8 +14,19 @@ from engine.core.code_sets import is_one_of
 from engine.core.cross_group.id_claims import decode_claims
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES, RecordKind
-from engine.core.formats.records import AMOUNT, COUNTER_MODULUS, FOLLOWED, ID, Kind, Words, as_records
+from engine.core.formats.records import (
+    AMOUNT,
+    COUNTER_MODULUS,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    Kind,
+    Words,
+    as_records,
+)
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.scheme_options import OR_PREVENT, PREVENTING_OUTCOMES
 from engine.storage.cold.id_checks import compute_end_checks, compute_id_checks
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, LaterSteps, select_later_steps
@@ -89,6 +100,19 @@ class IdIndexChecker:
             positions = later_steps.positions.astype(np.int64)
             self._check_lookups(later_steps.transaction_ids, positions, np.zeros(len(positions), np.bool_))
         self._add_dependents(span, is_first_step)
+        self._check_preventions(span)
+
+    def _check_preventions(self, span: BlockSpan) -> None:
+        records = as_records(span.rows)
+        may_prevent = (records["kind"] == Kind.RELEASE) & (records["flags"] & OR_PREVENT != 0)
+        reservations = span.rows[may_prevent & np.isin(records["outcome"], PREVENTING_OUTCOMES)]
+        if len(reservations):
+            reservations[:, ID : ID + 2] = reservations[:, FOLLOWED : FOLLOWED + 2]
+            reservations[:, LAST_WORD] = np.uint64(Kind.RESERVE) << KIND_SHIFT
+            expect(
+                len(np.unique(self._ids.find_prevented(reservations))) == len(reservations),
+                f"the id index is missing a prevented reservation of the journal from position {span.first_position}",
+            )
 
     def finish(self) -> None:
         """Check the id index's committed, reversed and expired amounts per transfer against the journal.

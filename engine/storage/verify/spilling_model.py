@@ -59,6 +59,7 @@ class SpillingModel(CutoverModel):
     def trim(self) -> None:
         """Remove all but the open reservations and transactions from memory, if enough entries have accumulated."""
         entry_count = len(self.history) + len(self.claims) + len(self.fences) + len(self.bound_ids)
+        entry_count += len(self.preventions)
         if max(entry_count, len(self._kept_ids), len(self.deadlines)) < TRIM_GROWTH_FACTOR * self._open_count:
             return
         open_ids = {record_id for record_id, record in self.history.items() if record.is_open}
@@ -91,6 +92,7 @@ class SpillingModel(CutoverModel):
             (self.states, entry_id),
             (self.prepare_versions, entry_id),
             (self.claims, entry_id),
+            (self.preventions, entry_id),
             (self.fences, (entry_id, False)),
             (self.fences, (entry_id, True)),
         )
@@ -103,7 +105,7 @@ class SpillingModel(CutoverModel):
 
         self.history, self.bound_ids, self.claims = select(self.history), select(self.bound_ids), select(self.claims)
         self.states, self.prepare_versions = select(self.states), select(self.prepare_versions)
-        self.abort_deadlines_ns = select(self.abort_deadlines_ns)
+        self.abort_deadlines_ns, self.preventions = select(self.abort_deadlines_ns), select(self.preventions)
         self.fences = {key: fence for key, fence in self.fences.items() if ids and key[0] in ids}
         records = (*self.history.values(), *self.bound_ids.values())
         self._kept_ids, self._kept_chains = ids, {record.chain.legs[0].position: record.chain for record in records}

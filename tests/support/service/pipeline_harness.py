@@ -12,6 +12,7 @@ from engine.config import LimitsConfig
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
+from engine.rpc.faults import Reason, refused
 from engine.service.pipeline.capacity import Mask, choose_table_limits
 from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.pipeline.leader import Pipeline
@@ -53,7 +54,7 @@ class PipelineBench:
                 table_limits=choose_table_limits(config.limits, 1 << 40),
                 build_applier=lambda *_, **__: SimpleNamespace(prepare=lambda _: None),
                 clock_ns=lambda brought_ns=0: max(NOW_NS, brought_ns),
-                allows_newest_version=bool,
+                find_gate_fault=lambda feature: refused(Reason.CALL_UNKNOWN, feature),
                 has_buckets=lambda: self.has_buckets,
                 on_record=lambda: None,
                 address_of=lambda replica: f"{replica}:1",

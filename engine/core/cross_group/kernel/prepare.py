@@ -56,6 +56,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.constants import KIND_ADJUST, STEP_RELEASE
+from engine.core.kernel.scheme_options import extract_funding_kind, is_forced_commit
 from engine.core.kernel.stored_records import COMMIT, POST, RELEASE, RESERVE, REVERSE, extract_kind
 from engine.core.kernel.tables import find_account_anywhere, insert_entry
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
@@ -141,7 +142,7 @@ def adjust_prepared_leg(
 ) -> None:
     """Reserve the amount of a one-transfer cross-group transaction when it is prepared, or free it after the decision.
 
-    A COMMIT transfer needs nothing, because its reservation already covers the amount.
+    `kind` is the funding kind. A COMMIT needs nothing, because its reservation already covers the amount.
     """
     if kind == POST or kind == RESERVE or kind == KIND_ADJUST:
         _adjust_both_accounts(tables, debit, credit, low, high, is_preparing)
@@ -169,7 +170,7 @@ def refund_unused_amount(
         if extract_kind(last_word) == KIND_ADJUST:
             return  # A posted adjustment uses its whole increase.
         low, high = subtract(low, high, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1])
-    kind = extract_kind(last_word)
+    kind = extract_funding_kind(last_word)
     if low | high != ZERO and kind != COMMIT and kind != RELEASE:
         add_returned_amount(tables, debit, low, high)
         add_returned_amount(tables, credit, low, high)
@@ -223,7 +224,7 @@ def adjust_prepared_needs(
             steps,
             record_index,
             row_index,
-            kind,
+            POST if is_forced_commit(last_word) else kind,
             low,
             high,
             account_entry_count,

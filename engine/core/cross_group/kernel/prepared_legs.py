@@ -45,6 +45,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.controls import SETS_BLOCKS, read_blocks, read_control_word
 from engine.core.kernel.room import compute_room, is_side_limited
+from engine.core.kernel.scheme_options import extract_funding_kind
 from engine.core.kernel.stored_records import COMMIT, RELEASE, REVERSE, UPDATE_ACCOUNT, extract_kind
 from engine.core.kernel.u128 import I64, TOP_BIT, U64, ZERO, is_less, subtract
 
@@ -84,7 +85,7 @@ def defer_stop_refusal(tables: LedgerTables, work: WorkArrays, record_index: I64
 @outlined
 def check_control(tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64) -> U64:
     """Return `ACCEPTED`, or a provisional refusal, for a valid update or a valid forced transfer of (low, high)."""
-    kind, debit = extract_kind(work.batch[record_index, LAST_WORD]), work.debit_rows[record_index]
+    kind, debit = extract_funding_kind(work.batch[record_index, LAST_WORD]), work.debit_rows[record_index]
     if kind == UPDATE_ACCOUNT:
         must_wait = has_prepared_legs(tables, debit) and _must_follow_legs(tables, work, record_index)
         return _DEBIT_ACCOUNT_BUSY if must_wait else ACCEPTED

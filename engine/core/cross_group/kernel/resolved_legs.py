@@ -13,16 +13,24 @@ from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.kernel.step_rows import find_row_original
 from engine.core.formats.records import AMOUNT, FOLLOWED, LAST_WORD
 from engine.core.kernel.accounts import ACCEPTED
-from engine.core.kernel.arrays import GROUP, REPLANNING_RULES, RULES_VERSION, LedgerTables, StepArrays, WorkArrays
+from engine.core.kernel.arrays import (
+    GROUP,
+    LEG_REMOTE,
+    REPLANNING_RULES,
+    RULES_VERSION,
+    LedgerTables,
+    StepArrays,
+    WorkArrays,
+)
 from engine.core.kernel.check_transfer import LOCKED, check_transfer
 from engine.core.kernel.constants import (
-    FLAG_KEEP_REST,
     OUTCOME_AMOUNT_EXCEEDS_ORIGINAL,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CHAIN_ABORTED,
 )
 from engine.core.kernel.reservations import compute_returned_amount, mark_ended, set_reservation_lock
-from engine.core.kernel.stored_records import COMMIT, REVERSE, extract_flag_bits, extract_kind
+from engine.core.kernel.scheme_options import is_forced_commit
+from engine.core.kernel.stored_records import REVERSE, extract_kind
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, is_less
 
@@ -42,12 +50,6 @@ def read_original_coordinator(steps: StepArrays, record_index: I64, coordinator:
     That is `coordinator`, the transaction's own coordinator, unless the transfer is resolved.
     """
     return steps.original_coordinators[record_index] - ONE if is_resolved(steps, record_index) else coordinator
-
-
-@helper
-def keeps_rest(last_word: U64) -> bool:
-    """Return whether a transfer is a COMMIT that leaves the remainder of its reservation reserved."""
-    return bool(extract_kind(last_word) == COMMIT and extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO)
 
 
 @outlined
@@ -81,10 +83,12 @@ def check_resolved_leg(tables: LedgerTables, work: WorkArrays, steps: StepArrays
     is_outdated = actual_low != low or actual_high != high
     if not is_reversal and target >= 0:
         returned_low, returned_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
-        left_low, left_high = compute_returned_amount(tables, target, low, high, keeps_rest(last_word))
+        left_low, left_high = compute_returned_amount(tables, target, low, high, last_word)
         # Another group can have more left than the original's coordinator, because a decision may be in transit.
         is_outdated |= is_less(left_low, left_high, returned_low, returned_high)
         is_outdated |= coordinates_original and is_less(returned_low, returned_high, left_low, left_high)
+    elif is_forced_commit(last_word) and (coordinates_original or work.debit_rows[record_index] != LEG_REMOTE):
+        is_outdated |= steps.returned[record_index, 0] | steps.returned[record_index, 1] != ZERO
     return OUTCOME_CHAIN_ABORTED if is_outdated else ACCEPTED, target
 
 

@@ -51,7 +51,7 @@ from engine.core.kernel.arrays import (
     StepArrays,
     WorkArrays,
 )
-from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_ADJUST, STEP_RELEASE
+from engine.core.kernel.constants import KIND_ADJUST, STEP_RELEASE
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
@@ -59,16 +59,18 @@ from engine.core.kernel.reservations import (
     RESERVED_AT,
     apply_remote_settlement,
     commit_reservation,
+    compute_covered_amount,
     compute_returned_amount,
+    is_reservation_empty,
     release_reservation,
     reserve,
 )
+from engine.core.kernel.scheme_options import extract_funding_kind, is_forced_commit, keeps_rest
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
     RESERVE,
     REVERSE,
-    extract_flag_bits,
     extract_kind,
     extract_leg,
     is_payment,
@@ -363,6 +365,8 @@ def execute_leg(
         apply_adjustment(tables, work.batch, row_index, since_ns)
     else:
         coordinates_original = read_original_coordinator(steps, record_index, coordinator) == tables.counters[GROUP]
+        if debit >= 0 and is_forced_commit(work.batch[row_index, LAST_WORD]):
+            post_via_transit(tables, debit, credit, low, high)
         if debit >= 0 or coordinates_original:
             return _settle_original(tables, work, steps, row_index, coordinates_original)
     return False, COMMITTED
@@ -381,13 +385,14 @@ def _settle_original(
         work.batch[row_index, AMOUNT],
         work.batch[row_index, AMOUNT + 1],
     )
-    is_commit, keeps_remaining = (
-        extract_kind(last_word) == COMMIT,
-        extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO,
-    )
+    is_commit = extract_kind(last_word) == COMMIT
     end_code = COMMITTED if is_commit else RELEASED
     if not coordinates_original:
         returned_low, returned_high = steps.returned[row_index, 0], steps.returned[row_index, 1]
+        low, high = compute_covered_amount(low, high, last_word)
+        takes_nothing = low | high | returned_low | returned_high == ZERO
+        if is_forced_commit(last_word) and takes_nothing and not is_reservation_empty(tables, reservation_row):
+            return False, end_code  # The coordinator has expired the reservation, and its report is still to come.
         return apply_remote_settlement(
             tables,
             reservation_row,
@@ -396,13 +401,13 @@ def _settle_original(
             returned_low,
             returned_high,
             np.uint64(end_code),
-            keeps_remaining and is_commit,
+            keeps_rest(last_word),
         ), end_code
     if is_commit:
         steps.returned[row_index, 0], steps.returned[row_index, 1] = compute_returned_amount(
-            tables, reservation_row, low, high, keeps_remaining
+            tables, reservation_row, low, high, last_word
         )
-        return commit_reservation(tables, reservation_row, low, high, keeps_remaining), end_code
+        return commit_reservation(tables, reservation_row, low, high, last_word), end_code
     reservation = tables.reservations[reservation_row]
     steps.returned[row_index, 0], steps.returned[row_index, 1] = reservation[REMAINING], reservation[REMAINING + 1]
     release_reservation(tables, reservation_row)
@@ -426,7 +431,9 @@ def prepare_transaction(
     if leg_count == 1:
         low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
         debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
-        adjust_prepared_leg(tables, extract_kind(work.batch[row_index, LAST_WORD]), debit, credit, low, high, True)
+        adjust_prepared_leg(
+            tables, extract_funding_kind(work.batch[row_index, LAST_WORD]), debit, credit, low, high, True
+        )
         if extract_kind(work.batch[row_index, LAST_WORD]) == KIND_ADJUST:
             prepare_adjustment(tables, work.batch, row_index)
         packed_accounts, field_hash = (

@@ -68,6 +68,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.replay import replay_local_row
 from engine.core.kernel.reservations import apply_remote_settlement
+from engine.core.kernel.scheme_options import extract_funding_kind
 from engine.core.kernel.stored_records import extract_kind, extract_outcome
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
@@ -141,7 +142,9 @@ def _replay_decision(
         debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
         if pack_account_rows(debit, credit) != tables.transactions[transaction_row, ACCOUNTS]:
             return False
-        adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, False)
+        adjust_prepared_leg(
+            tables, extract_funding_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, False
+        )
         refund_unused_amount(tables, work, first_record, debit, credit, low, high)
         if extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST:
             end_prepared_adjustment(tables, work.batch, first_record, transaction_row)

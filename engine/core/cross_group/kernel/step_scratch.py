@@ -19,11 +19,11 @@ from engine.core.cross_group.kernel.resolved_legs import (
     can_be_planned_again,
     check_resolved_leg,
     is_resolved,
-    keeps_rest,
 )
 from engine.core.cross_group.kernel.step_effects import is_share_transfer, pack_reservation_groups
 from engine.core.cross_group.kernel.step_rows import find_stored_by_id
 from engine.core.cross_group.kernel.variable_legs import (
+    cap_wanted_amount,
     check_bounded_leg,
     check_decided_leg,
     check_exact_leg,
@@ -67,6 +67,7 @@ from engine.core.kernel.reservations import (
     RELEASED,
     RESERVED_AT,
     commit_reservation,
+    compute_covered_amount,
     compute_returned_amount,
     is_reservation_empty,
     mark_ended,
@@ -75,6 +76,7 @@ from engine.core.kernel.reservations import (
     settle_reservation,
     unlist_reservation,
 )
+from engine.core.kernel.scheme_options import is_forced_commit, keeps_rest
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
@@ -138,8 +140,9 @@ def check_legs(
         if is_variable(last_word):
             if not is_remainder(last_word):
                 unpaid_low, unpaid_high = work.requested[record_index, 0], work.requested[record_index, 1]
+            low, high = cap_wanted_amount(work, record_index, unpaid_low, unpaid_high)
             refusal, target = (
-                _check_variable_leg(tables, work, steps, record_index, step, is_bounded, unpaid_low, unpaid_high),
+                _check_variable_leg(tables, work, steps, record_index, step, is_bounded, low, high),
                 np.int64(-1),
             )
             if not is_bounded:
@@ -249,8 +252,8 @@ def _check_expected_return(
     if (kind == COMMIT or kind == RELEASE) and target >= 0:
         if kind == RELEASE:
             low = high = ZERO
-        keeps_remaining = keeps_rest(work.batch[record_index, LAST_WORD])
-        returned_low, returned_high = compute_returned_amount(tables, target, low, high, keeps_remaining)
+        last_word = work.batch[record_index, LAST_WORD]
+        returned_low, returned_high = compute_returned_amount(tables, target, low, high, last_word)
     if is_coordinator:
         return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
     if returned_low | returned_high == ZERO:
@@ -293,6 +296,8 @@ def _execute_tentatively(
         if is_payment(work.batch[record_index, LAST_WORD]):
             count_payment(tables, debit, credit, low, high, False)
     save_commit_origin(tables, work, record_index)
+    if debit >= 0 and is_forced_commit(work.batch[record_index, LAST_WORD]):
+        post_amount(tables, debit, credit, low, high)
     if kind == POST and debit >= 0 and not is_bounded:
         post_amount(tables, debit, credit, low, high)
     elif kind == RESERVE and can_be_original:
@@ -343,6 +348,7 @@ def _settle_tentatively(
     save_remaining_amount(tables, work, target)
     if is_resolved(steps, record_index):
         # Only the planned amounts are certain to be freed, although this group may have more left.
+        low, high = compute_covered_amount(low, high, last_word)
         settle_reservation(tables, target, low, high, steps.returned[record_index, 0], steps.returned[record_index, 1])
         if keeps_rest(last_word) and not is_reservation_empty(tables, target):
             return
@@ -350,7 +356,7 @@ def _settle_tentatively(
         end_code = COMMITTED if extract_kind(last_word) == COMMIT else RELEASED
     elif extract_kind(last_word) == COMMIT and low & high != ALL_ONES:
         end_code = COMMITTED
-        if not commit_reservation(tables, target, low, high, keeps_rest(last_word)):
+        if not commit_reservation(tables, target, low, high, last_word):
             return
     else:
         release_reservation(tables, target)

@@ -119,7 +119,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.chain import add_reversed, meets_claim, save_commit_origin, save_reversal_origin
-from engine.core.kernel.check_amount import BALANCING, check_bucket_covers
+from engine.core.kernel.check_amount import BALANCING, check_bucket_covers, read_requested_amount
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
     KIND_ADJUST,
@@ -149,7 +149,15 @@ from engine.core.kernel.constants import (
     STEP_RELEASE,
     STEP_RESERVE,
 )
-from engine.core.kernel.reservations import REMAINING, apply_remote_settlement, is_coordinated_here, mark_ended
+from engine.core.kernel.preventions import index_prevention
+from engine.core.kernel.reservations import (
+    REMAINING,
+    apply_remote_settlement,
+    compute_covered_amount,
+    is_coordinated_here,
+    mark_ended,
+)
+from engine.core.kernel.scheme_options import extract_funding_kind, is_forced_commit
 from engine.core.kernel.stored_records import (
     COMMIT,
     RELEASE,
@@ -217,7 +225,10 @@ def is_valid_decision(
             )
             if (
                 is_nonzero_release
-                or (needs_requested_amount and is_amount_different)
+                or (
+                    is_amount_different
+                    and (needs_requested_amount or is_forced_commit(work.batch[record_index, LAST_WORD]))
+                )
                 or not _is_covered_by_reservation(tables, work, steps, step_index, record_index)
             ):
                 return False
@@ -233,7 +244,7 @@ def is_valid_decision(
                 if steps.returned[record_index, 0] != low or steps.returned[record_index, 1] != high:
                     return False
         elif kind == KIND_ADJUST:
-            total_low, total_high = work.requested[record_index, 0], work.requested[record_index, 1]
+            total_low, total_high = read_requested_amount(work, record_index)
             if not is_decided_difference(tables, work.batch, record_index, total_low, total_high):
                 return False
         elif kind == RESERVE and step != STEP_HOLD:
@@ -332,7 +343,13 @@ def _is_covered_by_reservation(
     The reservation may also be an earlier transfer of the same transaction, which is not open yet.
     """
     returned_low, returned_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
-    low, high = add(work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1], returned_low, returned_high)
+    last_word = work.batch[record_index, LAST_WORD]
+    if is_forced_commit(last_word) and returned_low | returned_high == ZERO:
+        return True
+    low, high = compute_covered_amount(
+        work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1], last_word
+    )
+    low, high = add(low, high, returned_low, returned_high)
     if is_less(low, high, returned_low, returned_high):
         return False
     reservation_row = find_reservation(
@@ -776,6 +793,7 @@ def _refuse_transaction(
             state,
             False,
         )
+        index_prevention(tables, work, row_index + leg)
     write_changed_response(work, steps, step_index, row_index, state, reason, failed_leg)
     return row_index + leg_count
 
@@ -981,7 +999,7 @@ def _free_single_leg(tables: LedgerTables, work: WorkArrays, first_record: I64, 
     """
     packed_accounts, kind = (
         tables.transactions[transaction_row, ACCOUNTS],
-        extract_kind(work.batch[first_record, LAST_WORD]),
+        extract_funding_kind(work.batch[first_record, LAST_WORD]),
     )
     debit, credit = np.int64(packed_accounts & LOW_32_MASK), np.int64(packed_accounts >> SHIFT_32)
     work.debit_rows[first_record], work.credit_rows[first_record] = debit, credit

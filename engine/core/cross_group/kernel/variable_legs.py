@@ -1,7 +1,7 @@
 """Determines and validates the amounts of a chain's variable legs, which have a BALANCING flag or the flag REMAINDER.
 
 A variable leg first gets its amount, and is then validated like a leg of that fixed amount. The *wanted* amount is the
-requested amount, or for a REMAINDER leg the part that the preceding leg left unpaid.
+requested amount, but for a REMAINDER leg at most the part of the payment that the preceding legs left unpaid.
 `engine.core.cross_group.bounded_legs` explains how such a chain runs across groups.
 """
 
@@ -14,7 +14,12 @@ from engine.core.cross_group.kernel.in_doubt import IN_DOUBT_BIT
 from engine.core.formats.records import AMOUNT, LAST_WORD, VARIABLE_FLAGS
 from engine.core.kernel.accounts import ACCEPTED, has_velocity_rows
 from engine.core.kernel.arrays import GROUP, LEG_REMOTE, LedgerTables, StepArrays, WorkArrays
-from engine.core.kernel.check_amount import cap_balancing_amount, check_balance_limits, check_velocity_limits
+from engine.core.kernel.check_amount import (
+    cap_balancing_amount,
+    check_balance_limits,
+    check_velocity_limits,
+    read_requested_amount,
+)
 from engine.core.kernel.check_transfer import check_without_amount
 from engine.core.kernel.conditions import check_condition
 from engine.core.kernel.constants import (
@@ -55,6 +60,13 @@ def is_variable(last_word: U64) -> bool:
 def is_remainder(last_word: U64) -> bool:
     """Return whether a variable leg pays what the preceding leg left unpaid."""
     return bool(extract_flag_bits(last_word) & FLAG_REMAINDER != ZERO)
+
+
+@helper
+def cap_wanted_amount(work: WorkArrays, record_index: I64, unpaid_low: U64, unpaid_high: U64) -> tuple[U64, U64]:
+    """Return the smaller of a variable leg's requested amount and the unpaid part of its payment."""
+    low, high = read_requested_amount(work, record_index)
+    return (low, high) if is_less(low, high, unpaid_low, unpaid_high) else (unpaid_low, unpaid_high)
 
 
 @outlined

@@ -29,6 +29,14 @@ from engine.core.model.rules import (
 )
 from engine.core.model.state import NS_PER_S, LegPlacement, ModelAccount, RecordedChain, ReservationStart, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.scheme_options import (
+    compute_returned_amount,
+    find_funding_kind,
+    is_forced_commit,
+    is_recall,
+    may_prevent,
+    split_totals,
+)
 
 _END_OUTCOME_BY_KIND: Final = {
     Kind.COMMIT: Outcome.RESERVATION_ALREADY_COMMITTED,
@@ -158,15 +166,23 @@ class LegRules(LedgerRules):
             refusal = self._check_leg_original(event, is_coordinator)
         if refusal is None and event.kind == Kind.ADJUST:
             return self._check_adjusting_leg(local_event._replace(amount=leg.event.amount), accounts, is_coordinator)
+        if refusal is Outcome.FOLLOWED_MISSING and may_prevent(event):
+            return self._prevent_reservation(event, is_coordinator), leg.amount
         if refusal is None and accounts and event.kind != Kind.RELEASE:
-            refusal = self._check_account_status(local_event) or self._check_velocity_limits(
-                local_event._replace(amount=leg.event.amount)
+            refusal = (
+                self.check_prevention(event)
+                or self._check_account_status(local_event)
+                or self._check_velocity_limits(local_event._replace(amount=leg.event.amount))
             )
+        if refusal is None and is_recall(event):
+            original = self.history[event.followed]
+            amount = min(leg.amount, original.moved - (original.reversed if is_coordinator else 0))
+            return self.check_recall(local_event, amount) if accounts else (None, amount)
         if refusal is None and accounts and amount_role is AmountRole.SECURES:
             local_event = local_event._replace(amount=leg.amount)
             refusal = self._check_buckets_can_prepare(local_event) or self._check_prepare_in_doubt(local_event)
             return refusal, self._compute_preparable_amount(local_event)
-        if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
+        if refusal is None and accounts and find_funding_kind(event) not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._check_balance_limits(local_event)
         amount = leg.amount if refusal else self._compute_leg_amount(local_event, accounts is not None, is_coordinator)
         may_exceed_prepared = amount_role is AmountRole.FINDS and refusal in (None, Outcome.CREDIT_LIMIT_EXCEEDED)
@@ -174,13 +190,21 @@ class LegRules(LedgerRules):
             return self._choose_remote_refusal(leg), leg.amount
         return refusal, amount
 
+    def _prevent_reservation(self, release: Event, is_coordinator: bool) -> Refusal:
+        """Return the refusal of a RELEASE that prevents its missing reservation."""
+        if is_coordinator:
+            return Outcome.RESERVATION_PREVENTED
+        original = self.history.get(release.followed)
+        state = self.states[original.placement.transaction_id].state if original and original.placement else None
+        return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION) if state is State.RESERVED else Outcome.FOLLOWED_MISSING
+
     def _check_adjusting_leg(
         self, local_event: Event, accounts: AccountPair | None, is_coordinator: bool
     ) -> tuple[Refusal | None, int]:
         """Validate an adjustment of an open reservation. A participant prepares only an increase."""
         if not is_coordinator and self._is_reservation_in_use(local_event.followed):
             return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION), 0
-        increase = max(0, local_event.amount - self.history[local_event.followed].total)
+        increase = max(0, split_totals(local_event)[0] - self.history[local_event.followed].total)
         refusal = self._check_adjustment(local_event, has_local_side=accounts is not None)
         return refusal, self.amount_to_move(local_event) if is_coordinator else increase
 
@@ -206,15 +230,14 @@ class LegRules(LedgerRules):
             return Outcome.CHAIN_ABORTED if takes_all and refusal is Outcome.AMOUNT_EXCEEDS_RESERVATION else refusal
         is_current = actual_amount == leg.amount
         if event.kind != Kind.REVERSE and (coordinates_original or self.group in leg.side):
-            keeps_remaining = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
-            left = 0 if keeps_remaining else self.history[event.followed].remaining - leg.amount
+            left = compute_returned_amount(event, leg.amount, self.history[event.followed].open_amount)
             is_current &= left == leg.returned if coordinates_original else left >= leg.returned
         return None if is_current else Outcome.CHAIN_ABORTED
 
     def set_original_locks(self, legs: Iterable[StepLeg], *, is_locked: bool) -> None:
         """Lock or unlock the originals that this participant coordinates, for a transaction's resolved legs."""
         for original in (self.history[leg.event.followed] for leg in legs if leg.original_coordinator == self.group):
-            original.is_locked = is_locked
+            original.is_locked = is_locked and (original.event.kind != Kind.RESERVE or original.is_open)
             if not is_locked and original.is_open and original.deadline is not None:
                 position = (original.reservation_start or original).position
                 heapq.heappush(self.deadlines, (original.deadline, position, original))
@@ -282,7 +305,7 @@ class LegRules(LedgerRules):
         group.
         """
         event, side = leg.event, leg.side
-        if self.is_full_reversal(event):
+        if self.is_full_reversal(event) and not is_recall(event):
             return AmountRole.FINDS if is_coordinator else AmountRole.SECURES
         by_credit = event.kind <= Kind.RESERVE and event.flags & _BALANCING == Flag.BALANCING_CREDIT
         if not by_credit or self.rules < IN_DOUBT_RULES or side.debit == side.credit:
@@ -384,9 +407,12 @@ class LegRules(LedgerRules):
             return Outcome.FOLLOWED_MISSING
         if event.kind == Kind.REVERSE and not is_coordinator:
             original = self.history[event.followed]
-            is_empty = self.is_full_reversal(event) and original.moved == 0
+            is_empty = (self.is_full_reversal(event) or is_recall(event)) and original.moved == 0
             return self._explain_mismatch(event, original) or (Outcome.AMOUNT_EXCEEDS_ORIGINAL if is_empty else None)
-        return self._check_original(event)
+        refusal = self._check_original(event)
+        # Only the coordinator knows whether a reservation has expired before it was committed.
+        is_unknown = is_forced_commit(event) and not is_coordinator and refusal in _END_OUTCOME_BY_KIND.values()
+        return None if is_unknown else refusal
 
     @contextmanager
     def tentatively(self, legs: Iterable[StepLeg]) -> Iterator[None]:
@@ -491,12 +517,14 @@ class LegRules(LedgerRules):
             return leg.returned
         keeps_remaining, returned_amount = bool(leg.event.flags & Flag.KEEP_REST and kind == Kind.COMMIT), leg.returned
         if is_coordinator:
-            returned_amount = 0 if keeps_remaining else original.remaining - leg.amount
-        self._adjust_reservation(original, -(leg.amount + returned_amount))
-        self.add_returned_amount(original.accounts, returned_amount)
-        self.refund_velocity_usage(original.accounts, original, returned_amount)
+            returned_amount = compute_returned_amount(leg.event, leg.amount, original.open_amount)
         if accounts:
             self._post(*accounts, leg.amount)
+        if (is_forced := is_forced_commit(leg.event)) and not returned_amount and original.remaining:
+            return 0  # The coordinator has ended the reservation, and its report is still to come.
+        self._adjust_reservation(original, -(returned_amount + (0 if is_forced else leg.amount)))
+        self.add_returned_amount(original.accounts, returned_amount)
+        self.refund_velocity_usage(original.accounts, original, returned_amount)
         if original.ended is None and not (keeps_remaining and original.remaining):
             original.ended = _END_OUTCOME_BY_KIND[Kind(kind)]
         return returned_amount
@@ -543,7 +571,7 @@ class LegRules(LedgerRules):
             (
                 LegAmounts(Kind.RESERVE, leg.amount, 0)
                 if leg.is_bounded
-                else LegAmounts(event.kind, leg.amount, leg.returned),
+                else LegAmounts(find_funding_kind(event), leg.amount, leg.returned),
                 *self._order_accounts(event),
             )
             for leg, event in local_legs

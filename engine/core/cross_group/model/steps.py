@@ -65,6 +65,7 @@ from engine.core.model.rules import InDoubt, Refusal, Underfunded
 from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
 from engine.core.outcomes import BLOCK_OUTCOMES, PRECEDENCE, Outcome, took_effect
+from engine.core.scheme_options import compute_returned_amount, is_forced_commit
 
 # ---- Decoding a STEPS record ----
 
@@ -528,10 +529,11 @@ class StepModel(VariableLegRules, Model):
             for leg in decoded_step.legs[:leg_count]:
                 if leg.number and self._find_id_holder(decoded_step, leg.event.id) is not None:
                     return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
-                wanted_amount = unpaid_amount if leg.event.flags & Flag.REMAINDER else leg.event.amount
+                if not leg.event.flags & Flag.REMAINDER:
+                    unpaid_amount = leg.event.amount
+                wanted_amount = min(leg.event.amount, unpaid_amount)
                 refusal, amount, bound_reason = self._check_one_leg(decoded_step, leg, wanted_amount)
-                if is_variable(leg.event):
-                    unpaid_amount = wanted_amount - (0 if leg.is_bounded else amount)
+                unpaid_amount -= 0 if leg.is_bounded else amount
                 may_wait = decoded_step.step is not Step.ABORT and self.group in leg.side
                 if may_wait and refusal is not None:
                     refusal = defer_stop_refusal(self, leg.event, refusal)
@@ -581,9 +583,8 @@ class StepModel(VariableLegRules, Model):
         event, accounts = leg.event, self.find_leg_accounts(leg.event, leg.side)
         if self.rules < PEAK_NEED_RULES or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
             return 0
-        keeps_remaining = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
         moved_amount = leg.amount if event.kind == Kind.COMMIT else 0
-        returned_amount = 0 if keeps_remaining else self.history[event.followed].remaining - moved_amount
+        returned_amount = compute_returned_amount(event, moved_amount, self.history[event.followed].open_amount)
         if is_coordinator:
             return None if returned_amount < leg.returned else 0
         if not returned_amount or (self.rules >= VARIABLE_LEG_RULES and self.group not in leg.groups_using_return):
@@ -642,6 +643,7 @@ class StepModel(VariableLegRules, Model):
             )
             records.append(record)
             chain.legs.append(record)
+            self.record_prevention(record)
             if self._find_id_holder(decoded_step, leg.event.id) is None:
                 self.history[leg.event.id] = record
         return records
@@ -824,7 +826,10 @@ class StepModel(VariableLegRules, Model):
         if decoded_step.step is Step.RELEASE or (leg.is_resolved and kind == Kind.REVERSE):
             return True
         if kind in (Kind.COMMIT, Kind.RELEASE):
-            is_covered = leg.amount + leg.returned <= self._find_remaining_amount(leg.event.followed, transaction_state)
+            remaining_amount = self._find_remaining_amount(leg.event.followed, transaction_state)
+            is_covered = leg.amount + leg.returned <= remaining_amount
+            if is_forced_commit(leg.event):
+                is_covered = leg.amount == leg.event.amount and leg.returned <= max(0, remaining_amount)
             is_requested_amount = (
                 leg.amount == leg.event.amount
                 or leg.is_resolved

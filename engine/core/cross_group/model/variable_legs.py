@@ -28,7 +28,7 @@ class VariableLegRules(LegRules):
         if refusal is None and self.group in leg.side:
             refusal = self._check_leg_accounts(leg.event, leg.side, True)
             if refusal is None and not is_condition(leg.event):
-                refusal = self._check_account_status(self._localize(leg, 0))
+                refusal = self.check_prevention(leg.event) or self._check_account_status(self._localize(leg, 0))
         return refusal
 
     def prepare_variable_leg(self, leg: StepLeg, wanted_amount: int) -> tuple[Refusal | None, int, int]:

@@ -63,6 +63,6 @@ def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event
             if event.kind != Kind.COMMIT or not event.flags & Flag.KEEP_REST:
                 ended_ids.add(event.followed)
     return {
-        reservation_id: 0 if reservation_id in ended_ids else amount
+        reservation_id: 0 if reservation_id in ended_ids else max(0, amount)  # A forced commit can exceed the amount.
         for reservation_id, amount in remaining_amounts.items()
     }

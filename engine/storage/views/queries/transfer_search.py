@@ -34,7 +34,6 @@ from engine.core.formats.records import (
     Kind,
     Words,
     extract_codes,
-    extract_flags,
     extract_kinds,
 )
 from engine.core.formats.records import FOLLOWED as FOLLOWED_ID
@@ -45,6 +44,7 @@ from engine.core.kernel.reservations import POSITION, RESERVED_AT, ROWS
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.routing.id_tables import hash_ids
+from engine.core.scheme_options import extract_named_flags
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
@@ -629,7 +629,7 @@ def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None =
     if query.codes:
         matches &= np.isin(extract_codes(rows[:, LAST_WORD]), list(query.codes))
     if query.flags:
-        matches &= extract_flags(rows[:, LAST_WORD]) & np.uint64(query.flags) != 0
+        matches &= extract_named_flags(rows) & np.uint64(query.flags) != 0
     if query.reference is not None:
         matches &= field_matches_any(rows, REFERENCE, query.references)
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
