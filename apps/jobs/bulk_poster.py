@@ -7,20 +7,19 @@ posted is always retried under its own id.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id
-from engine.core.formats.records import CREDIT, DEBIT, FLAGS_SHIFT, ID, LAST_WORD, REFERENCE, Flag, Words
-from postingengine import AsyncClient, Fault
-from postingengine.ids import ID_BYTES
+from apps.jobs.run_marks import TextsByReference, pack_marked_rows
+from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id, is_reversed
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_SHIFT, ID, LAST_WORD, Flag, Words
+from postingengine import AsyncClient, Fault, StoredTransfer
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
-from postingengine.texts import Record
 from postingengine.v1.outcomes import Outcome
 
 BATCHES_PER_S_MIN: Final = 10
@@ -36,11 +35,6 @@ _RESULT_DTYPE: Final = np.dtype(
 """The layout of a packed result, the same as `postingengine.results.PACKED_RESULT`."""
 
 RowIndexes = npt.NDArray[np.intp]
-TextsByReference = Mapping[bytes, bytes]
-"""The description and text reference of a job's transfers, packed as a `postingengine.texts.Record`.
-
-The key is the 16-byte reference that a transfer row holds in place of these two strings.
-"""
 
 
 class PaymentState(IntEnum):
@@ -54,6 +48,20 @@ class PaymentState(IntEnum):
     """The transfer was already posted, by another run or by an attempt of this run whose response was lost."""
     PAID_OTHERWISE = 3
     """The id was already posted with different fields, because a user corrected the payment."""
+    REVERSED = 4
+    """The transfer was already posted, and has been reversed completely. It is not posted again."""
+
+
+class JobRun(NamedTuple):
+    """What the poster must know about the run that posts the transfers."""
+
+    mark: str = ""
+    """The value of the transfers' metadata key `run`, or empty for no metadata."""
+    is_first_start: bool = True
+    """Whether no earlier run can have stored a transfer. Otherwise each batch is read before it is posted."""
+
+
+UNMARKED_RUN: Final = JobRun()
 
 
 class JobPace(NamedTuple):
@@ -128,22 +136,34 @@ ProgressCallback = Callable[[int], object]
 
 
 async def post_rows(
-    client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference | None = None
+    client: AsyncClient,
+    rows: Words,
+    pace: JobPace,
+    progress: ProgressCallback,
+    texts: TextsByReference | None = None,
+    job_run: JobRun = UNMARKED_RUN,
 ) -> JobResults:
     """Post a batch job's 128-byte transfer rows in no particular order, and return the result of each.
 
     `apps.jobs.transfers` builds the rows. Raise `Fault` if some rows got no answer. It is always safe to post the same
     rows again.
     """
-    return await _BulkPoster(client, rows.copy(), pace, progress, texts or {}).run()
+    return await _BulkPoster(client, rows.copy(), pace, progress, texts or {}, job_run).run()
 
 
 class _BulkPoster:
     """Posts all transfers of one run of a batch job, and keeps the result of each."""
 
     def __init__(
-        self, client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference
+        self,
+        client: AsyncClient,
+        rows: Words,
+        pace: JobPace,
+        progress: ProgressCallback,
+        texts: TextsByReference,
+        job_run: JobRun,
     ) -> None:
+        self._job_run = job_run
         self._client, self._rows, self._pace, self._progress, self._texts = client, rows, pace, progress, texts
         self._states, self._outcomes = np.zeros(len(rows), np.uint8), np.zeros(len(rows), np.uint16)
         self._is_replayed = np.zeros(len(rows), np.bool_)
@@ -209,8 +229,9 @@ class _BulkPoster:
 
     async def _post_batch(self, indexes: RowIndexes) -> None:
         await self._respect_blocks(indexes)
-        rows = self._rows[indexes]
-        response = await self._client.post_batch(self._pack_with_texts(rows), timeout_s=self._pace.timeout_s)
+        stored_transfers = await self._read_stored(indexes)
+        record = pack_marked_rows(self._rows[indexes], self._texts, self._job_run.mark, stored_transfers)
+        response = await self._client.post_batch(record, timeout_s=self._pace.timeout_s)
         for position, fault in response.faults.items():
             if fault.retryable:  # Even a denied payment may have posted in an earlier attempt.
                 raise fault
@@ -221,20 +242,14 @@ class _BulkPoster:
         self._states[indexes] = np.where(
             took_effect, np.where(is_replayed, PaymentState.PAID_BEFORE, PaymentState.PAID), PaymentState.UNSERVED
         )
+        are_reversed = np.array([stored is not None and is_reversed(stored) for stored in stored_transfers], np.bool_)
+        self._states[indexes[are_reversed & took_effect]] = PaymentState.REVERSED
         self._outcomes[indexes], self._is_replayed[indexes] = outcomes, is_replayed
 
-    def _pack_with_texts(self, rows: Words) -> bytes:
-        packed_rows = rows.tobytes()
-        if not self._texts:
-            return packed_rows
-        references = rows[:, REFERENCE : REFERENCE + 2].tobytes()
-        distinct_references = dict.fromkeys(
-            references[offset : offset + ID_BYTES] for offset in range(0, len(references), ID_BYTES)
-        )
-        return Record(
-            packed_rows,
-            b"".join(self._texts[reference] for reference in distinct_references if reference in self._texts),
-        )
+    async def _read_stored(self, indexes: RowIndexes) -> Sequence[StoredTransfer | None]:
+        if self._job_run.is_first_start:
+            return [None] * len(indexes)
+        return await self._client.transfers(map(self._get_row_id, indexes.tolist()), timeout_s=self._pace.timeout_s)
 
     async def _prepare_retries(self, indexes: RowIndexes) -> RowIndexes:
         """Prepare to retry the transfers at `indexes` that an earlier run of the job posted and the engine refused.
@@ -257,7 +272,7 @@ class _BulkPoster:
             )
             for index, record in zip(batch, stored_transfers, strict=True):
                 if record is not None and 1 <= record.outcome <= TOOK_EFFECT_MAX:
-                    self._states[index] = PaymentState.PAID_OTHERWISE
+                    self._states[index] = PaymentState.REVERSED if is_reversed(record) else PaymentState.PAID_OTHERWISE
                 elif record is not None and record.chain_state is ChainState.OPEN:
                     self._faults[index] = UNDECIDED_MESSAGE
                 elif record is not None:

@@ -29,7 +29,7 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
-from postingengine import AsyncClient, NotAllowed
+from postingengine import AsyncClient, NotAllowed, StoredTransfer
 from postingengine.ids import ID_BYTES, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
@@ -201,6 +201,11 @@ def as_ids(ids: Iterable[bytes]) -> IdArray:
 def as_amounts(amounts: Iterable[int]) -> AmountArray:
     """Convert amounts to an array of shape (n, 2). Raise `OverflowError` for an amount outside 0 to 2^128 - 1."""
     return np.frombuffer(b"".join(amount.to_bytes(ID_BYTES, "little") for amount in amounts), "<u8").reshape(-1, 2)
+
+
+def is_reversed(stored: StoredTransfer) -> bool:
+    """Return whether a transfer moved money, and all of it has been reversed."""
+    return 0 < stored.moved == stored.reversed
 
 
 def derive_retry_id(id: bytes) -> bytes:

@@ -83,6 +83,11 @@ class PayrollResults(NamedTuple):
     unreversed: dict[bytes, tuple[bytes, int]]
     """For each payment that was made, the id of its transfer and the amount that has not been reversed."""
 
+    @property
+    def standing(self) -> dict[bytes, Payment]:
+        """The payments in `paid` that have not been reversed completely. Only these count as paid."""
+        return {id: payment for id, payment in self.paid.items() if self.unreversed[id][1]}
+
 
 def format_input_summary(payments: int, total: str, payer: bytes) -> str:
     """Return the summary of a payroll's payments that is stored when it first starts.
@@ -118,7 +123,7 @@ async def find_same_day_payroll(
     )
     async with aclosing(_load_related_results(client, same_day_payrolls, payer, lines)) as records:
         async for other_payroll, record in records:
-            shared_count = (Counter(lines) & Counter(record.paid.values())).total()
+            shared_count = (Counter(lines) & Counter(record.standing.values())).total()
             if 2 * shared_count > min(len(lines), other_payroll.payments):
                 return other_payroll.job, shared_count
     return None
@@ -146,11 +151,13 @@ async def find_follow_up_payroll(
     async with aclosing(_load_related_results(client, nearby_payrolls, payer, lines)) as records:
         async for other_payroll, record in records:
             if unpaid_payments is None:
-                paid_payments = (await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))).paid
+                paid_payments = (
+                    await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))
+                ).standing
                 unpaid_payments = Counter(lines) - Counter(paid_payments.values())
             if not unpaid_payments:
                 break
-            shared_count = (unpaid_payments & Counter(record.paid.values())).total()
+            shared_count = (unpaid_payments & Counter(record.standing.values())).total()
             if 2 * shared_count > other_payroll.payments:
                 return other_payroll.job, shared_count
     return None
@@ -291,11 +298,12 @@ def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Pay
     Also return True if `lines` looks like that payroll with different amounts for the payees that were already paid.
     This is assumed if the amounts in `lines` for the remaining payees add up to the other payroll's unpaid total.
     """
-    if not set(lines).isdisjoint([*record.paid.values(), *record.owed.values()]):
+    paid_payments = record.standing.values()
+    if not set(lines).isdisjoint([*paid_payments, *record.owed.values()]):
         return True
-    paid_accounts = {account for account, _ in record.paid.values()}
+    paid_accounts = {account for account, _ in paid_payments}
     unserved_amounts = [amount for account, amount in lines if account not in paid_accounts]
-    unpaid_total = other.total - sum(amount for _, amount in record.paid.values())
+    unpaid_total = other.total - sum(amount for _, amount in paid_payments)
     return 0 < len(unserved_amounts) < len(lines) and sum(unserved_amounts) == unpaid_total
 
 
@@ -305,19 +313,19 @@ def assign_corrected_ids(
     """Write transfer ids into the `rows` of a corrected payroll file, so that no payment is made twice.
 
     A payment that was already made keeps its id and is replayed. A payee may also have received a payment that the file
-    no longer lists. Unless that payment was reversed, the payee's new line takes its id. All other payments get ids
-    that have moved no money.
+    no longer lists, and the payee's new line then takes its id. Completely reversed payments count as never made. All
+    other payments get ids that have moved no money.
 
     Return the transfer id, payee and amount of each payment that was made and not reversed, but is no longer in the
     file.
     """
     ids_by_payment: dict[Payment, list[bytes]] = defaultdict(list)
-    for id, payment in sorted(record.paid.items(), key=lambda item: record.unreversed[item[0]][1]):
+    for id, payment in sorted(record.standing.items(), key=lambda item: record.unreversed[item[0]][1]):
         ids_by_payment[payment].append(id)
     ids = [ids_by_payment[line].pop() if ids_by_payment.get(line) else b"" for line in lines]
     unlisted_by_account: dict[bytes, list[bytes]] = defaultdict(list)
     for (account, _), remaining_ids in ids_by_payment.items():
-        unlisted_by_account[account] += (id for id in remaining_ids if record.unreversed[id][1])
+        unlisted_by_account[account] += remaining_ids
     unlisted_payments = [
         (record.unreversed[id], account)
         for account, remaining_ids in unlisted_by_account.items()

@@ -74,12 +74,20 @@ def print_report(server: Server, report: RunReport, summary: Callable[[RunTotals
     debited = f"{debited} {currency}" if report.debited else ""
     booked = summary(RunTotals(counts["paid"], credited, debited, counts["paid_before"]))
     otherwise = counts["paid_otherwise"] and f"{counts['paid_otherwise']} paid otherwise"
-    print_line(f"{job}: {join_non_empty(booked, otherwise, f'{len(unserved)} unserved' if unserved else '')}")
+    reversed_text = _format_reversed(job, counts["reversed"])
+    print_line(
+        f"{job}: {join_non_empty(booked, otherwise, reversed_text, len(unserved) and f'{len(unserved)} unserved')}"
+    )
     if unserved:
         rows = [(row["account"], row["amount"], _explain_refusal(server, row)) for row in unserved[:UNSERVED_SHOWN_MAX]]
         print_table(("account", "amount", "reason"), rows, numbers=("amount",))
     if len(unserved) > UNSERVED_SHOWN_MAX:
         print_line(f"and {len(unserved) - UNSERVED_SHOWN_MAX} more: --unserved FILE has all")
+
+
+def _format_reversed(job: Job, count: int) -> str:
+    advice = " (--corrected pays them again)" if job.kind == "payroll" else ""
+    return f"{count} reversed{advice}" if count else ""
 
 
 def _explain_refusal(server: Server, payment: Mapping[str, str]) -> str:
@@ -90,16 +98,22 @@ def _explain_refusal(server: Server, payment: Mapping[str, str]) -> str:
 
 def print_preview(job: Job, currency: str, preview: Preview, *, as_json: bool) -> None:
     """Print the results of a dry run. Raise `EngineStopped` if some payments would be refused."""
-    payable, total, paid_before, refused_payments, unchecked = preview
+    payable, total, paid_before, refused_payments, unchecked, reversed_count = preview
     if as_json:
         header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
-        counts = {"would_pay": payable, "paid_before": paid_before, "unserved": len(refused_payments)}
+        counts = {
+            "would_pay": payable,
+            "paid_before": paid_before,
+            "reversed": reversed_count,
+            "unserved": len(refused_payments),
+        }
         payees = {"unchecked": unchecked} if unchecked else {}
         print_json(header | counts | {"would_credit": total, "items": refused_payments} | payees)
     else:
         summary = join_non_empty(
             f"{payable} would be paid, {total} {currency} in total",
             paid_before and f"{paid_before} paid before",
+            _format_reversed(job, reversed_count),
             len(refused_payments) and f"{len(refused_payments)} would be refused",
         )
         print_line(f"{job}, dry run: {summary}; nothing was posted")
@@ -118,6 +132,6 @@ def print_preview(job: Job, currency: str, preview: Preview, *, as_json: bool) -
                 f"paid only if it exists and you may credit it: {shown}"
             )
     if refused_payments:
-        count = payable + paid_before + len(refused_payments)
+        count = payable + paid_before + reversed_count + len(refused_payments)
         message = f"{len(refused_payments)} of {count} payments would be refused: fix the reasons before the real run"
         raise EngineStopped(ExitCode.REFUSED, message)

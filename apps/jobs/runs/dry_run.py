@@ -6,7 +6,7 @@ from typing import NamedTuple
 from apps.jobs.input_fingerprint import compute_fingerprint, record_input
 from apps.jobs.runs.client import with_client
 from apps.jobs.runs.runner import JobInput, JobPostings
-from apps.jobs.transfers import Job, derive_retry_id, read_all
+from apps.jobs.transfers import Job, derive_retry_id, is_reversed, read_all
 from engine.core.formats.records import AMOUNT, ID
 from operations.common.connection import Server
 from operations.common.tenant_clients import AsyncTenantClient
@@ -45,6 +45,8 @@ class Preview(NamedTuple):
     """The account, amount and reason of each payment that would be refused."""
     unchecked: list[str]
     """The payees that a tenant cannot read. They count as payable, because the tenant may be allowed to credit them."""
+    reversed: int = 0
+    """The number of payments that were made and completely reversed. They would not be made again."""
 
 
 def preview_postings(
@@ -58,12 +60,14 @@ def preview_postings(
             DryRunClient,
         )
     amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
+    ids = [id.tobytes() for id in postings.rows[:, ID : ID + 2]]
+    unpaid_rows, reversed_count = with_client(server, lambda client: _find_unpaid_rows(client, ids), DryRunClient)
     reasons, unchecked = with_client(
-        server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient
+        server, lambda client: _predict_refusals(client, job, payer, postings, amounts, unpaid_rows), DryRunClient
     )
     scale = server.scale(job.ledger)
     payable_amounts = [amounts[row] for row, reason in reasons.items() if reason is None]
-    total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons)
+    total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons) - reversed_count
     refused_payments = [
         {
             "account": id_text(postings.accounts[row].tobytes()),
@@ -73,19 +77,18 @@ def preview_postings(
         for row, reason in reasons.items()
         if reason is not None
     ]
-    return Preview(len(payable_amounts), total, paid_before, refused_payments, unchecked)
+    return Preview(len(payable_amounts), total, paid_before, refused_payments, unchecked, reversed_count)
 
 
 async def _predict_refusals(
-    client: AsyncClient, job: Job, payer: bytes, postings: JobPostings, amounts: Sequence[int]
+    client: AsyncClient, job: Job, payer: bytes, postings: JobPostings, amounts: Sequence[int], rows: Sequence[int]
 ) -> tuple[dict[int, str | None], list[str]]:
-    """Predict the result of each payment that is not yet paid: the reason it would be refused, or None if it would be
+    """Predict the result of each unpaid payment in `rows`: the reason it would be refused, or None if it would be
     paid. The keys are indexes into `postings`. Also return `Preview.unchecked`.
 
     This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day or
     month, or a payee's upper bound.
     """
-    rows = await _find_unpaid_rows(client, [id.tobytes() for id in postings.rows[:, ID : ID + 2]])
     payees = await read_all(client.accounts, [postings.accounts[row].tobytes() for row in rows])
     source = await client.account(payer)
     available = source.balance.available if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in source.flags else None
@@ -104,20 +107,21 @@ async def _predict_refusals(
     return reasons, unchecked
 
 
-async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
+async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> tuple[list[int], int]:
     """Return the indexes of the payments in `ids` for which neither the first attempt nor a retry is posted or in
-    flight, in ascending order.
+    flight, in ascending order. Also return the number of payments that were completely reversed.
     """
-    unpaid_rows, attempts = list[int](), dict(enumerate(ids))
+    unpaid_rows, reversed_count, attempts = list[int](), 0, dict(enumerate(ids))
     while attempts:
         stored_transfers = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
         unpaid_rows += [row for row, transfer in stored_transfers.items() if transfer is None]
+        reversed_count += sum(map(is_reversed, filter(None, stored_transfers.values())))
         attempts = {
             row: derive_retry_id(attempts[row])
             for row, transfer in stored_transfers.items()
             if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
         }
-    return sorted(unpaid_rows)
+    return sorted(unpaid_rows), reversed_count
 
 
 def _find_payer_problem(payer: AccountState) -> str | None:

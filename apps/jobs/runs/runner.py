@@ -4,8 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime
 from typing import Final, NamedTuple
 
-from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, TextsByReference, post_rows
+from apps.jobs.bulk_poster import JobPace, JobResults, JobRun, PaymentState, post_rows
 from apps.jobs.input_fingerprint import compute_fingerprint, explain_unusual_day, has_started, is_only_run, record_input
+from apps.jobs.run_marks import TextsByReference, format_run_mark
 from apps.jobs.runs.client import with_client
 from apps.jobs.transfers import IdArray, Job
 from engine.core.formats.records import AMOUNT, CREDIT, ID, Words
@@ -21,6 +22,7 @@ REPORTED_STATES: Final = (
     PaymentState.PAID,
     PaymentState.PAID_BEFORE,
     PaymentState.PAID_OTHERWISE,
+    PaymentState.REVERSED,
     PaymentState.UNSERVED,
 )
 
@@ -127,15 +129,18 @@ def run_postings(
             for recorded_job in jobs
             if job_input
         ]
+        job_run = JobRun(format_run_mark(job), bool(are_first_starts) and all(are_first_starts))
         with report_progress(job.kind, len(postings.rows)) as advance:
             results = await post_rows(
-                client, postings.rows, JobPace(transfers_per_s=options.transfers_per_s), advance, postings.texts
+                client,
+                postings.rows,
+                JobPace(transfers_per_s=options.transfers_per_s),
+                advance,
+                postings.texts,
+                job_run,
             )
         is_sole_run = (
-            are_first_starts
-            and all(are_first_starts)
-            and results.count(PaymentState.PAID_BEFORE)
-            and await is_only_run(client, jobs)
+            job_run.is_first_start and results.count(PaymentState.PAID_BEFORE) and await is_only_run(client, jobs)
         )
         return results.as_sole_run() if is_sole_run else results
 
