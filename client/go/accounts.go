@@ -259,7 +259,7 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		Id:             e.requiredID("id", account.ID),
 		Name:           e.text("name", account.Name),
 		Ledger:         ledger.Number,
-		Flags:          encodeFlags[pb.AccountFlag](uint8(account.Flags)),
+		Flags:          encodeFlags[pb.AccountFlag](uint16(account.Flags)),
 		OverdraftLimit: e.amount("overdraft_limit", account.OverdraftLimit, ledger),
 		Code:           uint32(account.Code),
 		ReferenceText:  e.text("reference_text", account.Reference),

@@ -371,7 +371,7 @@ func addEventDetails(events []Event, response *pb.SubscribeResponse) {
 			event.start = &pb.GroupPosition{Group: event.Group, Position: event.Position}
 		}
 		if event.Kind != KindCreateAccount && event.Kind != KindUpdateAccount {
-			event.Flags = TransferFlags(response.Packed[index*eventBytes+123])
+			event.Flags = decodePackedFlags(event.Kind, response.Packed[index*eventBytes+123])
 		}
 		if len(response.AskedBy) == 2*len(events) {
 			if number := int(binary.LittleEndian.Uint16(response.AskedBy[2*index:])); number < len(callers) {

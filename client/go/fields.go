@@ -98,8 +98,8 @@ func decodeReferenceID(reference []byte, text string) ID {
 	return decodeID(reference)
 }
 
-func encodeFlags[Flag ~int32](bits uint8) (flags []Flag) {
-	for flag := Flag(1); flag <= math.MaxUint8; flag <<= 1 {
+func encodeFlags[Flag ~int32](bits uint16) (flags []Flag) {
+	for flag := Flag(1); flag <= Flag(bits); flag <<= 1 {
 		if Flag(bits)&flag != 0 {
 			flags = append(flags, flag)
 		}
@@ -107,9 +107,9 @@ func encodeFlags[Flag ~int32](bits uint8) (flags []Flag) {
 	return flags
 }
 
-func decodeFlags[Flag ~int32](flags []Flag) (bits uint8) {
+func decodeFlags[Flag ~int32](flags []Flag) (bits uint16) {
 	for _, flag := range flags {
-		bits |= uint8(flag)
+		bits |= uint16(flag)
 	}
 	return bits
 }

@@ -172,6 +172,9 @@ func decodeTransfer(encoded *pb.Transfer, ledger Ledger) Transfer {
 		Description:  encoded.GetDescription(),
 		Metadata:     NewMetadata(encoded.GetMetadata()),
 	}
+	if total := encoded.GetExpectedTotal(); total != nil {
+		transfer.ExpectedTotal = ledger.decodeAmount(total)
+	}
 	isMaximum := encoded.GetAmount().GetHigh()&encoded.GetAmount().GetLow() == math.MaxUint64
 	if transfer.Kind == KindRelease {
 		transfer.Amount = nil

@@ -109,7 +109,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		PageSize:      query.PageSize,
 		Consistency:   c.consistency.encode(),
 		Annotations:   e.metadata(query.Annotations),
-		Flags:         encodeFlags[pb.TransferFlag](uint8(query.Flags)),
+		Flags:         encodeFlags[pb.TransferFlag](uint16(query.Flags)),
 		Caller:        e.text("caller", query.Caller),
 		Owners:        e.owners(query.Owners),
 	}

@@ -28,7 +28,7 @@ const (
 func (kind Kind) String() string { return trimEnum(pb.EventKind(kind), "EVENT_KIND_") }
 
 // TransferFlags is a set of options of a transfer.
-type TransferFlags uint8
+type TransferFlags uint16
 
 const (
 	// Linked chains a transfer to the next transfer of its batch. PostChain sets it.
@@ -39,7 +39,8 @@ const (
 	// if it has one.
 	BalancingCredit = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_BALANCING_CREDIT)
 	// Force skips balance limits, maximum balances, velocity limits and blocks. If roles are enforced, it requires the
-	// role "force".
+	// role "force". A forced commit must state its amount, which may exceed the reservation, and passes after an expiry
+	// or a freeze.
 	Force = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_FORCE)
 	// KeepRest makes a commit keep the remaining amount reserved.
 	KeepRest = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_KEEP_REST)
@@ -49,7 +50,26 @@ const (
 	LimitExempt = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LIMIT_EXEMPT)
 	// Remainder pays the part of the amount that the preceding balancing legs left unpaid. PostFrom sets it.
 	Remainder = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_REMAINDER)
+	// UpToAvailable makes a reversal outside a chain move as much as both accounts allow, up to the amount.
+	UpToAvailable = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_UP_TO_AVAILABLE)
+	// OrPrevent makes a release outside a chain refuse a reservation that has not arrived yet. The release then has the
+	// outcome ReservationPrevented.
+	OrPrevent = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_OR_PREVENT)
+	// ExpectsTotal marks a stored transfer that has an ExpectedTotal. You need not set it.
+	ExpectsTotal = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_EXPECTS_TOTAL)
 )
+
+// decodePackedFlags converts the flags byte of a packed record, in which two bits depend on the kind.
+func decodePackedFlags(kind Kind, bits byte) TransferFlags {
+	flags := TransferFlags(bits)
+	if kind == KindReverse && flags&BalancingCredit != 0 {
+		return flags&^BalancingCredit | UpToAvailable
+	}
+	if kind == KindRelease && flags&KeepRest != 0 {
+		return flags&^KeepRest | OrPrevent
+	}
+	return flags
+}
 
 // Transfer is an instruction to move an amount from a debit account to a credit account.
 //
@@ -68,6 +88,9 @@ type Transfer struct {
 	// Original is the reservation to commit, release or adjust, or the transfer to reverse.
 	Original ID
 	Flags    TransferFlags
+	// ExpectedTotal is the reservation's current total for an adjustment, or the total reversed so far for a reversal. If
+	// the ledger has another total, the outcome is TotalDiffers. The default is no check.
+	ExpectedTotal Amount
 	// ExpiresAfter is the time, in whole seconds, after which a reservation is released. The default is never.
 	ExpiresAfter time.Duration
 	// EffectiveAt is the value date. The default is the booking time.
@@ -287,6 +310,9 @@ func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Tra
 	if transfer.Kind == 0 {
 		transfer.Kind = KindPost
 	}
+	if transfer.ExpectedTotal != nil {
+		transfer.Flags |= ExpectsTotal
+	}
 	var e encoder
 	request := &pb.Transfer{
 		Id:            e.requiredID("id", transfer.ID),
@@ -294,7 +320,7 @@ func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Tra
 		CreditAccount: e.requiredID("credit_account", transfer.Credit),
 		Kind:          pb.TransferKind(transfer.Kind),
 		Followed:      transfer.Original.encodeOptional(),
-		Flags:         encodeFlags[pb.TransferFlag](uint8(transfer.Flags)),
+		Flags:         encodeFlags[pb.TransferFlag](uint16(transfer.Flags)),
 		TimeoutS:      e.seconds("timeout_s", transfer.ExpiresAfter),
 		EffectiveAt:   e.time("effective_at", transfer.EffectiveAt),
 		Code:          uint32(transfer.Code),
@@ -317,6 +343,9 @@ func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Tra
 		return nil, ledger, err
 	}
 	request.Ledger = ledger.Number
+	if request.ExpectedTotal, err = ledger.encodeAmount("expected_total", transfer.ExpectedTotal); err != nil {
+		return nil, ledger, err
+	}
 	request.Amount, err = ledger.encodeAmount("amount", transfer.Amount)
 	return request, ledger, err
 }

@@ -33,6 +33,9 @@ const (
 	ChainFailed        Outcome = "CHAIN_FAILED"
 	DebitsBlocked      Outcome = "DEBITS_BLOCKED"
 	CreditsBlocked     Outcome = "CREDITS_BLOCKED"
+	TotalDiffers       Outcome = "TOTAL_DIFFERS"
+	// ReservationPrevented is a refusal, because the release freed nothing. The reservation will never take effect.
+	ReservationPrevented Outcome = "RESERVATION_PREVENTED"
 )
 
 // Result is the result of one transfer, or of creating one account.

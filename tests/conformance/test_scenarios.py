@@ -78,7 +78,16 @@ def variables(cluster: Cluster, accounts: Accounts, observer: Client, scenario: 
 
 
 @for_each_scenario(
-    *RELEASED_TOPICS, "options", "faults", "annotations", "audits", "keys", "chains", "destinations", "conditions"
+    *RELEASED_TOPICS,
+    "options",
+    "faults",
+    "annotations",
+    "audits",
+    "keys",
+    "chains",
+    "destinations",
+    "conditions",
+    "schemes",
 )
 def test_scenario(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)

@@ -177,6 +177,7 @@ export class PostingClient {
 
   /**
    * Posts an `amount` of a reservation, by default all that remains. The rest is released unless `keepRest` is set.
+   * With the flag FORCE, `amount` is required, may exceed the reservation, and passes after an expiry or a freeze.
    *
    * Throws as `post`. A retry is safe only with the same `id`, which is the commit's own idempotency key.
    */
@@ -195,13 +196,19 @@ export class PostingClient {
     return this.post(following("ADJUST", reservation, options, newAmount));
   }
 
-  /** Cancels a reservation, making its remaining amount available again. Throws as `post`. */
+  /**
+   * Cancels a reservation, making its remaining amount available again. Throws as `post`.
+   *
+   * With the flag OR_PREVENT, a reservation that has not arrived yet is refused when it does, and the outcome of the
+   * release is RESERVATION_PREVENTED.
+   */
   release(reservation: Followed, options: Omit<Follower, "amount"> = {}): Promise<Result> {
     return this.post(following("RELEASE", reservation, options, 0n));
   }
 
   /**
-   * Moves an `amount` of an earlier transfer back, by default all that has not been reversed yet.
+   * Moves an `amount` of an earlier transfer back, by default all that has not been reversed yet. With the flag
+   * UP_TO_AVAILABLE, it moves only as much as both accounts allow.
    *
    * A payment with several sources or parts has the id of its first leg, so this method looks the transfer up, and throws
    * a TypeError for such an id. Use `refundInProportion` for all legs, or set `onlyThisLeg`, which skips the lookup.

@@ -249,7 +249,7 @@ function decodeRecord(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group
     amount: record.readBigUInt64LE(48) | (record.readBigUInt64LE(56) << 64n),
     ledger: record.readUInt32LE(112),
     code: record.readUInt16LE(120),
-    flags: decodeFlags(isAccountEvent ? "AccountFlag" : "TransferFlag", record.readUInt8(123)),
+    flags: decodeFlags(isAccountEvent ? "AccountFlag" : "TransferFlag", record.readUInt8(123)).map((flag) => FLAGS_BY_KIND[kind]?.[flag] ?? flag),
     ...(reference !== undefined && { reference }),
     ...(followed !== undefined && { followed }),
     outcome: nameOf("Outcome", outcome),
@@ -258,6 +258,12 @@ function decodeRecord(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group
     ...(effectiveAt > 0n && { effectiveAt: dateOf(effectiveAt) }),
   };
 }
+
+/** The meanings that bits of a packed record have for particular kinds. */
+const FLAGS_BY_KIND: Partial<Record<EventKind, Record<string, string>>> = {
+  RELEASE: { KEEP_REST: "OR_PREVENT" },
+  REVERSE: { BALANCING_CREDIT: "UP_TO_AVAILABLE" },
+};
 
 function decodeFlags(type: string, bits: number): string[] {
   return [1, 2, 4, 8, 16, 32, 64, 128].filter((bit) => bits & bit).map((bit) => nameOf(type, bit));

@@ -100,6 +100,8 @@ export interface Found extends Texts {
   requestedAmount?: bigint;
   /** The flags as they were sent. Every lookup sets them. */
   flags?: TransferFlag[];
+  /** The total that an adjustment or a reversal expected, if it stated one. */
+  expectedTotal?: bigint;
   ledger: number;
   code: number;
   reference?: string;
@@ -143,6 +145,7 @@ export interface FoundMessage {
     creditAccount: Uint8Array;
     amount: Halves | null;
     flags: (string | number)[];
+    expectedTotal?: Halves | null;
     ledger: number;
     code: number;
     reference: Uint8Array;
@@ -246,6 +249,7 @@ export function foundOf(message: FoundMessage): Found {
     moved: unsigned(moved),
     requestedAmount: unsigned(transfer.amount),
     flags: transfer.flags.map((flag) => memberOf(flag, "TRANSFER_FLAG_") as TransferFlag),
+    ...(transfer.expectedTotal && { expectedTotal: unsigned(transfer.expectedTotal) }),
     ledger: transfer.ledger,
     code: transfer.code,
     ...(transfer.reference.length > 0 && { reference: idOf(transfer.reference) }),

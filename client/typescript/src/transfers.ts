@@ -7,7 +7,10 @@ import { Fault, type StatusMessage, toldBy } from "./faults.js";
 import { bytesOf, referenceBytes } from "./ids.js";
 import { valueDateNanoseconds } from "./times.js";
 
-export const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT", "REMAINDER"] as const;
+export const TRANSFER_FLAGS = [
+  "LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT", "REMAINDER",
+  "UP_TO_AVAILABLE", "OR_PREVENT", "EXPECTS_TOTAL",
+] as const;
 
 export type TransferFlag = (typeof TRANSFER_FLAGS)[number];
 
@@ -30,6 +33,11 @@ export interface Transfer extends Texts {
   flags?: TransferFlag[];
   /** The id of the original transfer: the reservation to commit, release or adjust, or the transfer to reverse. */
   followed?: string;
+  /**
+   * The reservation's current total for an ADJUST, or the total reversed so far for a REVERSE, in minor units. If the
+   * ledger has another total, the outcome is TOTAL_DIFFERS.
+   */
+  expectedTotal?: bigint;
   /** Your business key, if it is a UUID. Use `referenceText` for any other key. */
   reference?: string;
   /** Your category or reason for the transfer, 0 to 65535. */
@@ -50,7 +58,7 @@ export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledg
 
 /** The own fields of a commit, release or reversal, such as its id and amount. */
 export type Follower = Partial<
-  Pick<Transfer, "id" | "amount" | "code" | "reference" | keyof Texts | "effectiveAt" | "flags" | "balances">
+  Pick<Transfer, "id" | "amount" | "code" | "reference" | keyof Texts | "effectiveAt" | "flags" | "balances" | "expectedTotal">
 >;
 
 /** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
@@ -96,8 +104,9 @@ export interface AmountsMessage {
 /** Encodes a transfer. Throws an error that names any invalid field. */
 export function transferMessage(transfer: Transfer & { id: string }): object {
   const { id, debit, credit, amount, ledger, kind, flags, followed, reference, code, timeoutS, ...rest } = transfer;
-  const { referenceText, description, metadata, effectiveAt, balances, ...unknown } = rest;
+  const { referenceText, description, metadata, effectiveAt, balances, expectedTotal, ...unknown } = rest;
   refuse(unknown, "a transfer");
+  const allFlags = expectedTotal === undefined ? flags : withFlag(transfer, "EXPECTS_TOTAL").flags;
   return {
     id: bytesOf(id, "id"),
     debitAccount: bytesOf(debit, "debit"),
@@ -105,8 +114,9 @@ export function transferMessage(transfer: Transfer & { id: string }): object {
     amount: halvesOf(amount, "amount"),
     ledger: whole(ledger, "ledger", 2 ** 32 - 1),
     kind: `TRANSFER_KIND_${oneOf(KINDS, kind ?? "POST", "kind")}`,
-    flags: (flags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
+    flags: (allFlags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
     followed: followed === undefined ? undefined : bytesOf(followed, "followed"),
+    expectedTotal: expectedTotal === undefined ? undefined : halvesOf(expectedTotal, "expectedTotal"),
     reference: referenceBytes(reference),
     code: whole(code ?? 0, "code", 65535),
     timeoutS: whole(timeoutS ?? 0, "timeoutS", 2 ** 32 - 1),

@@ -1,8 +1,10 @@
 """Random histories in which reservations are often adjusted, locally and across groups."""
 
 from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.formats.log_record import PAYMENT_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
+from engine.core.scheme_options import EXPECTS_TOTAL, split_totals
 from tests.support.core.step_histories import StepHistory
 from tests.support.core.velocity_limit_histories import Limited
 
@@ -21,6 +23,10 @@ class Adjusting(StepHistory):
                 flags = self.random.choice((Flag.NONE, Flag.KEEP_REST, Flag.KEEP_REST))
             else:
                 kind, flags, amount, timeout_s = Kind.ADJUST, 0, self.amount(), self.random.choice((0, 0, 1, 9, 60))
+            if self.model.rules >= PAYMENT_RULES:
+                flags |= Flag.FORCE * self.chance(5)
+                if kind == Kind.ADJUST and max(amount, original.total) < 1 << 63 and self.chance(3):
+                    flags, amount = flags | EXPECTS_TOTAL, amount | original.total + self.chance(4) << 64
             return original.event._replace(
                 id=event.id,
                 kind=kind,
@@ -39,7 +45,7 @@ class Adjusting(StepHistory):
         original = self.steps_model.history.get(event.followed)
         if event.kind != Kind.ADJUST or original is None or self.chance(20):
             return super().of_hold(chain, leg, amount)
-        return (event.amount - original.total) & AMOUNT_ALL
+        return (split_totals(event)[0] - original.total) & AMOUNT_ALL
 
 
 class AdjustingWithLimits(Adjusting, Limited):

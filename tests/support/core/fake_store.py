@@ -11,7 +11,9 @@ from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, decode_steps, dense_amounts
 from engine.core.formats.records import DEPENDENT_KINDS, Flag, Kind, Words, to_signed
+from engine.core.kernel.preventions import mark_prevented_rows
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.scheme_options import OR_PREVENT, PREVENTING_OUTCOMES
 
 UNINDEXED = (Kind.CREATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE, Kind.SETTINGS)
 AMOUNT = slice(6, 8)
@@ -79,6 +81,8 @@ class KnownIds:
         self.locks: dict[int, Chain] = {}
         """The latest transaction that prepared a reversal of each transfer that this group coordinates."""
         self.left: dict[int, int] = {}
+        self.preventions: set[tuple[tuple[int, int], ...]] = set()
+        """The id and the two accounts of each prevented reservation."""
         self.by_digest: dict[bytes, Chain] = {}
         self.fences: dict[bytes, int] = {}
         """The position of each transaction's latest fence, by the result of `identify`."""
@@ -147,6 +151,8 @@ class KnownIds:
         self.rows.append(row)
         if outcome == Outcome.WITHDRAWN and int(row.words[15]) >> 48 == Step.ABORT << 13:
             self.fences[row.chain.chain_id] = position
+        if kind == Kind.RELEASE and flags & OR_PREVENT and outcome in PREVENTING_OUTCOMES:
+            self.preventions.add(tuple(id_at(row.words, word) for word in (8, 2, 4)))
         if kind == Kind.CREATE_ACCOUNT:
             self.creations[id_at(row.words, 0)] = position
         identity = (row.chain.chain_id, row.chain.coordinator) if row.chain else (b"", 0)
@@ -179,13 +185,15 @@ class KnownIds:
         if kind == Kind.REVERSE:
             self.reversed[original] = self.reversed.get(original, 0) + number(words[AMOUNT])
         elif kind == Kind.COMMIT:
-            self.left[original] -= number(words[AMOUNT])
+            self.left[original] = max(0, self.left[original] - number(words[AMOUNT]))
             if not (flags & Flag.KEEP_REST and self.left[original]):
                 self.ended.setdefault(original, ReservationEnd.COMMITTED)
         elif kind == Kind.ADJUST:
             self.left[original] += to_signed(number(words[AMOUNT]))
-        else:
-            self.ended.setdefault(original, ReservationEnd.RELEASED if kind == Kind.RELEASE else ReservationEnd.EXPIRED)
+        elif kind == Kind.RELEASE:
+            self.ended.setdefault(original, ReservationEnd.RELEASED)
+        else:  # A participant can learn of an expiry after the forced commit that followed it.
+            self.ended[original] = ReservationEnd.EXPIRED
 
     def known(self, batch: Words, record: StepRecord | None = None) -> PreloadedRows:
         """Build the `PreloadedRows` lookup results that the kernel needs for a batch, listing each stored row once."""
@@ -214,7 +222,12 @@ class KnownIds:
             is_checked = step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and attempt)
             if is_checked and fence is not None and attempt <= self.rows[fence].chain.attempt:
                 id_row[at] = row_of(fence)
-        return self._known(id_row, followed_row, list(used))
+        prevented = [
+            at
+            for at, words in enumerate(batch)
+            if meta(words)[0] == Kind.RESERVE and tuple(id_at(words, word) for word in (0, 2, 4)) in self.preventions
+        ]
+        return mark_prevented_rows(self._known(id_row, followed_row, list(used)), np.array(prevented, np.int64))
 
     def _known(self, id_row: Indexes, followed_row: Indexes, positions: list[int]) -> PreloadedRows:
         rows = [self.rows[position] for position in positions]

@@ -9,11 +9,13 @@ import msgspec
 
 from engine.core.books import Books, PeriodLock
 from engine.core.business_days import DAY_NS, CalendarState, ClosedDay
+from engine.core.formats.log_record import PAYMENT_RULES
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.model.model import Model
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
+from engine.core.scheme_options import OR_PREVENT, UP_TO_AVAILABLE, encode_reversed_total, may_prevent
 from engine.core.settings import Ledger, Settings, SlotRange
 
 SECOND: Final = 1_000_000_000
@@ -97,6 +99,8 @@ class History:
         """Whether this history includes split accounts."""
         self.fresh = 0
         self.time = 1_000 * SECOND
+        self.overtaken: list[Event] = []
+        """The releases that may have prevented their reservations, which are still to be sent."""
 
     def chance(self, one_in: float) -> bool:
         return self.random.random() < 1 / one_in
@@ -135,6 +139,7 @@ class History:
                 event._replace(flags=event.flags & ~BALANCING | invalid_flag) if event.flags & BALANCING else event
                 for event in unit
             ]
+            unit = [event._replace(flags=0) if may_prevent(event) and not self.chance(10) else event for event in unit]
         linked = [event._replace(flags=event.flags | Flag.LINKED) for event in unit[:-1]]
         if self.chance(60):
             return [*linked, unit[-1]._replace(flags=unit[-1].flags | Flag.LINKED)]
@@ -213,7 +218,29 @@ class History:
             late = Flag.LATE if event.id[-1] % 2 else 0
             event = event._replace(effective_at=DATES[event.id[-1] // 2 % 4], flags=event.flags | late)
         event = self.following(event) if kind in FOLLOWABLE else event
+        event = self.with_scheme_option(event) if self.model.rules >= PAYMENT_RULES else event
         return self.spoiled(event) if self.chance(40) else event
+
+    def with_scheme_option(self, event: Event) -> Event:
+        """Sometimes give a transfer an option of `engine.core.scheme_options`, or make it an overtaken reservation."""
+        if event.kind == Kind.RESERVE and self.overtaken and self.chance(3):
+            release = self.overtaken.pop()
+            credit = event.credit if self.chance(6) else release.credit
+            return event._replace(id=release.followed, debit=release.debit, credit=credit, ledger=release.ledger)
+        if event.kind not in FOLLOWABLE or not self.chance(3):
+            return event
+        if event.kind == Kind.COMMIT:
+            amount = self.amount() if event.amount == AMOUNT_ALL else event.amount
+            return event._replace(flags=event.flags | Flag.FORCE, amount=amount)
+        if event.kind == Kind.RELEASE:
+            if self.chance(2):
+                self.overtaken.append(event := event._replace(followed=self.transfer_id()))
+            return event._replace(flags=event.flags | OR_PREVENT)
+        if self.chance(2):
+            original = self.model.history.get(event.followed)
+            total = (original.reversed if original else 0) + self.chance(4)
+            event = event._replace(timeout_or_version=encode_reversed_total(total))
+        return event._replace(flags=event.flags | UP_TO_AVAILABLE) if self.chance(1.5) else event
 
     def in_one_ledger(self, event: Event) -> Event:
         """Assign the event's ledger and accounts, usually choosing both accounts from that ledger."""

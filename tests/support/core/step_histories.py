@@ -32,11 +32,12 @@ from engine.core.cross_group.states import (
     TransactionState,
 )
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
-from engine.core.formats.log_record import FORMAT_VERSION
+from engine.core.formats.log_record import FORMAT_VERSION, PAYMENT_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, as_words
 from engine.core.model.state import StoredRecord
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.scheme_options import compute_returned_amount, is_forced_commit
 from engine.core.split.buckets import share_id
 from tests.support.core.buckets import group_of_share
 from tests.support.core.histories import BALANCING, HERE, SECOND, History, name, settings
@@ -147,6 +148,8 @@ class StepHistory(History):
         kind = self.random.choice(FOLLOWERS_IN_ORDER if self.chance(8) else kinds)
         amount = 0 if kind == Kind.RELEASE else self.random.choice((event.amount, 1, max(1, event.amount // 2)))
         flags = self.random.choice((Flag.NONE, Flag.KEEP_REST)) if kind == Kind.COMMIT else Flag.NONE
+        if kind == Kind.COMMIT and self.model.rules >= PAYMENT_RULES and self.chance(4):
+            flags, amount = flags | Flag.FORCE, self.random.choice((amount, self.amount()))
         follower = event._replace(id=self.transfer_id(), kind=kind, amount=amount, followed=event.id, flags=flags)
         return follower._replace(timeout_or_version=0), side, decider
 
@@ -246,7 +249,7 @@ class StepHistory(History):
         """Return a leg's amount, usually capped for a COMMIT at the reservation's remaining amount."""
         event = self.event_of(chain, leg)
         original = self.steps_model.history.get(event.followed)
-        if event.kind != Kind.COMMIT or original is None or self.chance(20):
+        if event.kind != Kind.COMMIT or original is None or is_forced_commit(event) or self.chance(20):
             return amount
         return min(amount, original.remaining)
 
@@ -257,6 +260,8 @@ class StepHistory(History):
             original = self.steps_model.history.get(event.followed)
             rest = original.remaining - amount if original and event.kind in (Kind.COMMIT, Kind.RELEASE) else 0
             keeps = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
+            if original and is_forced_commit(event):
+                rest, keeps = compute_returned_amount(event, amount, original.remaining), False
             back = 0 if keeps or rest <= 0 else self.random.choice((rest, rest, rest // 2))
             backs.append(back + (1 if self.chance(40) else 0))
         return tuple(backs)
@@ -311,7 +316,7 @@ class ResolvedHistory(HistoryOfLives):
             return chain
         events, sides, originals, remaining_amounts = list(unpack(chain.rows)), list(chain.plan.sides), {}, {}
         for leg, original_id in original_ids(chain.rows).items():
-            if events[leg].kind != Kind.RELEASE and self.chance(2):
+            if events[leg].kind != Kind.RELEASE and not is_forced_commit(events[leg]) and self.chance(2):
                 events[leg] = events[leg]._replace(amount=AMOUNT_ALL)
             if original := self.steps_model.history.get(original_id):
                 originals[leg] = OriginalPlacement(*self.steps_model._find_original_plan(original))

@@ -37,6 +37,7 @@ type command struct {
 	CA, Cert, Key, Token                              string
 	ID, Account, Debit, Leg, Hold                     pe.ID
 	Sources                                           []pe.ID
+	ExpectedTotal                                     string `json:"expected_total"`
 	By, Kind                                          string
 	Parts                                             []struct {
 		Credit pe.ID
@@ -105,7 +106,7 @@ var (
 		"ACTIVE": pe.StatusActive, "FROZEN": pe.StatusFrozen, "CLOSED": pe.StatusClosed,
 		"DEBITS_BLOCKED": pe.StatusDebitsBlocked, "CREDITS_BLOCKED": pe.StatusCreditsBlocked,
 	}
-	flagsByName = map[string]pe.TransferFlags{"FORCE": pe.Force, "LATE": pe.Late, "LIMIT_EXEMPT": pe.LimitExempt}
+	flagsByName = map[string]pe.TransferFlags{"FORCE": pe.Force, "OR_PREVENT": pe.OrPrevent, "UP_TO_AVAILABLE": pe.UpToAvailable, "LATE": pe.Late, "LIMIT_EXEMPT": pe.LimitExempt}
 	eventKinds  = map[string]pe.Kind{
 		"CREATE_ACCOUNT": pe.KindCreateAccount,
 		"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust, "ANNOTATE": pe.KindAnnotate, "REDACT": pe.KindRedact,
@@ -219,6 +220,16 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "adjust":
 		expiresAfter := time.Duration(c.ExpiresAfterS) * time.Second
 		return formatCall(client.Adjust(ctx, c.ID, c.Original.parse(), pe.Decimal(c.Amount), expiresAfter))
+	case "follow":
+		original, amount := c.Original.parse(), pe.Decimal(c.Amount)
+		transfer := map[string]pe.Transfer{
+			"COMMIT": original.NewCommit(c.ID, amount), "RELEASE": original.NewRelease(c.ID),
+			"ADJUST": original.NewAdjustment(c.ID, amount, 0), "REVERSE": original.NewReversal(c.ID, amount),
+		}[c.Kind]
+		if transfer.Flags = parseFlags(c.Flags); c.ExpectedTotal != "" {
+			transfer.ExpectedTotal = pe.Decimal(c.ExpectedTotal)
+		}
+		return formatCall(client.Post(ctx, transfer))
 	case "reverse":
 		return formatCall(client.Reverse(ctx, c.ID, c.Original.ID, c.amountOrAll()))
 	case "batch":

@@ -119,6 +119,7 @@ public class Driver {
     @SerializedName("other_chains") List<String> otherChains = List.of();
     @SerializedName("amount_min") BigDecimal amountMin;
     @SerializedName("expires_after_s") long expiresAfterS;
+    @SerializedName("expected_total") BigDecimal expectedTotal;
     @SerializedName("timeout_ms") long timeoutMs;
     @SerializedName("cancel_after_ms") long cancelAfterMs;
     @SerializedName("no_overdraft") boolean noOverdraft;
@@ -194,6 +195,7 @@ public class Driver {
         case "release" -> formatCall(() -> client.release(Ids.parse(id), original.parse()));
         case "adjust" -> formatCall(() ->
             client.adjust(Ids.parse(id), original.parse(), amount, Duration.ofSeconds(expiresAfterS)));
+        case "follow" -> formatCall(() -> client.post(parseDependent()));
         case "reverse" -> formatCall(() -> amount == null
             ? client.reverse(Ids.parse(id), Ids.parse(original.id))
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
@@ -381,6 +383,19 @@ public class Driver {
               "cursor", entry.cursor(), "event_id", delivery.eventId());
         }).toList());
       }
+    }
+
+    Transfer parseDependent() {
+      Transfer dependent = switch (kind) {
+        case "COMMIT" -> original.parse().newCommit(Ids.parse(id), amount);
+        case "ADJUST" -> original.parse().newAdjustment(Ids.parse(id), amount, Duration.ZERO);
+        case "REVERSE" -> original.parse().newReversal(Ids.parse(id), amount);
+        default -> original.parse().newRelease(Ids.parse(id));
+      };
+      for (String flag : flags) {
+        dependent = dependent.withFlag(TransferFlag.valueOf("TRANSFER_FLAG_" + flag));
+      }
+      return expectedTotal == null ? dependent : dependent.withExpectedTotal(expectedTotal);
     }
 
     List<Transfer> parseTransfers() {

@@ -284,6 +284,12 @@ class Commands:
     def adjust(self, id: str, original: Json, amount: str, **options: int) -> Json:
         return self._post_dependent(self.client.adjust, id, original, Decimal(amount), **options)
 
+    def follow(self, id: str, original: Json, kind: str, flags: list[str], **amounts: str) -> Json:
+        """Post a dependent transfer with the options of a payment scheme."""
+        options: Json = {flag.lower(): True for flag in flags} | {name: Decimal(text) for name, text in amounts.items()}
+        amount = [options.pop("amount")] if "amount" in options else []
+        return self._post_dependent(getattr(self.client, kind.lower()), id, original, *amount, **options)
+
     def _post_dependent(self, method: Any, id: str, original: Json, *amount: Decimal | int, **options: int) -> Json:
         ids = [parse_id(original[name]) for name in ("id", "debit", "credit")]
         return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id), **options))
@@ -459,7 +465,9 @@ class Commands:
                     "controls": format_controls(event.controls or ControlChanges()),
                     "event_id": event.event_id,
                     "description": event.description,
-                    "flags": [flag.name for flag in Flag(event.flags)] if kind == "POST" else [],
+                    "flags": [flag.name for flag in Flag(event.flags)]
+                    if kind in ("POST", "RELEASE", "REVERSE")
+                    else [],
                     "caller": event.asked_by,
                     "owner": event.owner,
                     "redacted": event.redacted,

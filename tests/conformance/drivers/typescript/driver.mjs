@@ -126,6 +126,10 @@ const commandsFor = (client) => ({
   commit: (command) => postDependent(client, command),
   release: (command) => postDependent(client, command),
   reverse: (command) => postDependent(client, command),
+  follow: ({ id, original, kind, flags, amount = "0", expected_total }) => {
+    const expectedTotal = expected_total && minorUnits(expected_total, SCALE);
+    return client.post({ ...parseTransfer(original), id, kind, followed: original.id, amount: minorUnits(amount, SCALE), flags, expectedTotal });
+  },
   adjust: ({ id, original, amount, expires_after_s }) => client.adjust(parseTransfer(original), minorUnits(amount, SCALE), { id, timeoutS: expires_after_s }),
   async batch({ transfers, strict_order }) {
     const results = await client.postAll(transfers.map(parseTransfer), { strictOrder: strict_order });

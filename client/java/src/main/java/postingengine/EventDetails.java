@@ -73,7 +73,18 @@ record EventDetails(String idSuffix, Set<TransferFlag> flags, String caller, boo
   private static Set<TransferFlag> decodeFlags(Event event, byte bits) {
     boolean isAccountEvent = event.kind() == EventKind.EVENT_KIND_CREATE_ACCOUNT || event.kind() == EventKind.EVENT_KIND_UPDATE_ACCOUNT;
     return isAccountEvent || bits == 0 ? Set.of() : IntStream.range(0, Byte.SIZE).filter(bit -> (bits >> bit & 1) != 0)
-        .mapToObj(bit -> TransferFlag.forNumber(1 << bit)).collect(toUnmodifiableSet());
+        .mapToObj(bit -> decodeFlag(event.kind(), 1 << bit)).collect(toUnmodifiableSet());
+  }
+
+  /** Converts a bit of a packed record. Two bits have another meaning for particular kinds. */
+  private static TransferFlag decodeFlag(EventKind kind, int bit) {
+    if (kind == EventKind.EVENT_KIND_REVERSE && bit == TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT_VALUE) {
+      return TransferFlag.TRANSFER_FLAG_UP_TO_AVAILABLE;
+    }
+    if (kind == EventKind.EVENT_KIND_RELEASE && bit == TransferFlag.TRANSFER_FLAG_KEEP_REST_VALUE) {
+      return TransferFlag.TRANSFER_FLAG_OR_PREVENT;
+    }
+    return TransferFlag.forNumber(bit);
   }
 
   private static String findCaller(SubscribeResponse response, int index) {

@@ -25,25 +25,28 @@ public final class Transfer {
   /** Holds all fields except the amount and the ledger, which cannot be encoded until the ledger is resolved. */
   private final postingengine.v1.Transfer fields;
   private final BigDecimal amount;
+  private final BigDecimal expectedTotal;
   private final String ledger;
   final boolean wantsBalances;
   /** Holds the annotations and the caller of a transfer that was read, for the methods of StoredTransfer. */
   final postingengine.v1.StoredTransfer stored;
 
   private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger) {
-    this(fields, amount, ledger, false);
+    this(fields, amount, null, ledger, false);
   }
 
-  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger, boolean wantsBalances) {
-    this(fields, amount, ledger, wantsBalances, postingengine.v1.StoredTransfer.getDefaultInstance());
+  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, BigDecimal expectedTotal, String ledger,
+      boolean wantsBalances) {
+    this(fields, amount, expectedTotal, ledger, wantsBalances, postingengine.v1.StoredTransfer.getDefaultInstance());
   }
 
-  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger, boolean wantsBalances,
-      postingengine.v1.StoredTransfer stored) {
+  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, BigDecimal expectedTotal, String ledger,
+      boolean wantsBalances, postingengine.v1.StoredTransfer stored) {
     this.stored = stored;
     this.wantsBalances = wantsBalances;
     this.fields = fields.build();
     this.amount = amount;
+    this.expectedTotal = expectedTotal;
     this.ledger = ledger;
   }
 
@@ -104,6 +107,15 @@ public final class Transfer {
     return flags().contains(flag) ? this : with(fields.toBuilder().addFlags(flag));
   }
 
+  /**
+   * Returns a copy that is refused with TOTAL_DIFFERS unless the ledger has this total: the reservation's current total
+   * for an adjustment, or the total reversed so far for a reversal.
+   */
+  public Transfer withExpectedTotal(BigDecimal total) {
+    postingengine.v1.Transfer.Builder flagged = withFlag(TransferFlag.TRANSFER_FLAG_EXPECTS_TOTAL).fields.toBuilder();
+    return new Transfer(flagged, amount, Fields.required("expected_total", total), ledger, wantsBalances);
+  }
+
   /** Returns a copy with a value date. The default is the booking time. */
   public Transfer withEffectiveAt(Instant time) {
     return with(fields.toBuilder().setEffectiveAt(Fields.time("effective_at", time)));
@@ -139,7 +151,7 @@ public final class Transfer {
    * applies to all transfers of the call, which may then have at most 1000. It may differ in a retry.
    */
   public Transfer withBalances() {
-    return new Transfer(fields.toBuilder(), amount, ledger, true);
+    return new Transfer(fields.toBuilder(), amount, expectedTotal, ledger, true);
   }
 
   public UUID id() {
@@ -157,6 +169,10 @@ public final class Transfer {
   /** Returns the requested amount. It is empty for a release, and for a commit or reversal of all that remains. */
   public Optional<BigDecimal> amount() {
     return Optional.ofNullable(amount);
+  }
+
+  public Optional<BigDecimal> expectedTotal() {
+    return Optional.ofNullable(expectedTotal);
   }
 
   public String ledger() {
@@ -209,7 +225,8 @@ public final class Transfer {
   @Override
   public boolean equals(Object other) {
     return other instanceof Transfer that && fields.equals(that.fields) && ledger.equals(that.ledger)
-        && amount().map(BigDecimal::stripTrailingZeros).equals(that.amount().map(BigDecimal::stripTrailingZeros));
+        && amount().map(BigDecimal::stripTrailingZeros).equals(that.amount().map(BigDecimal::stripTrailingZeros))
+        && expectedTotal().map(BigDecimal::stripTrailingZeros).equals(that.expectedTotal().map(BigDecimal::stripTrailingZeros));
   }
 
   @Override
@@ -230,18 +247,22 @@ public final class Transfer {
     } else if (takesAllRemaining(kind())) {
       request.setAmount(ALL_REMAINING);
     }
+    if (expectedTotal != null) {
+      request.setExpectedTotal(resolved.encode("expected_total", expectedTotal));
+    }
     return request.build();
   }
 
   static Transfer decode(postingengine.v1.StoredTransfer response, Ledger ledger) {
     postingengine.v1.Transfer stored = response.getTransfer();
-    postingengine.v1.Transfer.Builder fields = stored.toBuilder().clearAmount().clearLedger();
+    postingengine.v1.Transfer.Builder fields = stored.toBuilder().clearAmount().clearExpectedTotal().clearLedger();
     if (!stored.getReferenceText().isEmpty()) {
       fields.clearReference(); // The bytes are only a digest of the text.
     }
     boolean hasNoAmount = stored.getKind() == TransferKind.TRANSFER_KIND_RELEASE
         || takesAllRemaining(stored.getKind()) && stored.getAmount().equals(ALL_REMAINING);
-    return new Transfer(fields, hasNoAmount ? null : ledger.decode(stored.getAmount()), ledger.code(), false, response);
+    BigDecimal expectedTotal = stored.hasExpectedTotal() ? ledger.decode(stored.getExpectedTotal()) : null;
+    return new Transfer(fields, hasNoAmount ? null : ledger.decode(stored.getAmount()), expectedTotal, ledger.code(), false, response);
   }
 
   Transfer asLeg(UUID id, UUID debit) {
@@ -249,7 +270,7 @@ public final class Transfer {
   }
 
   Transfer asPart(UUID credit, BigDecimal part) {
-    return new Transfer(fields.toBuilder().setCreditAccount(Fields.id("destinations", credit)), part, ledger, wantsBalances);
+    return new Transfer(fields.toBuilder().setCreditAccount(Fields.id("destinations", credit)), part, null, ledger, wantsBalances);
   }
 
   private static boolean takesAllRemaining(TransferKind kind) {
@@ -257,7 +278,7 @@ public final class Transfer {
   }
 
   private Transfer with(postingengine.v1.Transfer.Builder changed) {
-    return new Transfer(changed, amount, ledger, wantsBalances);
+    return new Transfer(changed, amount, expectedTotal, ledger, wantsBalances);
   }
 
   private Transfer dependent(TransferKind kind, UUID id, BigDecimal part) {

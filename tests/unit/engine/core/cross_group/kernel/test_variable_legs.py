@@ -11,7 +11,7 @@ from engine.core.cross_group.bounded_legs import is_variable, list_variable_legs
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
-from engine.core.formats.log_record import REPLANNING_RULES, VARIABLE_LEG_RULES
+from engine.core.formats.log_record import PAYMENT_RULES, REPLANNING_RULES, VARIABLE_LEG_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
 from engine.core.outcomes import Outcome, took_effect
@@ -42,7 +42,8 @@ def condition(number: int, flags: int = 0, code: int = 0xFFF8, amount: int = 9) 
         (leg(1, Flag.BALANCING_DEBIT) + leg(2, NEXT), Fault.REMAINDER_WITHOUT_PAYMENT),
         (leg(1, Flag.LINKED) + leg(2, NEXT), Fault.REMAINDER_WITHOUT_PAYMENT),
         (leg(1, FIRST) + leg(2, NEXT, Kind.RESERVE), Fault.REMAINDER_WITHOUT_PAYMENT),
-        (leg(1, FIRST) + leg(2, NEXT, amount=8), Fault.REMAINDER_WITHOUT_PAYMENT),
+        (leg(1, FIRST) + leg(2, NEXT, amount=8), Fault.NONE),
+        (leg(1, FIRST) + leg(2, NEXT | Flag.LINKED, amount=2) + leg(3, NEXT), Fault.NONE),
         (leg(1, FIRST) + leg(2, NEXT, ledger=2), Fault.REMAINDER_WITHOUT_PAYMENT),
     ],
 )
@@ -111,9 +112,12 @@ class VariableHistory(HistoryOfLives):
             )
             if event.kind > Kind.RESERVE or event.flags & Flag.LIMIT_EXEMPT:
                 varied.append(event)
-            elif varied and is_variable(previous := varied[-1]) and previous.flags & BALANCING and not self.chance(3):
+            elif varied and is_variable(previous := varied[-1]) and previous.flags & BALANCING and self.chance(1.5):
                 same_payment = event._replace(kind=previous.kind, amount=previous.amount, ledger=previous.ledger)
                 varied.append(same_payment._replace(flags=event.flags | flags | NEXT, timeout_or_version=0))
+            elif varied and is_variable(varied[-1]) and self.model.rules >= PAYMENT_RULES and self.chance(1.5):
+                capped = event._replace(kind=varied[-1].kind, ledger=varied[-1].ledger, timeout_or_version=0)
+                varied.append(capped._replace(flags=event.flags | flags | NEXT))
             else:
                 amount = AMOUNT_ALL if flags and self.chance(5) else event.amount
                 varied.append(event._replace(flags=event.flags | flags, amount=amount))
@@ -147,6 +151,25 @@ class VariableHistory(HistoryOfLives):
             amounts[index] = self.random.randint(0, min(amounts[index], 12))
             given_back[index] = self.random.choice((0, Outcome.INSUFFICIENT_FUNDS, Outcome.DEBIT_DAY_MAX_EXCEEDED))
         return order._replace(amounts=tuple(amounts), given_back=tuple(given_back))
+
+
+def test_capped_remainder_leg_leaves_the_rest_to_later_legs() -> None:
+    story = start_story(PAYMENT_RULES)
+    story.create(BOB)
+    rows = (
+        leg(1, FIRST, amount=20)
+        + leg(2, NEXT | Flag.LINKED | Flag.FORCE, amount=4)
+        + leg(3, NEXT | Flag.FORCE, amount=20)
+    )
+
+    story.twins.apply(list(unpack(rows)), story.now)
+
+    assert [story.twins.model.history[event.id].moved for event in unpack(rows)] == [5, 4, 11]
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_model_and_kernel_agree_on_capped_remainder_legs(seed: int) -> None:
+    run_step_history(Random(seed), 16, VariableHistory)
 
 
 def count_cases(seeds: range) -> Counter[str]:
