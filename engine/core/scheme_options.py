@@ -144,6 +144,14 @@ def mask_forced_commits(rows: Words) -> Mask:
     return mask
 
 
+def mask_recalls(rows: Words) -> Mask:
+    """Apply `is_recall` to rows of shape (n, 16)."""
+    last_words = rows[:, LAST_WORD]
+    has_flag = extract_flags(last_words) & np.uint64(UP_TO_AVAILABLE) != 0
+    mask: Mask = (extract_kinds(last_words) == Kind.REVERSE) & has_flag
+    return mask
+
+
 def mask_payment_rules(rows: Words) -> Mask:
     """Return which rows, shape (n, 16), are valid only from log record 23 on. All chains must be complete.
 

@@ -17,6 +17,8 @@ took, which no reservation protects.
    undecided (`engine.core.cross_group.kernel.in_doubt`), because the coordinator may have posted or returned them
    already.
 
+A recall takes the locks of a leg that balances the account it debits (`engine.core.scheme_options`).
+
 A change of the overdraft limit or of the maximum balance waits for the first three kinds. A waiting request is reported
 as in doubt. Transfers that move nothing, and moves between the buckets of a split account, never wait for a lock.
 
@@ -40,6 +42,7 @@ from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Flag, Kind
 from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING, TESTED
 from engine.core.outcomes import Outcome
+from engine.core.scheme_options import is_recall
 
 UNLIMITED_AMOUNT_MIN: Final = 1 << 110
 """The amount that a participant prepares if only overflow limits a leg. No balance has cut such a leg short."""
@@ -66,6 +69,11 @@ def list_locks(prepared: TransactionState, group: int) -> Iterator[tuple[bytes, 
             elif is_condition(event):
                 if not side:
                     yield account, TESTED + bool(event.code & AT_MOST)
+            elif is_recall(event):
+                if side:
+                    yield account, FLOOR
+                if amount < min(event.amount, UNLIMITED_AMOUNT_MIN):
+                    yield account, CEILING + 1 - side
             elif is_variable(event):
                 if is_balancing := event.flags & (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)[side]:
                     yield account, FLOOR + side

@@ -91,6 +91,7 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
 23. A limit per payment applies to the sum of a chain's legs on one side of an account, instead of to each leg
     (`engine.core.kernel.chain_totals`). A subscription's cursor may have a binding (`engine.core.cursor_bindings`).
     A condition waits only for amounts that could change its result, and locks one side (`engine.core.conditions`).
+    Rows may have the options of `engine.core.scheme_options`, and a REMAINDER leg may cap its part of a payment.
 """
 
 import struct

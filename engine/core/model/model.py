@@ -357,9 +357,10 @@ class Model(RouteRules):
         for event in events:
             amount = None
             if len(events) > 1 and is_variable(event) and not has_failed:
-                wanted_amount = unpaid_amount if event.flags & Flag.REMAINDER else event.amount
-                refusal, amount = self.check_variable_leg(event, wanted_amount)
-                unpaid_amount = wanted_amount - amount
+                if not event.flags & Flag.REMAINDER:
+                    unpaid_amount = event.amount
+                refusal, amount = self.check_variable_leg(event, min(event.amount, unpaid_amount))
+                unpaid_amount -= amount
             else:
                 refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
             refusal = defer_stop_refusal(self, event, refusal)
@@ -426,6 +427,7 @@ class Model(RouteRules):
         record = StoredRecord(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved_amount)
         chain.legs.append(record)
         self.history[event.id] = record
+        self.record_prevention(record)
         return record
 
     def _write_chain(self, chain: RecordedChain) -> list[ModelResult]:

@@ -55,6 +55,16 @@ from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING, TESTED
 from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
+from engine.core.scheme_options import (
+    PREVENTING_OUTCOMES,
+    compute_returned_amount,
+    encode_reversed_total,
+    find_funding_kind,
+    is_forced_commit,
+    is_recall,
+    may_prevent,
+    split_totals,
+)
 from engine.core.settings import Settings
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSED_FLAG, PAUSING_FLAG
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
@@ -143,6 +153,8 @@ class LedgerRules:
         self.history: dict[bytes, StoredRecord] = {}
         self.bound_ids: dict[bytes, StoredRecord] = {}
         """The legs of the prepares that earlier log records have withdrawn, by id, while no record owns that id."""
+        self.preventions: dict[bytes, set[tuple[bytes, bytes]]] = {}
+        """The debit and credit accounts between which a reservation is prevented, by the reservation's id."""
         self.deadlines: list[tuple[int, int, StoredRecord]] = []
         self.time = 0
         """The time of the log record that is being applied, in nanoseconds."""
@@ -185,11 +197,46 @@ class LedgerRules:
             refusal = self._check_original(event)
         if refusal is None and event.kind == Kind.ADJUST:
             return self._check_adjustment(event)
+        if refusal is Outcome.FOLLOWED_MISSING and may_prevent(event):
+            return Outcome.RESERVATION_PREVENTED
         if refusal is None and event.kind != Kind.RELEASE:
-            refusal = self._check_account_status(event) or self._check_velocity_limits(event)
-        if refusal is None and event.kind not in (Kind.COMMIT, Kind.RELEASE):
+            refusal = (
+                self.check_prevention(event) or self._check_account_status(event) or self._check_velocity_limits(event)
+            )
+        if refusal is None and is_recall(event):
+            return self.check_recall(event, self._cap_at_unreversed(event))[0]
+        if refusal is None and find_funding_kind(event) not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._check_balance_limits(event)
         return refusal
+
+    def check_prevention(self, event: Event) -> Outcome | None:
+        """Refuse a RESERVE that a RELEASE has overtaken."""
+        is_prevented = event.kind == Kind.RESERVE and (event.debit, event.credit) in self.preventions.get(event.id, ())
+        return Outcome.RESERVATION_ALREADY_RELEASED if is_prevented else None
+
+    def record_prevention(self, record: StoredRecord) -> None:
+        """Remember the reservation that a stored record prevents, if there is one."""
+        if record.outcome in PREVENTING_OUTCOMES and may_prevent(event := record.event):
+            self.preventions.setdefault(event.followed, set()).add((event.debit, event.credit))
+
+    def check_recall(self, event: Event, amount: int) -> tuple[Refusal | None, int]:
+        """Cap a recall of `amount` at what this group's accounts allow, and return its refusal or None, and its amount."""
+        for side, account_id in enumerate((event.credit, event.debit)):
+            account, available, used, reason, is_complete = self._describe_balancing_side(account_id, side)
+            if account.flags & AccountFlag.TRANSIT:
+                continue
+            if available < amount and (side == 0 or (account.limits_side(side) and not event.flags & Flag.FORCE)):
+                if not is_complete:
+                    return Underfunded(reason), amount
+                if any(self.sum_undecided(account_id)):
+                    return InDoubt(reason), amount
+                amount = available
+            amount = min(amount, BALANCE_BOUND - 1 - used)
+        return self._check_balance_limits(event._replace(amount=amount, flags=event.flags & Flag.FORCE)), amount
+
+    def _cap_at_unreversed(self, reversal: Event) -> int:
+        original = self.history[reversal.followed]
+        return min(reversal.amount, original.moved - original.reversed)
 
     def check_locks(self, event: Event, amount: int) -> InDoubt | None:
         """Return a provisional refusal if an otherwise accepted request, which would move `amount`, must wait."""
@@ -212,7 +259,8 @@ class LedgerRules:
                 columns.append(TESTED + 1 - side)
             if is_settling:
                 columns.append(CEILING + side)
-            elif amount > max(0, self.local_available(self.accounts[account_id], side)):
+            takes_funds = not is_settling or is_forced_commit(event)
+            if takes_funds and amount > max(0, self.local_available(self.accounts[account_id], side)):
                 columns.append(FLOOR + side)
             if any(self.locks[account_id, column] for column in columns):
                 return InDoubt(Outcome.CREDIT_ACCOUNT_OVERFLOW if field else Outcome.DEBIT_ACCOUNT_OVERFLOW)
@@ -315,8 +363,13 @@ class LedgerRules:
             return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._check_open_reservation(event, original)
-        remaining_amount = original.moved - original.reversed
-        exceeds_original = remaining_amount == 0 if self.is_full_reversal(event) else event.amount > remaining_amount
+        if event.timeout_s not in (0, encode_reversed_total(original.reversed)):
+            return Outcome.TOTAL_DIFFERS
+        remaining_amount, may_shrink = (
+            original.moved - original.reversed,
+            self.is_full_reversal(event) or is_recall(event),
+        )
+        exceeds_original = remaining_amount == 0 if may_shrink else event.amount > remaining_amount
         return Outcome.AMOUNT_EXCEEDS_ORIGINAL if exceeds_original else None
 
     def is_full_reversal(self, event: Event) -> bool:
@@ -355,6 +408,8 @@ class LedgerRules:
 
     def _check_open_reservation(self, event: Event, original: StoredRecord) -> Outcome | None:
         """Check that a reservation is still open, and that its remaining amount covers a COMMIT."""
+        if is_forced_commit(event):
+            return None if original.ended is Outcome.RESERVATION_EXPIRED else original.ended
         if original.ended is not None:
             return original.ended
         decided_here = original.placement is None or original.placement.coordinator == self.group
@@ -367,6 +422,10 @@ class LedgerRules:
     def _check_adjustment(self, event: Event, *, has_local_side: bool = True) -> Refusal | None:
         """Check the new total of an open reservation. Only an increase is checked against the accounts."""
         original = self.history[event.followed]
+        new_total, expected_total = split_totals(event)
+        if expected_total not in (None, original.total):
+            return Outcome.TOTAL_DIFFERS
+        event = event._replace(amount=new_total, flags=event.flags & Flag.FORCE)
         if event.amount <= original.total - original.remaining:
             return Outcome.AMOUNT_ALREADY_COMMITTED
         if event.amount <= original.total:
@@ -396,6 +455,8 @@ class LedgerRules:
             return Outcome.DEBIT_ACCOUNT_CLOSED
         if credit.flags & AccountFlag.CLOSED:
             return Outcome.CREDIT_ACCOUNT_CLOSED
+        if is_forced_commit(event):
+            return None
         if debit.flags & AccountFlag.FROZEN:
             return Outcome.DEBIT_ACCOUNT_FROZEN
         if credit.flags & AccountFlag.FROZEN:
@@ -596,7 +657,9 @@ class LedgerRules:
         amount. An ADJUST moves the difference from the reservation's total, modulo 2^128.
         """
         if event.kind == Kind.ADJUST:
-            return (event.amount - self.history[event.followed].total) % _U128
+            return (split_totals(event)[0] - self.history[event.followed].total) % _U128
+        if is_recall(event):
+            return self.check_recall(event, self._cap_at_unreversed(event))[1]
         if event.kind == Kind.COMMIT and event.amount == AMOUNT_ALL:
             return self.history[event.followed].remaining
         if self.is_full_reversal(event):
@@ -699,17 +762,25 @@ class LedgerRules:
 
     def _commit(self, record: StoredRecord, original: StoredRecord) -> None:
         """Post part of a reservation. The reservation ends unless KEEP_REST is set and an amount remains."""
-        self._adjust_reservation(original, -record.moved)
         self._post(record.event.debit, record.event.credit, record.moved)
+        if not is_forced_commit(record.event):
+            self._adjust_reservation(original, -record.moved)
+        elif original.ended is None:
+            self._return_amount(original, compute_returned_amount(record.event, record.moved, original.remaining))
+        else:
+            return
         if not (record.event.flags & Flag.KEEP_REST and original.remaining):
             self.end_reservation(original, Outcome.RESERVATION_ALREADY_COMMITTED)
 
     def end_reservation(self, original: StoredRecord, outcome: Outcome) -> None:
         """End a reservation and return its remaining amount. Later commits and releases are refused with `outcome`."""
-        self.add_returned_amount(original.accounts, original.remaining)
-        self.refund_velocity_usage(original.accounts, original, original.remaining)
-        self._adjust_reservation(original, -original.remaining)
+        self._return_amount(original, original.remaining)
         original.ended = outcome
+
+    def _return_amount(self, reservation: StoredRecord, amount: int) -> None:
+        self.add_returned_amount(reservation.accounts, amount)
+        self.refund_velocity_usage(reservation.accounts, reservation, amount)
+        self._adjust_reservation(reservation, -amount)
 
     def add_returned_amount(self, account_ids: Iterable[bytes] | None, amount: int) -> None:
         """For each split account among these, add to the local bucket's total of amounts that were reserved and then
@@ -806,7 +877,9 @@ class LedgerRules:
             return
         for side, _, account, velocity_limit in self._list_velocity_limits(account_ids):
             limits, day, month, undecided_usage = velocity_limit
-            time_ns = (self.history[payment.event.followed] if payment.event.kind == Kind.COMMIT else payment).timestamp
+            time_ns = (
+                self.history[payment.event.followed] if find_funding_kind(payment.event) == Kind.COMMIT else payment
+            ).timestamp
             if time_ns >= day.since_ns:
                 day = day._replace(spent=(day.spent - amount) % _U128)
             if time_ns >= month.since_ns:

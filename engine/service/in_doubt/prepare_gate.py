@@ -41,6 +41,7 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.core.outcomes import Outcome
+from engine.core.scheme_options import mask_recalls
 from engine.storage.apply.state_machine import StateMachine
 
 Mask = npt.NDArray[np.bool_]
@@ -180,7 +181,7 @@ def mask_variable_rows(rows: Words) -> Mask:
     is_variable: Mask = (extract_flags(last_words) & np.uint64(VARIABLE_FLAGS) != 0) & (
         extract_kinds(last_words) <= Kind.RESERVE
     )
-    return is_variable
+    return is_variable | mask_recalls(rows)
 
 
 def find_briefly_locked(machine: StateMachine, accounts: Words, now_ns: int, is_awaited: Mask) -> set[bytes]:

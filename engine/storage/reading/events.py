@@ -57,6 +57,7 @@ from engine.core.formats.tagged_settings import AccountSettings
 from engine.core.formats.texts import ResolvedReference, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
+from engine.core.scheme_options import remove_expectations
 from engine.storage.apply.tagged_settings import read_owners, read_tagged_settings
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan
 from engine.storage.journal.journal import Journal, Spans
@@ -428,6 +429,8 @@ class _EventCollector:
             self._append_adjustments(rows)
         if span.requested_counts.any():
             rows = self._append_requested_amounts(span, rows, row_indexes)
+        if not self._kinds.isdisjoint((Kind.ADJUST, Kind.REVERSE)):
+            remove_expectations(rows := rows.copy())
         self._rows.append(rows.tobytes())
         self._positions.append(row_indexes.astype(np.uint64) + np.uint64(span.first_position))
         names, span_numbers = read_span_callers(span)

@@ -37,6 +37,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.controls import read_control_word
 from engine.core.kernel.room import cap_at_available
+from engine.core.kernel.scheme_options import is_forced_commit, is_recall
 from engine.core.kernel.stored_records import (
     COMMIT,
     RELEASE,
@@ -84,6 +85,11 @@ def count_leg_locks(
         elif is_condition(last_word):
             if not side:
                 _count_balance_lock(tables, account_row, TESTED + int(last_word & _AT_MOST != ZERO), change)
+        elif is_recall(last_word):
+            if side:
+                _count_balance_lock(tables, account_row, FLOOR, change)
+            if is_cut_short:
+                _count_balance_lock(tables, account_row, CEILING + 1 - side, change)
         elif kind <= RESERVE and flags & _VARIABLE_FLAGS != ZERO:
             is_balancing, is_bound = (
                 flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO,
@@ -133,6 +139,7 @@ def _find_conflict(tables: LedgerTables, work: WorkArrays, record_index: I64, lo
     if (tables.accounts[debit, FLAGS_WORD] | tables.accounts[credit, FLAGS_WORD]) & SHARE != ZERO:
         return ACCEPTED
     is_settling = kind == COMMIT or kind == RELEASE or (kind == KIND_ADJUST and (low | high == ZERO or high >= TOP_BIT))
+    takes_funds = not is_settling or is_forced_commit(work.batch[record_index, LAST_WORD])
     for field in range(2):
         account_row, side = credit if field else debit, np.int64((field == 1) != (kind == REVERSE))
         is_locked = tables.locks[account_row, CEILING + 1 - side] != 0 or tables.locks[account_row, TESTED + side] != 0
@@ -140,7 +147,7 @@ def _find_conflict(tables: LedgerTables, work: WorkArrays, record_index: I64, lo
             is_locked |= tables.locks[account_row, TESTED + 1 - side] != 0
         if is_settling:
             is_locked |= tables.locks[account_row, CEILING + side] != 0
-        elif tables.locks[account_row, FLOOR + side] != 0:
+        if takes_funds and tables.locks[account_row, FLOOR + side] != 0:
             available_low, available_high = cap_at_available(tables, account_row, side, low, high)
             is_locked |= is_less(available_low, available_high, low, high)
         if is_locked:
