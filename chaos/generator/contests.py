@@ -233,10 +233,13 @@ class ContestGenerator:
         for _ in range(rng.choice((1, 1, 2, 3))):
             fees = [transfers.build_leg(Kind.POST, rng.choice((payer, payee)), other, 1)] * (rng.random() < 0.7)
             adjusts = kind == Kind.RESERVE and transfers.uses(Feature.ADJUSTMENTS, 0.3)
-            writes.append(
-                build_request(*([transfers.adjust(original)] if adjusts else [transfers.settle(original), *fees]))
-            )
+            legs = [transfers.adjust(original)] if adjusts else [transfers.settle(original), *fees]
+            writes.append(build_request(*(legs if len(legs) > 1 else map(transfers.vary_single_leg, legs))))
         lookups: list[Act] = [Transfer(legs_of(writes[0])[-1].id), Transfer(original.id)]
+        if kind == Kind.RESERVE and transfers.uses(Feature.SCHEMES, 0.2) and rng.random() < 0.4:
+            return Contest(
+                [], [[build_request(original)], [build_request(transfers.prevent(original))], lookups[1:] * 4]
+            )
         return Contest([build_request(original)], [*([write] for write in writes), lookups * 4, lookups[::-1] * 4])
 
     def _update(self) -> Contest:

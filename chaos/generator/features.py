@@ -62,6 +62,8 @@ class Feature(StrEnum):
     """Payments to several destinations, and their backward refunds. Only `add_lending` turns them on."""
     CONDITIONS = auto()
     """Conditions on the balances of accounts. Only `add_lending` turns them on."""
+    SCHEMES = auto()
+    """Forced commits, expected totals, preventions, recalls and capped remainders, from `FIRST_SCHEME_SEED` on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -79,6 +81,8 @@ FIRST_LENDING_SEED: Final = 60_000
 """The first seed with the features of `_LENDING`, for the same reason."""
 FIRST_LOCK_SEED: Final = 80_000
 """The first seed that also locks and unlocks periods."""
+FIRST_SCHEME_SEED: Final = 100_000
+"""The first seed that also has the options of payment schemes."""
 _LENDING: Final = (Feature.DESTINATIONS, Feature.CONDITIONS)
 FOCUS_CHANCE: Final = 0.85
 """The probability that the generator uses the focus feature wherever it has the choice."""
@@ -93,7 +97,7 @@ class FeatureSet(NamedTuple):
 
 def draw_features(rng: random.Random, supported: Set[Feature], chance: float = 0.35) -> FeatureSet:
     """Draw a focus and further features from those that a checker supports. `chance` applies to each feature."""
-    candidates = sorted(supported - {Feature.CONTROLS, Feature.ANNOTATIONS, *_LENDING})
+    candidates = sorted(supported - {Feature.CONTROLS, Feature.ANNOTATIONS, Feature.SCHEMES, *_LENDING})
     focus = rng.choice(candidates)
     enabled = {focus, *(feature for feature in candidates if rng.random() < _CHANCES.get(feature, chance))}
     enabled |= {_PREREQUISITES[feature] for feature in enabled & _PREREQUISITES.keys()}
@@ -112,10 +116,13 @@ def add_controls(features: FeatureSet, seed: int) -> FeatureSet:
 def add_lending(features: FeatureSet, seed: int, turn: int | None = None) -> FeatureSet:
     """Turn on the features of `_LENDING` from `FIRST_LENDING_SEED` on, and make one the focus of every third `turn`.
 
-    By default, each seed is a turn.
+    By default, each seed is a turn. From `FIRST_SCHEME_SEED` on, the next turn has the focus `Feature.SCHEMES`.
     """
     if seed < FIRST_LENDING_SEED:
         return features
     turn = seed if turn is None else turn
     focus = features.focus if turn % 3 else _LENDING[turn // 3 % len(_LENDING)]
-    return FeatureSet(features.enabled | {*_LENDING}, focus)
+    if seed < FIRST_SCHEME_SEED:
+        return FeatureSet(features.enabled | {*_LENDING}, focus)
+    enabled = features.enabled | {*_LENDING, Feature.SCHEMES, Feature.RESERVATIONS, Feature.REVERSALS}
+    return FeatureSet(enabled, Feature.SCHEMES if turn % 3 == 1 else focus)

@@ -127,6 +127,9 @@ class FlowGenerator:
             (Feature.CONTROLS, 2, self._block_and_post),
             (Feature.CONTROLS, 3, self._fill_to_maximum),
             (Feature.CONTROLS, 1, self._add_balance_limit),
+            (Feature.SCHEMES, 1, self._overtake_reservation),
+            (Feature.SCHEMES, 1.5, self._recall),
+            (Feature.SCHEMES, 1, self._clear_late),
         )
 
     def _post_some(self) -> Flow:
@@ -172,6 +175,36 @@ class FlowGenerator:
             freed += 0 if legs[-1].flags & Flag.KEEP_REST else max(0, amount - legs[-1].amount)
         amount = max(1, transfers.get_available(name) + freed + rng.choice((-2, 0, 0, 1)))
         yield build_request(*legs, replace(transfers.spend(name), amount=amount))
+
+    def _overtake_reservation(self) -> Flow:
+        """Send a release and its reservation in either order."""
+        reservation = self.transfers.spend(self._rng.choice(self.transfers.hot), Kind.RESERVE, spared=1)
+        legs = [self.transfers.prevent(reservation), reservation]
+        yield from map(build_request, legs if self._rng.random() < 0.7 else legs[::-1])
+        yield Transfer(reservation.id)
+
+    def _recall(self) -> Flow:
+        """Spend a part of a deposit, and recall the deposit, twice."""
+        transfers, name = self.transfers, self._rng.choice(self.transfers.hot)
+        yield build_request(deposit := transfers.deposit(name))
+        for change in (transfers.spend, transfers.deposit):
+            yield build_request(change(name))
+            recall = transfers.settle(deposit)
+            yield build_request(replace(recall, flags=recall.flags | Flag.UP_TO_AVAILABLE))
+        yield Transfer(deposit.id)
+
+    def _clear_late(self) -> Flow:
+        """Force a commit after its reservation has expired or an account has changed."""
+        transfers, name = self.transfers, self._rng.choice(self.transfers.hot)
+        yield build_request(reservation := transfers.spend(name, Kind.RESERVE, spared=1))
+        if reservation.timeout:
+            yield Expire(reservation.timeout // EXPIRY_PERIOD_S)
+        elif self._uses(Feature.UPDATES):
+            yield self.draw_update(name)
+        amount = self._rng.randint(1, min(reservation.amount, transfers.price_max) + 3)
+        accounts = reservation.debit, reservation.credit
+        yield build_request(transfers.build_leg(Kind.COMMIT, *accounts, amount, reservation.id, Flag.FORCE))
+        yield Transfer(reservation.id)
 
     def _overdraw(self) -> Flow:
         """Force an account into debt, and try to spend later deposits, possibly while the creditor's group is down."""

@@ -56,6 +56,8 @@ class Leg:
     description: str = ""
     ref_text: str = ""
     """A reference as text, instead of `ref`."""
+    expects: int = 0
+    """The expected total, if the flags have EXPECTS_TOTAL."""
 
 
 Chain: TypeAlias = tuple[Leg, ...]

@@ -146,6 +146,8 @@ class TransferGenerator:
         is_single_post = len(legs) == 1 and legs[0].kind == Kind.POST
         if is_single_post and self.uses(Feature.UNIQUE_IDS) and self.uses(Feature.REUSED_IDS, 0.5):
             return build_request(self._change_accounts(legs[0]))
+        if len(legs) == 1 and legs[0].kind == Kind.RESERVE and self.uses(Feature.SCHEMES, 0.3):
+            return build_request(self.prevent(legs[0]))
         if isinstance(target, Batch) and len(target.chains[0]) > 1 and rng.random() < 0.65:
             return build_request(*self._mirror(target.chains[0]))
         contested = [(name, leg) for leg in legs for name in (leg.debit, leg.credit) if name in self.hot]
@@ -186,7 +188,7 @@ class TransferGenerator:
         if self.uses(Feature.SOURCES, 0.3):
             return self.pay_from_sources(Kind.RESERVE if self.uses(Feature.RESERVATIONS, 0.5) else Kind.POST)
         if not self.uses(Feature.CHAINS, 0.4):
-            return (self._draw_leg(is_linked=False),)
+            return (self.vary_single_leg(self._draw_leg(is_linked=False)),)
         if len(self.hot) > 1 and rng.random() < 0.4:
             return tuple(map(self.spend, rng.sample(self.hot, 2)))
         legs = [self._draw_leg(is_linked=True)]
@@ -203,9 +205,13 @@ class TransferGenerator:
         rng.shuffle(sources)
         amount = max(1, self.get_available(name) + rng.randint(-2, 3))
         flags = [Flag.BALANCING_DEBIT, *[Flag.BALANCING_DEBIT | Flag.REMAINDER] * (len(sources) - 2), Flag.REMAINDER]
-        return tuple(
+        legs = [
             self.build_leg(kind, source, payee, amount, flags=flag) for source, flag in zip(sources, flags, strict=True)
-        )
+        ]
+        if len(legs) > 2 and self.uses(Feature.SCHEMES, 0.5):  # The second source pays at most a part.
+            cap_flags = legs[1].flags & ~rng.choice((Flag.NONE, Flag.BALANCING_DEBIT))
+            legs[1] = replace(legs[1], amount=rng.randint(1, 4), flags=cap_flags)
+        return tuple(legs)
 
     def pay_to_destinations(self, *accounts: str) -> Chain:
         """Return a payment that fills debts and caps in order, with the legs that the client builds.
@@ -348,7 +354,21 @@ class TransferGenerator:
         if kind == Kind.REVERSE and self.avoided_group is None and self.uses(Feature.FORCE, 0.2):
             flags = Flag.FORCE
         amount = 0 if kind == Kind.RELEASE else amount
-        return self.build_leg(kind, original.debit, original.credit, amount, original.id, flags)
+        leg = self.build_leg(kind, original.debit, original.credit, amount, original.id, flags)
+        if kind == Kind.COMMIT and self.avoided_group is None and self.uses(Feature.SCHEMES, 0.3):
+            return replace(leg, amount=rng.randint(1, total + 3), flags=leg.flags | Flag.FORCE)
+        if kind == Kind.REVERSE and self.uses(Feature.SCHEMES, 0.3) and rng.random() < 0.5:
+            return replace(leg, flags=leg.flags | Flag.EXPECTS_TOTAL, expects=rng.choice((0, 0, 0, 1, 2)))
+        return leg
+
+    def vary_single_leg(self, leg: Leg) -> Leg:
+        """Sometimes give a release or a reversal the option that is valid only outside chains."""
+        option = {Kind.RELEASE: Flag.OR_PREVENT, Kind.REVERSE: Flag.UP_TO_AVAILABLE}.get(leg.kind)
+        return replace(leg, flags=leg.flags | option) if option and self.uses(Feature.SCHEMES, 0.4) else leg
+
+    def prevent(self, reservation: Leg) -> Leg:
+        """Return a release that prevents a reservation if it arrives first."""
+        return self.build_leg(Kind.RELEASE, reservation.debit, reservation.credit, 0, reservation.id, Flag.OR_PREVENT)
 
     def adjust(self, reservation: Leg) -> Leg:
         """Return an adjustment that lowers a reservation, or raises it by about the available amount."""
@@ -356,7 +376,13 @@ class TransferGenerator:
         available = self.get_available(name) if self.accounts[name].limit else self.price_max
         highest = self._estimate_amount(reservation) + max(0, available)
         total = self.rng.choice((highest, highest + 1, self.rng.randint(1, highest)))
-        return self.build_leg(Kind.ADJUST, reservation.debit, reservation.credit, total, reservation.id)
+        leg = self.build_leg(Kind.ADJUST, reservation.debit, reservation.credit, total, reservation.id)
+        if not self.uses(Feature.SCHEMES, 0.5):
+            return leg
+        flags = self.rng.choice((Flag.EXPECTS_TOTAL, Flag.EXPECTS_TOTAL, Flag.FORCE, Flag.EXPECTS_TOTAL | Flag.FORCE))
+        flags &= ~Flag.NONE if self.avoided_group is None else ~Flag.FORCE
+        expected_total = self._estimate_amount(reservation) if flags & Flag.EXPECTS_TOTAL else 0
+        return replace(leg, flags=leg.flags | flags, expects=expected_total)
 
     def forward(self, earlier: Leg) -> Leg:
         """Return a payment that passes on the money of an earlier transfer."""

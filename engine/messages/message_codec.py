@@ -25,6 +25,7 @@ CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
 _FLAGS_BYTE_MAX: Final = 0xFF
 _RESERVE: Final = int(Kind.RESERVE)
+_REVERSE: Final = int(Kind.REVERSE)
 _TRANSFER_FLAGS: Final = frozenset(TransferFlag.values())
 
 
@@ -115,11 +116,11 @@ def _encode_options(transfer: Transfer, flags: int) -> tuple[int, int, int]:
     if transfer.HasField("expected_total") != bool(flags & NamedFlag.EXPECTS_TOTAL):
         message = "expected_total and the flag EXPECTS_TOTAL belong together: set both or neither"
         raise UnencodableField(Reason.FLAGS_INVALID, "expected_total", message)
-    if kind == Kind.REVERSE and timeout_s:
+    if kind == _REVERSE and timeout_s:
         raise UnencodableField(Reason.VALUE_OUT_OF_RANGE, "timeout_s", "a REVERSE has no timeout: leave it zero")
     if not flags & NamedFlag.EXPECTS_TOTAL:
         return bits, high, timeout_s
-    if kind == Kind.REVERSE:
+    if kind == _REVERSE:
         return bits, high, encode_reversed_total(unsigned(transfer.expected_total))
     if high or transfer.expected_total.high:
         largest = max(unsigned(transfer.amount), unsigned(transfer.expected_total))

@@ -8,7 +8,8 @@ analysis.
 from collections import Counter
 from collections.abc import Iterable
 
-from engine.core.formats.records import Flag, Kind
+from engine.core.formats.records import Kind
+from postingengine import Flag
 from tests.equality.acts import Chain, Opening, Update
 
 Resource = tuple[str, str]
@@ -55,7 +56,7 @@ def _list_resources(limited: set[Resource], chain: Chain) -> tuple[set[Resource]
                 brought[resource] -= leg.amount
                 if brought[resource] < 0:
                     changes.add(resource)
-                    if leg.flags & flag or resource in limited:
+                    if leg.flags & (flag | Flag.UP_TO_AVAILABLE) or resource in limited:
                         needs.add(resource)
         if leg.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
             changes.update(gained)

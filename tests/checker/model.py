@@ -76,6 +76,8 @@ class ModelTransfer(NamedTuple):
     """The time of the response, which all transfers of a batch share."""
     moved: int
     """The amount in results and lookups."""
+    follows_expiry: bool = False
+    """Whether its reservation had expired when it took effect."""
 
     @property
     def is_posted(self) -> bool:
@@ -207,7 +209,9 @@ class LedgerModel:
             record = self.ledger.history[id_of(leg.id)]
             if leg.id not in self.transfers:
                 moved = self._compute_moved(leg, record) if record.outcome == Outcome.POSTED else 0
-                self.transfers[leg.id] = ModelTransfer(leg, item, record, time_ns, self.time_ns, moved)
+                original = self.transfers.get(leg.of)
+                follows_expiry = original is not None and original.record.ended is Outcome.RESERVATION_EXPIRED
+                self.transfers[leg.id] = ModelTransfer(leg, item, record, time_ns, self.time_ns, moved, follows_expiry)
                 if leg.of:
                     self._dependents[leg.of] = (*self._dependents.get(leg.of, ()), self.transfers[leg.id])
         return summarize_results(outcomes, [self.transfers[leg.id].moved for leg in item])
@@ -220,6 +224,12 @@ class LedgerModel:
     def sum_commits(self, reservation_id: str) -> int:
         """Return the committed amount of a reservation."""
         return sum(other.moved for other in self.list_dependents(reservation_id) if other.leg.kind == Kind.COMMIT)
+
+    def compute_expired_amount(self, reservation_id: str) -> int:
+        """Return the amount that a reservation's expiry freed. Forced commits may have followed it."""
+        reservation = self.transfers[reservation_id]
+        commits = (other for other in self.list_dependents(reservation_id) if other.leg.kind == Kind.COMMIT)
+        return reservation.record.total - sum(commit.moved for commit in commits if not commit.follows_expiry)
 
     def list_dependents(self, transfer_id: str) -> list[ModelTransfer]:
         """Return the posted commits, releases, adjustments and reversals of a transfer."""

@@ -8,6 +8,7 @@ from engine.core.accounts.controls import ControlChanges, with_controls
 from engine.core.accounts.velocity_limits import NO_LIMIT, with_limits
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
+from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, encode_reversed_total
 from tests.equality.acts import LIMITS, Chain, Opening, Update
 from tests.equality.play import day_ns, id_of, parse_balance_max
 
@@ -44,7 +45,7 @@ def _digest_texts(leg: Leg) -> bytes:
 def events_of(chain: Chain) -> Iterator[Event]:
     """Convert a chain's legs to model events."""
     for at, leg in enumerate(chain, 1):
-        yield Event(
+        event = Event(
             id=id_of(leg.id),
             kind=Kind(leg.kind),
             debit=id_of(leg.debit),
@@ -56,5 +57,21 @@ def events_of(chain: Chain) -> Iterator[Event]:
             ledger=leg.ledger,
             timeout_or_version=leg.timeout,
             code=leg.code,
-            flags=Flag(leg.flags) | (Flag.LINKED if at < len(chain) else Flag.NONE),
+            flags=Flag(leg.flags & 0xFF) | (Flag.LINKED if at < len(chain) else Flag.NONE),
         )
+        yield _add_scheme_options(event, leg)
+
+
+def _add_scheme_options(event: Event, leg: Leg) -> Event:
+    """Encode the options of `engine.core.scheme_options`. A request that servers reject gets an invalid kind."""
+    is_valid, flags = not (leg.kind == Kind.REVERSE and leg.timeout), event.flags
+    for named_flag in NamedFlag:
+        bit = NAMED_FLAG_BITS.get((leg.kind, named_flag))
+        is_valid &= not leg.flags & (named_flag if bit is None else bit)
+        flags |= bit if bit and leg.flags & named_flag else 0
+    if leg.flags & NamedFlag.EXPECTS_TOTAL and leg.kind == Kind.REVERSE:
+        event = event._replace(timeout_or_version=encode_reversed_total(leg.expects))
+    elif leg.flags & NamedFlag.EXPECTS_TOTAL:
+        is_valid &= max(leg.amount, leg.expects) < 1 << 64
+        event = event._replace(amount=(leg.amount | leg.expects << 64) * is_valid)
+    return event._replace(flags=flags) if is_valid else event._replace(kind=0)

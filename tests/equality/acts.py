@@ -35,7 +35,7 @@ Only `tests.checker.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `cras
 `annotate t1 id=n1 meta=k:v remove=j version=0`, which also accepts `redact`.
 
 The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,
-`meta=k:v`, `description=`, `ref_text=` and `flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
+`meta=k:v`, `description=`, `ref_text=`, `expects=` and `flags=FORCE,KEEP_REST` set the `Leg` field of that name.
 """
 
 from collections.abc import Iterator
@@ -83,7 +83,8 @@ from chaos.generator.operations import (
     Update,
     Wait,
 )
-from engine.core.formats.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
+from engine.core.formats.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Kind
+from postingengine import Flag
 
 KINDS = {kind.name.lower(): kind for kind in sorted(CALLER_TRANSFER_KINDS)}
 LIMITS = {

@@ -12,11 +12,11 @@ import grpc
 from chaos.generator.operations import Expire, parse_metadata
 from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.core.accounts.velocity_limits import NO_LIMIT
-from engine.core.formats.records import AccountFlag, Flag
+from engine.core.formats.records import AccountFlag
 from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.faults import Fault, fault_from_rpc_error, fault_from_status
 from engine.rpc.wire.accounts import LIMIT_FIELDS
-from postingengine import wire
+from postingengine import Flag, wire
 from postingengine.amounts import uint128
 from postingengine.v1 import (
     account_pb2,
@@ -579,6 +579,7 @@ def transfers_of(chain: Chain) -> Iterator[transfer_pb2.Transfer]:
             reference_text=leg.ref_text,
             description=leg.description,
             metadata=parse_metadata(leg.meta),
+            expected_total=uint128(leg.expects) if flags & Flag.EXPECTS_TOTAL else None,
         )
 
 

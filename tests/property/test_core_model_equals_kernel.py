@@ -13,7 +13,7 @@ from tests.support.core.histories import CONTROL_OUTCOMES, OF_LIMITS
 from tests.support.core.model_and_kernel import run_history
 from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 
-SEEDS = (9, 10, 50, 103, 202, 203, 232, 259, 329, 752, 953)
+SEEDS = (9, 10, 50, 54, 103, 202, 203, 232, 329, 431, 685, 752, 953)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
 NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CONDITION_INVALID}

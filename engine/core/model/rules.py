@@ -153,7 +153,7 @@ class LedgerRules:
         self.history: dict[bytes, StoredRecord] = {}
         self.bound_ids: dict[bytes, StoredRecord] = {}
         """The legs of the prepares that earlier log records have withdrawn, by id, while no record owns that id."""
-        self.preventions: dict[bytes, set[tuple[bytes, bytes]]] = {}
+        self.preventions: dict[bytes, frozenset[tuple[bytes, bytes]]] = {}
         """The debit and credit accounts between which a reservation is prevented, by the reservation's id."""
         self.deadlines: list[tuple[int, int, StoredRecord]] = []
         self.time = 0
@@ -217,10 +217,11 @@ class LedgerRules:
     def record_prevention(self, record: StoredRecord) -> None:
         """Remember the reservation that a stored record prevents, if there is one."""
         if record.outcome in PREVENTING_OUTCOMES and may_prevent(event := record.event):
-            self.preventions.setdefault(event.followed, set()).add((event.debit, event.credit))
+            earlier_accounts = self.preventions.get(event.followed, frozenset())
+            self.preventions[event.followed] = earlier_accounts | {(event.debit, event.credit)}
 
     def check_recall(self, event: Event, amount: int) -> tuple[Refusal | None, int]:
-        """Cap a recall of `amount` at what this group's accounts allow, and return its refusal or None, and its amount."""
+        """Cap a recall of `amount` at what the local accounts allow. Return its refusal or None, and its amount."""
         for side, account_id in enumerate((event.credit, event.debit)):
             account, available, used, reason, is_complete = self._describe_balancing_side(account_id, side)
             if account.flags & AccountFlag.TRANSIT:

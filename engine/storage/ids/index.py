@@ -309,7 +309,7 @@ class IdempotencyIndex:
         matches = self._collect_matches(
             EntryFamily.PREVENTED, entries[:count, 0].copy(), _repeat_scope(_ANY_SCOPE, count)
         )
-        return indexes[matches.key_indexes[matches.entries[:, 1] == entries[matches.key_indexes, 1]]]
+        return indexes.take(matches.key_indexes[matches.entries[:, 1] == entries[matches.key_indexes, 1]])
 
     def add_claims(self, claims: Words) -> ClaimDecision:
         """Decide the id claims of one log record, shape (n, 7), and store each claim that is the first of its id.

@@ -59,6 +59,8 @@ class FixedEstimate:
 def start_generator(seed, supported):
     rng = random.Random(seed)
     features = draw_features(rng, supported, chance=0.6)
+    if Feature.SCHEMES in supported and seed % 3 == 0:
+        features = features._replace(enabled=features.enabled | {Feature.SCHEMES})
     return FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, 2), FixedEstimate()), 2)
 
 

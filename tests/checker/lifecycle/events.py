@@ -9,12 +9,11 @@ from unittest import mock
 from apps.relay.postgres import TableChanges
 from apps.relay.runner import EventMerger, SinkUnavailable
 from chaos.generator.operations import Update, parse_metadata
-from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
 from engine.reading.redacted_texts import REDACTED_TEXT
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
-from postingengine import AccountFlag, ControlChanges
+from postingengine import AccountFlag, ControlChanges, Flag
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.v1.event_pb2 import SubscribeRequest
 from postingengine.wire import read_answer
@@ -144,12 +143,13 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
     transfer = model.transfers[name]
     leg = model.annotations.show(transfer.leg)
     if event.kind is EventKind.EXPIRE:
-        return (event.amount, event.code), (transfer.record.total - model.sum_commits(name), leg.code)
+        return (event.amount, event.code), (model.compute_expired_amount(name), leg.code)
     names = map(name_of, (event.debit, event.credit, event.followed))
     requested = 0 if event.kind is EventKind.RELEASE else event.requested
     numbers = requested, int(event.flags & ~Flag.LINKED), event.code, event.expires_after_s
     texts = event.reference.text or name_of(event.reference), event.description, dict(event.metadata)
     observed = {"request": (event.kind, *names, *numbers, *texts), "is posted": event.posted}
+    leg = replace(leg, flags=leg.flags & ~Flag.EXPECTS_TOTAL)  # Events omit the expected total.
     expected = {"request": describe_request(leg), "is posted": transfer.is_posted}
     if transfer.is_posted:
         observed |= {"amount": event.amount, "times": (event.timestamp, event.effective_at)}

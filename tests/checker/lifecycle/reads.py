@@ -8,11 +8,12 @@ from typing import Any
 from chaos.generator import operations
 from chaos.generator.limits import FILTER_CODES_MAX, NEAR_IDS_MAX, RECEIPTS_MAX, REQUEST_ITEMS_MAX
 from chaos.generator.operations import Leg, parse_metadata
-from engine.core.formats.records import AccountFlag, Flag, Kind
+from engine.core.formats.records import AccountFlag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.messages.message_codec import ids_to_words
 from engine.rpc.groups.group_client import ROUTER_CALLER
+from postingengine import Flag
 from postingengine.annotations import decode_annotation_revision
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
@@ -210,6 +211,7 @@ class ReadChecker:
         numbers = number(sent.amount), int(sum(sent.flags) & ~Flag.LINKED), sent.code, sent.timeout_s
         pairs = {
             "request": ((sent.kind, *names, *numbers, *_read_texts(sent)), describe_request(leg)),
+            "expected total": (number(sent.expected_total), leg.expects * bool(leg.flags & Flag.EXPECTS_TOTAL)),
             "is posted": (stored.outcome == Outcome.POSTED, transfer.is_posted),
             "moved": (number(stored.moved), transfer.moved),
             "reversed": (number(stored.reversed), record.reversed),
@@ -231,7 +233,7 @@ class ReadChecker:
             pairs["state"] = stored.reservation_state, RESERVATION_STATES[record.ended]
             pairs["remaining"] = number(stored.remaining), record.remaining
             pairs["committed"] = number(stored.committed), committed
-            pairs["given back"] = number(stored.given_back), record.total - committed - record.remaining
+            pairs["given back"] = number(stored.given_back), max(0, record.total - committed - record.remaining)
             pairs["adjusted amount"] = number(stored.adjusted_amount), record.total * is_adjusted
         for field, (observed, expected) in pairs.items():
             require_equal(f"{subject} ({field})", {leg.id: observed}, {leg.id: expected})
