@@ -10,6 +10,7 @@ import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, RECORD_DTYPE, AccountFlag, Flag
+from engine.core.scheme_options import NamedFlag
 from postingengine import Account, Outcome, Result, Transfer
 from postingengine import AccountFlag as ClientAccountFlag
 from postingengine import Flag as ClientFlag
@@ -53,7 +54,7 @@ def test_packed_transfer_matches_the_engine_record_layout() -> None:
 
 def test_client_kinds_flags_and_result_layout_match_the_engine() -> None:
     assert {kind.name: kind.value for kind in ClientKind} == {kind.name: kind.value for kind in CALLER_TRANSFER_KINDS}
-    assert {flag.name: flag.value for flag in ClientFlag} == {flag.name: flag.value for flag in Flag}
+    assert {flag.name: flag.value for flag in ClientFlag} == {flag.name: flag.value for flag in (*Flag, *NamedFlag)}
     assert {flag.name: flag.value for flag in ClientAccountFlag} == {flag.name: flag.value for flag in AccountFlag}
     assert PACKED_RESULT.size == RESULT_DTYPE.itemsize
     result = np.frombuffer(PACKED_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE)[0]

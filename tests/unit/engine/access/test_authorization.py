@@ -92,6 +92,16 @@ def test_transfer_needs_the_post_role_for_its_ledger_and_a_forced_one_also_the_f
 
 
 @pytest.mark.parametrize("count", [1, 99])
+@pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ADJUST, Kind.REVERSE])
+def test_forced_dependent_transfer_needs_the_role_force(kind: Kind, count: int) -> None:
+    batch = transfers((1, Flag.FORCE), *[(1, 0)] * count)
+    batch.view(RECORD_DTYPE)["kind"] = kind
+
+    assert lacking((Grant("bob", Role.POST),), batch) == [0]
+    assert lacking((Grant("bob", Role.POST), Grant("bob", Role.FORCE)), batch) == []
+
+
+@pytest.mark.parametrize("count", [1, 99])
 def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> None:
     posts, forces = Grant("bob", Role.POST), Grant("bob", Role.FORCE, 1)
     batch = transfers((1, Flag.LIMIT_EXEMPT), *[(1, 0)] * count)

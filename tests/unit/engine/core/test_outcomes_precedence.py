@@ -166,7 +166,8 @@ def test_refusal_precedence_lists_each_reason_once_and_each_has_a_golden_case() 
     assert len(set(PRECEDENCE)) == len(PRECEDENCE)
     assert refusals - set(PRECEDENCE) == {Outcome.CHAIN_FAILED, Outcome.CHAIN_ABORTED, Outcome.WITHDRAWN}
     outcomes_of_chains = {Outcome.CONDITION_FAILED, Outcome.CONDITION_ON_SPLIT_ACCOUNT}  # A case has one transfer.
-    assert set(PRECEDENCE) - {case.outcome for case in cases()} == outcomes_of_chains
+    outcomes_of_options = {Outcome.RESERVATION_PREVENTED, Outcome.TOTAL_DIFFERS}  # The table has no flags.
+    assert set(PRECEDENCE) - {case.outcome for case in cases()} == outcomes_of_chains | outcomes_of_options
 
 
 CHANGES: dict[str, Any] = {

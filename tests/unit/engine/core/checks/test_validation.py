@@ -7,6 +7,7 @@ import pytest
 from engine.core.checks.validation import Fault, fault_text, faults_of
 from engine.core.formats.record_objects import NO_ID, Event, pack
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
+from engine.core.scheme_options import OR_PREVENT, UP_TO_AVAILABLE
 from tests.support.core.histories import ALL_ONES, name
 
 POST = Event(id=name(1), kind=Kind.POST, debit=name(11), credit=name(12), amount=5, ledger=1)
@@ -30,6 +31,9 @@ VALID = (
     COMMIT._replace(amount=AMOUNT_ALL, flags=Flag.KEEP_REST),
     RELEASE,
     REVERSE._replace(flags=Flag.FORCE),
+    COMMIT._replace(flags=Flag.FORCE | Flag.KEEP_REST),
+    RELEASE._replace(flags=OR_PREVENT),
+    REVERSE._replace(flags=UP_TO_AVAILABLE, timeout_or_version=1),
     *(one._replace(flags=Flag.LATE, effective_at=1) for one in (POST, RESERVE, COMMIT, RELEASE, REVERSE)),
     CREATE._replace(amount=(1 << 127) - 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, code=3, reference=name(1)),
     CREATE._replace(flags=AccountFlag.FROZEN),
@@ -60,8 +64,9 @@ INVALID: tuple[tuple[Fault, Event], ...] = (
     *((Fault.REMAINDER_WITHOUT_PAYMENT, event._replace(flags=Flag.REMAINDER)) for event in (POST, RESERVE)),
     (Fault.CONDITION_INVALID, POST._replace(flags=Flag.BALANCING_DEBIT | Flag.KEEP_REST, code=0xFFF8)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=64)) for event in (RESERVE, COMMIT, RELEASE, REVERSE)),
-    *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.KEEP_REST)) for event in (POST, RESERVE, RELEASE, REVERSE)),
-    *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.FORCE)) for event in (COMMIT, RELEASE)),
+    *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.KEEP_REST)) for event in (POST, RESERVE, REVERSE)),
+    (Fault.FLAG_UNKNOWN, RELEASE._replace(flags=Flag.FORCE)),
+    (Fault.FORCED_COMMIT_WITHOUT_AMOUNT, COMMIT._replace(amount=AMOUNT_ALL, flags=Flag.FORCE)),
     *(
         (Fault.BALANCING_OF_WRONG_KIND, event._replace(flags=Flag.BALANCING_DEBIT))
         for event in (COMMIT, RELEASE, REVERSE)
@@ -101,6 +106,7 @@ def test_invalid_item_does_not_affect_other_items_in_the_batch(fault: Fault, eve
 
 def test_every_validation_error_has_a_test_case_a_field_and_a_message() -> None:
     of_chains = {Fault.CHAIN_OPEN, Fault.ID_TWICE_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CHAIN_INVALID}
+    of_chains |= {Fault.OPTION_IN_CHAIN}
     retired = {Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN}
     assert {fault for fault, _ in INVALID} == set(Fault) - of_chains - retired - {Fault.NONE}
     for fault in set(Fault) - {Fault.NONE}:
@@ -156,5 +162,10 @@ def test_validation_accepts_read_only_and_empty_batches() -> None:
 
 
 def test_validation_error_codes_keep_their_numeric_values() -> None:
-    assert [fault.value for fault in Fault] == list(range(38))
+    assert [fault.value for fault in Fault] == list(range(40))
     assert (Fault.KIND_UNKNOWN, Fault.AMOUNT_ZERO, Fault.CHAIN_INVALID, Fault.LEDGER_ZERO) == (1, 12, 33, 34)
+
+
+@pytest.mark.parametrize("event", [RELEASE._replace(flags=OR_PREVENT), REVERSE._replace(flags=UP_TO_AVAILABLE)])
+def test_prevention_and_recall_cannot_be_legs_of_a_chain(event: Event) -> None:
+    assert told(POST._replace(id=name(99), flags=Flag.LINKED), event) == [Fault.CHAIN_INVALID, Fault.OPTION_IN_CHAIN]
