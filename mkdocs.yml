@@ -100,6 +100,7 @@ nav:
       - reference/scope.md
       - reference/books.md
       - reference/edge-cases.md
+      - reference/payment-schemes.md
       - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md

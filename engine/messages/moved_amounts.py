@@ -1,9 +1,9 @@
 """Works out the amount that each transfer of a batch moved, for the batch's response.
 
 Most requests determine the amount: a transfer that took effect moved its `amount`, and a refused transfer moved
-nothing. The amount is *open* for a balancing transfer, a release, an adjustment, and a commit or reversal of everything
-that is left. Only the journal knows an open amount, so a server looks it up after the outcome. The journal never
-changes, so a retry gets the same amount. A batch without open amounts needs no lookup.
+nothing. The amount is *open* for a balancing transfer, a release, and a commit or reversal of everything that is left.
+Only the journal knows an open amount, so a server looks it up after the outcome. The journal never changes, so a retry
+gets the same amount. A batch without open amounts needs no lookup.
 """
 
 from collections.abc import Iterable
@@ -12,9 +12,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, RECORD_BYTES, Flag, Kind, Words
+from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, LAST_WORD, RECORD_BYTES, Flag, Kind, Words, extract_kinds
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.routing.batch_routing import mark_open_amounts
+from engine.core.scheme_options import NamedFlag, extract_named_flags
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 ItemIndexes = npt.NDArray[np.intp]
@@ -28,7 +29,7 @@ _FLAGS_OFFSET: Final = 123
 _AMOUNT_TOP_OFFSET: Final = 63
 _STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
 """The flags that have no influence on the amount."""
-_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE))
+_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE), int(Kind.ADJUST))
 """The kinds that move their stated amount, unless a flag or `AMOUNT_ALL` says otherwise."""
 _IS_OPEN_KIND: Final = ~np.isin(np.arange(256), _STATED_KINDS)
 _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS
@@ -61,6 +62,9 @@ def start_moved_amounts(
     outcomes = results["outcome"]
     took_effect = (outcomes != 0) & (outcomes <= EFFECTIVE_OUTCOME_MAX)
     moved = rows[:, AMOUNT_WORDS] * took_effect[:, np.newaxis]
+    if np.count_nonzero(moved[:, 1]):  # The upper word of an adjustment's amount may be the total that it expects.
+        has_expectation = extract_named_flags(rows) & np.uint64(NamedFlag.EXPECTS_TOTAL) != 0
+        moved[has_expectation & (extract_kinds(rows[:, LAST_WORD]) == Kind.ADJUST), 1] = 0
     if is_open is None:
         return moved, np.empty(0, np.intp)
     items = np.flatnonzero(is_open & took_effect)

@@ -78,8 +78,8 @@ async def test_options_are_rejected_until_the_upgrade_and_then_survive_a_restart
             flags=["TRANSFER_FLAG_EXPECTS_TOTAL"],
             expected_total=uint128(1),
         )
-        with open_channel(cluster.router) as channel:
-            response = PostingServiceStub(channel).PostTransfers(PostTransfersRequest(transfers=[adjustment]))
+        async with open_channel(cluster.router) as channel:
+            response = await PostingServiceStub(channel).PostTransfers(PostTransfersRequest(transfers=[adjustment]))
         assert response.results[0].fault.code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
         await restart(cluster, "router")
         require_rejected(client, requests)
