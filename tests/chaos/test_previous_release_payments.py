@@ -129,6 +129,7 @@ def test_payroll_of_the_previous_release_continues_and_pays_nobody_twice(
     file.write_text("account,amount,description\n" + "".join(f"{person},1.00,Salary\n" for person in PEOPLE))
     command = (
         "job",
+        "run",
         "payroll",
         str(file),
         "--from",
