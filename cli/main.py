@@ -52,6 +52,7 @@ COMMANDS_BY_TASK: Final = {
     "Daily operations": {
         "day": ("cli.day.day", "day"),
         "job": ("apps.jobs.commands.job", "job"),
+        "reverse": ("apps.jobs.commands.reverse", "reverse"),
         "match": ("apps.matching.commands.match", "match"),
     },
     "Accounting": {

@@ -93,15 +93,17 @@ def reverse(
     dates = DateOptions.from_server(calendar, server)
     search = Search(
         metadata=metadata,
-        account=account or NO_ID,
         codes=codes,
-        caller=caller or "",
         ledger=server.ledger(ledger).number if ledger else 0,
         from_time=dates.resolve_bound(start),
         to_time=dates.resolve_bound(end),
     )
-    searches = [search | {"reference": form.reference_text or form.reference or NO_ID} for form in references]
-    payments: list[FoundPayment] = with_client(server, lambda client: find_payments(client, searches))
+    if account is not None:
+        search["account"] = account
+    if caller is not None:
+        search["caller"] = caller
+    searches = [search | {"reference": form.reference_text or form.reference} for form in references if any(form)]
+    payments: list[FoundPayment] = with_client(server, lambda client: find_payments(client, searches or [search]))
     ledger_info = _require_one_ledger(server, payments)
     _require_expected(payments, ledger_info, expect_count, expect_total)
     flags = Flag(Flag.FORCE * force | Flag.UP_TO_AVAILABLE * up_to)

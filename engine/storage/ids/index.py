@@ -309,7 +309,9 @@ class IdempotencyIndex:
         matches = self._collect_matches(
             EntryFamily.PREVENTED, entries[:count, 0].copy(), _repeat_scope(_ANY_SCOPE, count)
         )
-        return indexes.take(matches.key_indexes[matches.entries[:, 1] == entries[matches.key_indexes, 1]])
+        is_exact = matches.entries[:, 1] == entries[matches.key_indexes, 1]
+        prevented_indexes: npt.NDArray[np.int64] = indexes[matches.key_indexes[is_exact]]
+        return prevented_indexes
 
     def add_claims(self, claims: Words) -> ClaimDecision:
         """Decide the id claims of one log record, shape (n, 7), and store each claim that is the first of its id.

@@ -1,10 +1,13 @@
 """Tests that a wrong payroll can be reversed, and that its lines then count as unpaid."""
 
+import asyncio
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from cli.main import posting_engine
 from engine.exit_codes import EngineStopped
 from operations.common.values import id_text
 from postingengine import AsyncClient
@@ -18,7 +21,10 @@ EXPECTED = ("--id", "name:incident", "--expect-count", "3", "--expect-total", "1
 
 
 async def reverse(payer: Payer, *options: str) -> str:
-    return await payer.cluster.command("reverse", "--metadata", f"run=payroll-{datetime.now(UTC).date()}", *options)
+    mark = f"run=payroll-{datetime.now(UTC).date()}"
+    arguments = ["reverse", "--metadata", mark, *options, "--server", payer.cluster.node.address]
+    result = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments, catch_exceptions=False)
+    return result.output
 
 
 async def count_held(payer: Payer) -> list[int]:
