@@ -23,7 +23,7 @@ from engine.core.cross_group.states import TransactionState
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, invalid, outcome_unknown, refused
-from engine.upgrade_gate.levels import LEVEL_11
+from engine.upgrade_gate.levels import LEVEL_11, LEVEL_12
 from router.cross_group.claims import find_id_conflicts
 from router.cross_group.coordinator_choice import choose_coordinator, order_groups
 from router.cross_group.lookups import groups_allow, query_groups, read_account_flags
@@ -208,7 +208,11 @@ class PlanningSession:
         if transaction.plan.resolved:
             return await self._create_resolved_driver() or await self._create_driver(is_redirected)
         if transaction.is_cross_group and transaction.leg_count > 1 and planner.missing_leg is None:
-            chosen = await choose_coordinator(transaction, self._read_flags, is_fixed=bool(planner.original_ids))
+            groups, has_test = transaction.groups, has_conditions(transaction.rows)
+            is_final = has_test and await groups_allow(self._context, groups, LEVEL_12)
+            chosen = await choose_coordinator(
+                transaction, self._read_flags, is_fixed=bool(planner.original_ids), prefers_tested_group=is_final
+            )
             if chosen is None:
                 return await self._find_earlier_driver(ENTANGLED_AMOUNTS)
             transaction = chosen

@@ -7,7 +7,7 @@ import pytest
 
 from engine.core.conditions import AT_MOST, AVAILABLE, CONDITION_CODE_MIN, NEGATIVE
 from engine.core.cross_group.states import Step
-from engine.upgrade_gate.levels import LEVEL_11
+from engine.upgrade_gate.levels import LEVEL_11, LEVEL_12
 from tests.checker.runner import sweep
 from tests.checker.scenario import parse_script
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
@@ -21,6 +21,24 @@ ACCOUNTS = "".join(f"account {name} home={home}\n" for name, home in HOMES.items
 def write_condition(account: str, other: str, bits: int = AT_MOST, bound: int = 0) -> str:
     code = CONDITION_CODE_MIN + bits
     return f"post {account} {other} {bound} id=if-{account} flags=BALANCING_DEBIT,KEEP_REST code={code}"
+
+
+def write_payment(payer: str, payee: str, number: int) -> str:
+    """Return a payment with a condition on its payer, which is always met."""
+    condition = write_condition(payer, payee, NEGATIVE, 1000).replace("id=", f"id={number}")
+    return f"{condition} + post {payer} {payee} 1 id=t{number}"
+
+
+def record_steps(cluster: SplitCluster) -> list[Any]:
+    """Return a list that receives every step that is sent from now on."""
+    steps, deliver = [], cluster.simulated.wire.call
+
+    async def record(caller: str, address: str, method: str, request: bytes, *options: Any) -> bytes:
+        steps.extend(step for part in (list_records(request) if method.endswith("Step") else ()) for step in part.steps)
+        return await deliver(caller, address, method, request, *options)
+
+    cluster.simulated.wire.call = record
+    return steps
 
 
 LOCK_IN_GROUP_0 = write_condition("ben", "bob", bound=1000)
@@ -86,6 +104,23 @@ def test_no_group_logs_a_condition_until_all_groups_of_its_chain_are_upgraded(
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED, POSTED"]
 
 
+@pytest.mark.parametrize(("level", "coordinator"), [(LEVEL_11, 1), (LEVEL_12, 0)])
+@pytest.mark.parametrize("count", [1, 20], ids=["driver", "rounds"])
+def test_routers_of_both_releases_choose_one_coordinator_until_the_upgrade_is_final(
+    level: int, coordinator: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A router of 0.4.0 lets the payee's group decide."""
+
+    async def scenario(cluster: SplitCluster) -> list[int]:
+        monkeypatch.setattr(cluster.simulated.nodes[0].replica.gate, "find_usable_level", lambda: level)
+        await cluster.send("post ann bob 1 id=levels")
+        steps = record_steps(cluster)
+        await cluster.send(" ; ".join(write_payment("ann", "bob", number) for number in range(count)))
+        return [step["decider"] for step in steps if step["legs"] > 1]
+
+    assert set(run_scenario(HOMES, HISTORY, scenario)) == {coordinator}
+
+
 @pytest.mark.parametrize(
     ("bits", "bound", "outcome"),
     [
@@ -147,19 +182,7 @@ def test_large_batch_tests_a_condition_between_its_earlier_and_later_transfers(
 def test_conditional_payments_among_few_accounts_need_no_more_steps_than_plain_chains() -> None:
     async def scenario(cluster: SplitCluster) -> float:
         pairs = [("ann", "bob"), ("bob", "amy"), ("amy", "ben"), ("ben", "ann")] * 10
-        lines = [
-            f"{write_condition(payer, payee, NEGATIVE, 1000).replace('id=', f'id={number}')}"
-            f" + post {payer} {payee} 1 id=t{number}"
-            for number, (payer, payee) in enumerate(pairs)
-        ]
-        steps, deliver = [], cluster.simulated.wire.call
-
-        async def count_steps(caller: str, address: str, method: str, request: bytes, *options: Any) -> bytes:
-            records = list_records(request) if method.endswith("Step") else ()
-            steps.extend(step for record in records for step in record.steps["step"].tolist())
-            return await deliver(caller, address, method, request, *options)
-
-        cluster.simulated.wire.call = count_steps
+        steps, lines = record_steps(cluster), [write_payment(*pair, number) for number, pair in enumerate(pairs)]
         assert set(await asyncio.gather(*map(cluster.send, lines))) == {"POSTED, POSTED"}
         return len(steps) / len(lines)
 

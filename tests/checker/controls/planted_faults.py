@@ -9,7 +9,7 @@ from engine.core.formats.log_record import ROUTE_RULES
 from router.cross_group import coordinator_choice
 
 
-async def _choose_by_current_limits(transaction, read_flags, *, is_fixed):
+async def _choose_by_current_limits(transaction, read_flags, *, is_fixed, **_):
     """Take the first coordinator that suits the limits which the accounts have now."""
     for group in [transaction.coordinator] if is_fixed else coordinator_choice._rank_coordinators(transaction):
         candidate = coordinator_choice._assign_coordinator(transaction, group)
