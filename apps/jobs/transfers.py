@@ -107,12 +107,11 @@ def build_transfer_rows(
     *,
     code: int = 0,
     reference: IdArray | None = None,
-    is_dated: bool = True,
 ) -> Words:
     """Build one 128-byte row for a POST transfer per account of a batch job, as an array of shape (n, 16).
 
-    `debits`, `credits` and `reference` have shape (n, 2), or (2,) if all rows share the value. With `is_dated`, the
-    transfers take effect on the job's day, and otherwise when they are posted.
+    `debits`, `credits` and `reference` have shape (n, 2), or (2,) if all rows share the value. The transfers take
+    effect on the job's day.
     """
     rows = np.zeros((len(accounts), RECORD_WORDS), np.uint64)
     for column, values in (
@@ -124,8 +123,7 @@ def build_transfer_rows(
         rows[:, column : column + 2] = values
     if reference is not None:
         rows[:, REFERENCE : REFERENCE + 2] = reference
-    if is_dated:
-        rows[:, EFFECTIVE_AT] = ClosedDay(job.day.toordinal(), 0).date_ns
+    rows[:, EFFECTIVE_AT] = ClosedDay(job.day.toordinal(), 0).date_ns
     rows[:, LEDGER] = job.ledger
     rows[:, LAST_WORD] = _LATE_POST_BITS | np.uint64(code)
     return rows
@@ -163,8 +161,9 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
     """Return a job's transfer rows, shape (n, 16), with the LIMIT_EXEMPT flag set according to `is_exempt`.
 
     The flag bypasses velocity limits. It is part of a transfer's identity, and an earlier run of the job may have set
-    it differently. A transfer that is posted or undecided therefore keeps its stored flag, so that it is replayed. A
-    refused transfer gets a new id from `derive_retry_id`.
+    it differently. A transfer that is posted or undecided therefore keeps its stored flag, so that it is replayed. It
+    also keeps its value date, which a lock may have moved since. A refused transfer gets a new id from
+    `derive_retry_id`.
     """
     rows, exempt = rows.copy(), np.full(len(rows), is_exempt)
     for start in range(0, len(rows), IDS_PER_READ_MAX):
@@ -176,6 +175,7 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
                     continue
                 if stored_transfer.chain_state is ChainState.OPEN or 1 <= stored_transfer.outcome <= TOOK_EFFECT_MAX:
                     exempt[index] = bool(stored_transfer.transfer.flags & Flag.LIMIT_EXEMPT)
+                    rows[index, EFFECTIVE_AT] = stored_transfer.transfer.effective_at
                 else:
                     rows[index, ID : ID + 2] = as_ids([derive_retry_id(id)])[0]
                     refused_indexes.append(index)

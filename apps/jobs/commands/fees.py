@@ -9,7 +9,8 @@ from apps.jobs.runs.fees import FeeTerms, charge_fees
 from apps.jobs.statements.monthly_statement import MonthType
 from operations.common.connection import LedgerInfo, Server
 from operations.common.values import parse_amount
-from operations.options.common import CODE_MAX, ID, with_router
+from operations.options.codes import code_option, resolve_codes
+from operations.options.common import ID, with_router
 from operations.options.texts import DESCRIPTION
 
 
@@ -18,14 +19,7 @@ from operations.options.texts import DESCRIPTION
     "--month", type=MonthType(), required=True, help="The month, such as 2026-12. Its business days must be closed."
 )
 @click.option("--ledger", required=True, help="The accounts' ledger, by code.")
-@click.option(
-    "--code",
-    "codes",
-    type=click.IntRange(0, CODE_MAX),
-    multiple=True,
-    required=True,
-    help="The accounts' code; repeatable.",
-)
+@code_option("The accounts' code", multiple=True, required=True)
 @click.option("--amount", help="The flat fee per account, such as 2.50.")
 @click.option("--per-payment", help="The fee per transfer that an account paid in the month, such as 0.10.")
 @click.option("--to", type=ID, required=True, help="The account that gets the fees.")
@@ -37,7 +31,7 @@ def command(
     server: Server,
     month: date,
     ledger: str,
-    codes: tuple[int, ...],
+    codes: tuple[str, ...],
     amount: str | None,
     per_payment: str | None,
     to: bytes,
@@ -48,7 +42,8 @@ def command(
     """Charge accounts their fees for a month.
 
     Charges each account of the ledger and codes that existed at the end of the month and is not closed. The terms are
-    fixed at the first start.
+    fixed at the first start. The fees are dated in the month's last business day, or in the first open day if the month
+    is locked.
 
     Accounts that cannot pay are listed. Running the same command again charges them once they can pay, and charges no
     account twice.
@@ -61,7 +56,7 @@ def command(
     ledger_info = server.ledger(ledger)
     terms = FeeTerms(
         to,
-        tuple(sorted(codes)),
+        tuple(sorted(resolve_codes(server, *codes))),
         _parse_price(amount, "--amount", ledger_info),
         _parse_price(per_payment, "--per-payment", ledger_info),
     )

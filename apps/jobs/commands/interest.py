@@ -23,7 +23,8 @@ from apps.jobs.runs.interest import INTEREST, build_product_job, prepare_accrual
 from apps.jobs.runs.runner import run_postings
 from operations.common.connection import Server
 from operations.common.output import print_line
-from operations.options.common import CODE_MAX, ID, DateType, with_router
+from operations.options.codes import code_option, resolve_codes
+from operations.options.common import ID, DateType, with_router
 
 
 class PercentType(click.ParamType[Decimal]):
@@ -49,7 +50,7 @@ class PercentType(click.ParamType[Decimal]):
     "--day", type=DateType(), required=True, help="The closed business day through which interest is accrued."
 )
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
-@click.option("--code", type=click.IntRange(0, CODE_MAX), required=True, help="The accounts' code.")
+@code_option("The accounts' code", required=True)
 @click.option("--percent", type=PercentType(), help="The annual rate in percent. Required on the first run.")
 @click.option(
     "--basis",
@@ -75,7 +76,7 @@ def command(
     server: Server,
     day: str,
     ledger: str,
-    code: int,
+    code: str,
     percent: Decimal | None,
     basis: str | None,
     expense: bytes | None,
@@ -93,16 +94,19 @@ def command(
     on a negative balance. A non-business day belongs to the next business day, so money that arrives on a holiday earns
     from that business day on. Only the sum over all accounts is rounded. A backdated transfer corrects the next
     accrual. The rate is stored in the ledger, and a different rate is refused without --change.
+
+    The interest of a locked day is dated in the first open day.
     """
     if chosen.rate:
         raise click.UsageError(
             "--rate is not the interest rate: use --percent. --rate limits transfers per second, and this job posts "
             "one per day."
         )
+    (account_code,) = resolve_codes(server, code)
     with translate_job_errors(server):
         last_day = date.fromisoformat(day)
         request = TermsRequest(percent, basis, expense, accrued_, since, change)
-        product, postings = prepare_accruals(server, server.ledger(ledger).number, code, last_day, request)
+        product, postings = prepare_accruals(server, server.ledger(ledger).number, account_code, last_day, request)
         if not len(postings.rows) and not chosen.as_json:
             print_line(f"interest until {last_day} is in the books: nothing more was earned")
             return

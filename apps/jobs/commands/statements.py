@@ -13,7 +13,8 @@ from operations.common.connection import Server
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.values import format_timestamp
 from operations.local_cluster.kernels import count_usable_cpus
-from operations.options.common import CODE_MAX, ID, with_router
+from operations.options.codes import code_option, resolve_codes
+from operations.options.common import ID, with_router
 
 
 @click.command(name="statements")
@@ -36,7 +37,7 @@ from operations.options.common import CODE_MAX, ID, with_router
 @click.option(
     "--ledger", help="Only accounts of this ledger, by code. By default, all except the statement ledgers of `match`."
 )
-@click.option("--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only of this code; repeatable.")
+@code_option("Only accounts of this code", multiple=True)
 @click.option("--account", "accounts", type=ID, multiple=True, help="Only this account; repeat it for more.")
 @click.option("--no-names", is_flag=True, help="Omit account names, which are always the current ones.")
 @json_option
@@ -47,7 +48,7 @@ def command(
     to: Path,
     form: str,
     ledger: str | None,
-    codes: tuple[int, ...],
+    codes: tuple[str, ...],
     accounts: tuple[bytes, ...],
     no_names: bool,
     as_json: bool,
@@ -61,7 +62,7 @@ def command(
     """
     if accounts and (ledger or codes):
         raise click.UsageError("--account cannot be used with --ledger or --code: select the accounts in only one way")
-    selection = AccountSelection(accounts, server.ledger(ledger).number if ledger else 0, codes)
+    selection = AccountSelection(accounts, server.ledger(ledger).number if ledger else 0, resolve_codes(server, *codes))
     period, results = write_statements(
         server, month, selection, to, form, has_names=not no_names, pdf_processes=count_usable_cpus()
     )

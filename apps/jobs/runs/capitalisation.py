@@ -18,6 +18,7 @@ from apps.jobs.runs.interest import (
     load_product,
 )
 from apps.jobs.runs.runner import JobInput, RunOptions, run_postings
+from apps.jobs.runs.value_dates import move_to_open_period
 from apps.jobs.transfers import IdArray, derive_retry_id, read_all
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
@@ -74,9 +75,8 @@ def _credit_accounts(server: Server, product: InterestProduct, last_day: date, o
         refused_indexes.append(index)
         return {}
 
-    postings = apply_limit_exemption(
-        server, build_interest_credits(server, product, last_day)._replace(describe_row=record_refusal)
-    )
+    interest_credits = build_interest_credits(server, product, last_day)._replace(describe_row=record_refusal)
+    postings = apply_limit_exemption(server, move_to_open_period(server, interest_credits))
     try:
         run_postings(
             server,

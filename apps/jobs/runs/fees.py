@@ -10,6 +10,7 @@ from apps.jobs.input_fingerprint import INPUT_NOTE, is_note
 from apps.jobs.runs.client import with_client
 from apps.jobs.runs.exemption import apply_limit_exemption
 from apps.jobs.runs.runner import JobInput, JobPostings, RunOptions, run_postings
+from apps.jobs.runs.value_dates import move_to_open_period
 from apps.jobs.statements.monthly_statement import (
     PAGE_ENTRIES,
     StatementPeriod,
@@ -19,7 +20,8 @@ from apps.jobs.statements.monthly_statement import (
     month_end,
 )
 from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows
-from engine.core.business_days import DAY_NS
+from engine.core.business_days import DAY_NS, ClosedDay
+from engine.core.formats.records import EFFECTIVE_AT
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server
@@ -75,9 +77,9 @@ def charge_fees(
     accounts, job = as_ids(fees), Job("fees", period.last, ledger_info.number, name, period.month)
     reference, text = with_texts(NO_ID, f"fees of {period.month}" if description is None else description)
     (credit,), (reference_words,) = as_ids([to]), as_ids([reference])
-    rows = build_transfer_rows(
-        job, accounts, accounts, credit, as_amounts(fees.values()), reference=reference_words, is_dated=False
-    )
+    rows = build_transfer_rows(job, accounts, accounts, credit, as_amounts(fees.values()), reference=reference_words)
+    # A weekend at the end of the month belongs to the next month's reports.
+    rows[:, EFFECTIVE_AT] = ClosedDay(period.days[-1].toordinal(), 0).date_ns
     flat, per_payment_text = (format_amount(price, ledger_info.scale) for price in (terms.flat, terms.per_payment))
     job_input = JobInput(
         f"{flat} {ledger_info.code}, {per_payment_text} a payment of the month, to {id_text(to)}",
@@ -88,7 +90,7 @@ def charge_fees(
     if terms.per_payment and period.last < first_closed_day:
         first_month_jobs = [code_job._replace(day=month_end(first_closed_day)) for code_job in job_input.jobs]
         with_client(server, lambda client: _require_uncharged(client, first_month_jobs, period.month))
-    postings = JobPostings(rows, accounts, texts={reference: text} if text else None)
+    postings = move_to_open_period(server, JobPostings(rows, accounts, texts={reference: text} if text else None))
     run_postings(server, job, apply_limit_exemption(server, postings), options, job_input)
 
 

@@ -28,6 +28,7 @@ from apps.jobs.products import (
 from apps.jobs.runs.client import with_client
 from apps.jobs.runs.exemption import apply_limit_exemption
 from apps.jobs.runs.runner import JobPostings
+from apps.jobs.runs.value_dates import move_to_open_period
 from apps.jobs.statements.monthly_statement import PAGE_ENTRIES, format_interest_description
 from apps.jobs.transfers import (
     IDS_PER_READ_MAX,
@@ -43,6 +44,7 @@ from engine.core.formats.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST_WORD, RE
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason
 from operations.common.account_reads import fetch_account_ledger
+from operations.common.chart import read_chart_for_display
 from operations.common.connection import Server, underlying_fault
 from operations.common.transfer_display import explain_unknown_reversed_amount
 from operations.common.values import format_timestamp, id_text
@@ -362,7 +364,7 @@ def prepare_accruals(
     postings = build_accruals(
         server, product, [closed_day for closed_day in days if closed_day <= last_day], previous_accruals
     )
-    return product, apply_limit_exemption(server, postings)
+    return product, apply_limit_exemption(server, move_to_open_period(server, postings))
 
 
 async def _require_no_later_credits(client: AsyncClient, product: InterestProduct, note: TermsNote) -> None:
@@ -396,7 +398,8 @@ def _require_accounts(server: Server, product: InterestProduct, note: TermsNote)
     """
     request, ledger = ListAccountsRequest(ledger=product.ledger, codes=[product.code], page_size=1), product.ledger
     if not server.call(server.posting.ListAccounts, request).accounts:
-        raise MatchingError(f"no account of {server.code(ledger)} has the code {product.code}: see `accounts list`")
+        number = read_chart_for_display(server).format_code(product.code)
+        raise MatchingError(f"no account of {server.code(ledger)} has the code {number}: see `accounts list`")
     if note.expense == note.accrued:
         raise MatchingError(
             "--from and --to are the same account: pass the expense account as --from, and the accrued-interest "

@@ -5,16 +5,18 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 import click
+import msgspec
 
 from apps.jobs.products import InterestProduct, decode_note, derive_note_id
 from apps.jobs.transfers import read_all
 from engine.core.business_days import DAY_NS, WEEKDAYS, Calendar, ClosedDay
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH
-from engine.settings.days import business_day_at, business_day_from, day_message, days_before, parse_calendar
+from engine.settings.days import business_day_at, business_day_from, day_message, days_before, read_days_message
 from operations.common.connection import Server, is_permission_denied
 from operations.common.report_calendar import ReportCalendar, format_instant
 from operations.common.values import id_text
@@ -115,6 +117,8 @@ days.
 
 `engine.core.business_days` writes them.
 """
+EARLIER_CALENDAR_PREFIX: Final = "business days through "
+"""Starts the name of a calendar that locked days keep. The last of those days follows it."""
 _CALENDAR_DESCRIPTION: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
 
 
@@ -150,7 +154,7 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
             "calendar needs the role audit"
         )
         click.echo(message, err=True)
-        calendar = parse_calendar(business_days.calendar, 0)
+        calendar = read_days_message(business_days).calendar
     return [
         day_message(day)
         for day in days_before(calendar, ClosedDay(_ordinal(first_closed_day.date), first_closed_day.cut))
@@ -161,12 +165,19 @@ def find_first_calendar(history: Sequence[SettingChange]) -> Calendar:
     """Return the business day calendar that was in force when a day was closed for the first time, given the full
     settings history.
     """
-    description = ""
-    for change in history:
-        if change.name == LAST_CLOSE_SETTING:
-            break
-        if change.name == CALENDAR_SETTING:
-            description = change.after
+    descriptions = dict[str, str]()
+    for change in takewhile(lambda change: change.name != LAST_CLOSE_SETTING, history):
+        descriptions[change.name] = change.after
+    earlier = tuple(
+        (_ordinal(name.removeprefix(EARLIER_CALENDAR_PREFIX)), _parse_calendar_setting(description))
+        for name, description in sorted(descriptions.items())
+        if name.startswith(EARLIER_CALENDAR_PREFIX) and description
+    )
+    calendar = _parse_calendar_setting(descriptions.get(CALENDAR_SETTING, ""))
+    return msgspec.structs.replace(calendar, earlier=earlier or msgspec.UNSET)
+
+
+def _parse_calendar_setting(description: str) -> Calendar:
     calendar_match = _CALENDAR_DESCRIPTION.fullmatch(description)
     if calendar_match is None:
         return Calendar()
@@ -258,7 +269,7 @@ class ValueDates:
         self._cutoffs_ns = [business_day.cut for business_day in past_days]
         self._next_open_day, self._calendar = (
             date.fromisoformat(business_days.next.date).toordinal(),
-            parse_calendar(business_days.calendar, 0),
+            read_days_message(business_days).calendar,
         )
 
     def apply(self, entry: Entry, interest_payer_id: bytes | None) -> Entry:

@@ -113,6 +113,7 @@ async def test_fee_for_a_payment_before_the_first_day_close_is_charged_in_the_pa
         Calendar(),
         Calendar(1, "Europe/Berlin", 18 * 60),
         Calendar(1, "UTC", weekend=(6, 7), holidays=(date(2026, 12, 25).toordinal(), date(2027, 1, 1).toordinal())),
+        Calendar(1, "Asia/Tokyo", earlier=((739_000, Calendar(1, weekend=(7,))), (739_100, Calendar(1, ends=60)))),
     ],
 )
 def test_initial_business_calendar_is_the_one_in_effect_at_the_first_day_close(calendar: Calendar) -> None:
