@@ -109,6 +109,8 @@ class BookChanges(SettingsCoordinator):
     _used_codes = frozenset[int]()
     """The codes of the accounts of all groups that have responded. Only a change of the chart reads them."""
     _has_all_groups = False
+    _needs_open_books = False
+    """Whether the new chart is acceptable only while no day is locked, which the first group must check again."""
 
     async def read(self, _: messages.ReadBookSettingsRequest) -> messages.ReadBookSettingsResponse:
         """Return the newest settings of any group, and list the groups that are unavailable or not up to date."""
@@ -131,15 +133,17 @@ class BookChanges(SettingsCoordinator):
 
     def _require_locked_statements_kept(self, books: Books, chart: Chart) -> None:
         """Raise `CallFailed` if a new chart could change the amounts in the statements of locked days."""
-        for code in find_reclassified_codes(books.chart, chart) if books.lock.through.day else ():
-            if code in self._used_codes or not self._has_all_groups:
-                message = (
-                    f"nothing was changed, because the days through {format_day_ordinal(books.lock.through.day)} are "
-                    f"locked, and the new chart would remove {books.chart.map_details()[code].number or code} from "
-                    "their statements or change its type, `normal` or `closing`: keep that line as it is, or run "
-                    f"`posting-engine period unlock {format_day_ordinal(FIRST_DAY)}` first and lock the days again"
-                )
-                raise CallFailed(refused(Reason.DAY_NOT_NEXT, message))
+        reclassified = find_reclassified_codes(books.chart, chart)
+        codes = [code for code in reclassified if code in self._used_codes or not self._has_all_groups]
+        self._needs_open_books = bool(codes)
+        if codes and books.lock.through.day:
+            message = (
+                f"nothing was changed, because the days through {format_day_ordinal(books.lock.through.day)} are "
+                f"locked, and the new chart would remove {books.chart.map_details()[codes[0]].number or codes[0]} from "
+                "their statements or change its type, `normal` or `closing`: keep that line as it is, or run "
+                f"`posting-engine period unlock {format_day_ordinal(FIRST_DAY)}` first and lock the days again"
+            )
+            raise CallFailed(refused(Reason.DAY_NOT_NEXT, message))
 
     async def lock(self, request: messages.LockPeriodRequest) -> messages.LockPeriodResponse:
         """Lock all days through a date, or finish an interrupted lock."""
@@ -205,7 +209,8 @@ class BookChanges(SettingsCoordinator):
         return dict(zip(self._groups, results, strict=True))
 
     async def _change_group(self, group: int, change: BooksChange | None) -> Books | Fault:
-        if isinstance(response := await self._send_change(group, change), Fault):
+        needs_open_books = self._needs_open_books and group == self._first_group
+        if isinstance(response := await self._send_change(group, change, needs_open_books=needs_open_books), Fault):
             return response
         if not (response.books and response.supports_grant_changes):
             self._outdated_group = group

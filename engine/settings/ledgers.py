@@ -89,7 +89,9 @@ class SettingsCoordinator:
         self._cluster_id, self._send_request, self._changed_by = cluster_id, send_request, changed_by
         self._groups, self._first_group, self._other_groups = groups, groups[0], groups[1:]
 
-    async def _send_change(self, group: int, change: SettingsChange | None) -> ChangeLedgersResponse | Fault:
+    async def _send_change(
+        self, group: int, change: SettingsChange | None, *, needs_open_books: bool = False
+    ) -> ChangeLedgersResponse | Fault:
         """Have a group log `change`, if given, and return the group's current settings or a fault."""
         encoded_change = b"" if change is None else encode_change(change)
         request = ChangeLedgersRequest(
@@ -98,6 +100,7 @@ class SettingsCoordinator:
             change=encoded_change,
             changed_by=self._changed_by,
             omits_roles=not self._needs_roles,
+            needs_open_books=needs_open_books,
             reads_books=self._needs_books,
             reads_used_codes=self._needs_used_codes and change is None,
         )

@@ -46,6 +46,9 @@ _REQUESTED_CHANGES: Final = (
     *(AwaitCutover, MoveSlots, AdvanceChainRouting, SetChart, SetPeriodLock),
 )
 """The changes that a router, a command or another group may send."""
+_LOCKED_MEANWHILE: Final = overloaded(
+    "the chart was not changed, because days were locked meanwhile: repeat the request"
+)
 
 
 async def change_ledgers(
@@ -79,11 +82,13 @@ async def change_ledgers(
     if change is not None and apply_settings_change(settings, change) is not None:
         version = _choose_version(replica, change)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
-        turn = replica.settings_turn if isinstance(change, SetCalendar | SetPeriodLock) else nullcontext()
+        turn = replica.settings_turn if isinstance(change, SetCalendar | SetChart | SetPeriodLock) else nullcontext()
         try:
             async with asyncio.timeout_at(deadline_s), turn:
                 if isinstance(change, SetCalendar):
                     _require_locked_days_kept(replica, change)
+                elif request.needs_open_books and replica.settings().books.lock.through.day:
+                    raise CallFailed(_LOCKED_MEANWHILE)
                 identity = _format_identity(request.changed_by, address)
                 await replica.pipeline.log_change(request.change, identity, version=version)
         except TimeoutError:

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from cli.main import posting_engine
 from engine.exit_codes import ExitCode
 from engine.rpc.faults import Reason, refused
+from engine.settings.books import BookChanges
 from engine.settings.days import DayChanges
 from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import Account, AsyncClient, Basis, FinancialStatements, Transfer, new_id
@@ -187,6 +188,19 @@ async def test_chart_cannot_move_the_amounts_of_locked_days(bank: Bank) -> None:
         assert "are locked" in str((await bank.set_chart(chart)).exception)
     harmless = mark("true").replace("Fees", "Services") + '999 = { type = "income" }\n65535 = { type = "asset" }'
     assert not (await bank.set_chart(harmless)).exit_code
+
+
+async def test_chart_that_was_planned_before_a_lock_is_refused(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    bring_up_to_date = BookChanges._bring_up_to_date
+
+    async def lock_first(*arguments):
+        monkeypatch.undo()
+        await bank.client.lock_period("2025-12-31")
+        return await bring_up_to_date(*arguments)
+
+    monkeypatch.setattr(BookChanges, "_bring_up_to_date", lock_first)
+    assert (await bank.set_chart(CHART.replace('"income"', '"liability"'))).exit_code
+    assert (await bank.read(period="2025")).income == 10_070
 
 
 async def test_new_formats_wait_for_the_end_of_the_upgrade(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
