@@ -94,6 +94,11 @@ class Books:
         finally:
             self._is_moving_lock = False
 
+    def forget_lock(self) -> None:
+        """Stop predicting the period lock, because another caller moves it."""
+        self._lock = None
+        self._locked_chains.clear()
+
     async def check_lock(self) -> None:
         """Require that every group has the last period lock, if that is known. Raises `Violation`."""
         if self._lock is not None:
@@ -156,8 +161,7 @@ class Books:
                 del self.responses[item], self._acknowledged_s[item]
         self._restored_items = set(self.responses)
         if self._locked_s >= loss.safe_until_s:
-            self._lock = None
-            self._locked_chains.clear()
+            self.forget_lock()
 
     async def resend_all(self) -> None:
         """Resend every write in the original order, as the manual prescribes after a recovery."""

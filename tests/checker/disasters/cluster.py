@@ -501,6 +501,9 @@ def deploy(seed: int, shape: Shape) -> Iterator[DisasterCluster]:
             _product(cluster),
             deterministic(cluster, seed),
             fetch_without_threads(cluster),
+            # Totals yield to other threads in real time, which would only stall the simulation on a busy machine.
+            mock.patch("engine.service.reading.account_sums.set_batch_scheduling", lambda _: None),
+            mock.patch("engine.host.threads.TimeSlicer.pause_if_due", lambda _: None),
             mock.patch("tests.simulation.groups.node.open_state_machine", cluster.open_store),
             mock.patch("random.random", random.Random(seed).random),  # PySyncObj's election timer uses it.
         ):

@@ -17,6 +17,10 @@
     mishap kill          # the next recovery first meets a `CommandFault`, and is then repeated
     recover restore 3    # replaces the cluster by a `Recovery`, with three replicas per group
     probe                # repairs all machines, and requires that payments between all groups post
+    lockday 1            # locks yesterday by the current time, and records its statements (`periods.py`)
+    backdate 1           # sends late payments that are dated yesterday, within and between all groups
+    recalendar UTC 60 2  # sets the calendar's zone and cutoff in minutes, with a holiday two days ago, or none for 0
+    rechart 1            # tries to give the account codes the types of another chart
 
 A *target* is `all`, a group such as `1`, or a machine such as `1b`. `1-leader` is the group's leader,
 `1-victim` is its machine that was last harmed alone, and `1-others` are its machines except for that victim.
@@ -188,9 +192,40 @@ class Probe:
     """Repairs all machines, and sends new payments between all groups."""
 
 
+@dataclass(frozen=True)
+class LockDay:
+    """Locks a recent day."""
+
+    days_ago: int
+
+
+@dataclass(frozen=True)
+class Backdate:
+    """Sends late payments that are dated in a recent day."""
+
+    days_ago: int
+
+
+@dataclass(frozen=True)
+class Recalendar:
+    """Replaces the business calendar."""
+
+    zone: str
+    ends: int
+    holiday_days_ago: int
+
+
+@dataclass(frozen=True)
+class Rechart:
+    """Replaces the chart of accounts."""
+
+    number: int
+
+
+Accounting: TypeAlias = LockDay | Recalendar | Rechart
 Setup: TypeAlias = Replicas | Tasks | Skew
 MachineFault: TypeAlias = Suspend | Harm | Trap | PowerCut | Replace | Repair | Storm | Lose
-Event: TypeAlias = Setup | MachineFault | Voters | Archive | Standby | Mishap | Recover | Probe
+Event: TypeAlias = Setup | MachineFault | Voters | Archive | Standby | Mishap | Recover | Probe | Backdate | Accounting
 EVENT_WORDS: Final = {event_type.__name__.lower(): event_type for event_type in Event.__args__}
 
 

@@ -31,13 +31,17 @@ from chaos.generator.transfers import TransferGenerator, draw_accounts
 from postingengine import Kind
 from tests.checker.disasters.events import (
     Archive,
+    Backdate,
     CommandFault,
     Damage,
     Harm,
+    LockDay,
     Lose,
     Mishap,
     PowerCut,
     Probe,
+    Recalendar,
+    Rechart,
     Recover,
     Recovery,
     Repair,
@@ -68,6 +72,17 @@ FIRST_EXTREME_SEED: Final = 2_000
 """From this seed on, histories also have huge amounts, mistaken requests and unusual limits."""
 FIRST_COMPLETE_SEED: Final = 3_000
 """From this seed on, histories also have the `STORAGE_HAZARDS`, all background tasks and every kind of caller."""
+FIRST_PERIOD_SEED: Final = 90_000
+"""From this seed on, days pass, and an accountant locks them and compares their statements (`periods.py`)."""
+DAY_PERIODS: Final = 87
+"""The number of expiry periods in which a day passes."""
+CALENDARS: Final = (
+    ("UTC", 1440),
+    ("UTC", 1080),
+    ("Europe/Berlin", 1380),
+    ("America/New_York", 1440),
+    ("Asia/Tokyo", 900),
+)
 LARGE_EVERY: Final = 25
 """From `FIRST_COMPLETE_SEED` on, each seed that is a multiple of this number has requests of the largest size."""
 LARGE_FLOWS: Final = 2
@@ -126,7 +141,7 @@ def generate_scenario(seed: int) -> Scenario:
     transfers.tested = transfers.hot + transfers.plain  # No model predicts outcomes, so conditions may meet splits.
     flow_count, requests = LARGE_FLOWS if Feature.LARGE_REQUESTS in enabled else FLOWS, list[Command]()
     history = generator_type(transfers, groups).generate_history(flow_count)
-    if seed >= FIRST_LOCK_SEED:
+    if FIRST_LOCK_SEED <= seed < FIRST_PERIOD_SEED:
         start = Import() if generator_type is ImportingGenerator else None
         history = add_locks(history, random.Random(f"locks {seed}"), start)
     for operation in history:
@@ -135,7 +150,7 @@ def generate_scenario(seed: int) -> Scenario:
             requests.append(operation)
     if additions_rng.random() < 0.15:
         requests.insert(additions_rng.randrange(len(requests) // 2, len(requests)), RouteChains())
-    faults = _FaultGenerator(rng, groups, is_complete=is_complete)
+    faults = _FaultGenerator(rng, groups, is_complete=is_complete, has_periods=seed >= FIRST_PERIOD_SEED)
     commands = faults.interleave(requests)
     limits += (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
     if Hazard.MEMBERSHIP in faults.hazards:
@@ -197,10 +212,10 @@ def _draw_payments(rng: random.Random, accounts: Sequence[str], prefix: str) -> 
 class _FaultGenerator:
     """Draws the faults and recoveries of one history."""
 
-    def __init__(self, rng: random.Random, groups: int, *, is_complete: bool) -> None:
+    def __init__(self, rng: random.Random, groups: int, *, is_complete: bool, has_periods: bool) -> None:
         self._rng, self._initial_groups, self._groups = rng, groups, groups
         self.hazards = {rng.choice((Hazard.CLOCKS, Hazard.DIVERGENCE))}
-        self._is_complete = is_complete
+        self._is_complete, self._has_periods = is_complete, has_periods
         hazards = [hazard for hazard in Hazard if is_complete or hazard not in STORAGE_HAZARDS]
         self.hazards |= {hazard for hazard in hazards if rng.random() < 0.4}
         sizes = (1, 3, 3, 3, 3) if self.hazards & {Hazard.DIVERGENCE, Hazard.MEMBERSHIP} else (1, 1, 3)
@@ -239,14 +254,39 @@ class _FaultGenerator:
         end = self._choose_critical_request(requests) if loses_majority else len(requests) - 1
         chance = 0.45 if self._is_complete else 0.3
         for request in requests[:end]:
+            yield from self._draw_accounting() if self._has_periods and isinstance(request, Batch) else ()
             yield from self._draw_fault(request) if isinstance(request, Batch) and rng.random() < chance else [request]
-        if loses_majority:
+        if self._has_periods and rng.random() < 0.3:
+            # The lost group's backup ends before the locked day does. A later payment with that group would make the
+            # recovery drop the other groups' lock too.
+            yield from (*requests[end:], Repair("all"), Wait(2.0), Archive(), Expire(2 * DAY_PERIODS), LockDay(1))
+            yield from (Lose(self._group, "none"), Archive(), *self._recover(), Backdate(3), Probe())
+        elif loses_majority:
             yield from self._lose_majority(requests[end:])
         elif rng.random() < 0.5:
             yield from [Repair("all"), Wait(2.0)] * (rng.random() < 0.8)
             yield from (requests[end], Archive(rng.choice(("wait", "wait", "background"))), *self._recover())
         else:
             yield from (requests[end], *[Skew("all", 0.0)] * (rng.random() < 0.5), Probe())
+
+    def _draw_accounting(self) -> Iterator[Command]:
+        """Yield the end of some days, a change that could alter locked days, or nothing."""
+        rng = self._rng
+        match rng.randrange(10):
+            case 0 | 1:
+                yield from self._end_days()
+            case 2 | 3:
+                yield Recalendar(*rng.choice(CALENDARS), rng.randrange(4))
+            case 4:
+                yield Backdate(rng.randint(1, 3))
+            case 5:
+                yield Rechart(rng.randrange(4))
+
+    def _end_days(self) -> Iterator[Command]:
+        """Let days or the rest of a month pass, post their last corrections, and lock them."""
+        rng = self._rng
+        days_ago = rng.choice((1, 1, 2))
+        yield from (Expire(DAY_PERIODS * rng.choice((2, 2, 3, 17))), Backdate(days_ago), LockDay(days_ago))
 
     def _choose_critical_request(self, requests: list[Command]) -> int:
         """Return the index of a request, preferably of one that crosses groups or ends a reservation."""

@@ -8,6 +8,7 @@ from unittest import mock
 
 import numpy as np
 
+from engine.core.business_days import CloseDay
 from engine.core.cross_group.states import Step
 from engine.exit_codes import EngineStopped
 from engine.replication.transport.messages import HelloRefusal
@@ -140,6 +141,10 @@ async def _repeat_cancelled_post(handlers, request, *arguments):
         raise
 
 
+def _wait_only_for_closed_days(change):
+    return change.closed.cut_ns + 1 if isinstance(change, CloseDay) else 0
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "restore-trusts-time-of-deposed-leader": {
         "operations.backups.selection.compute_restore_limits": _compute_limits_by_time,
@@ -174,6 +179,12 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     },
     "mover-forgets-cold-ids": {"engine.service.cold.mover.plan_drop": _plan_drop_with_wrong_id_checks},
     "leader-ignores-cold-outage": {"engine.service.pipeline.thawing.Thawer._thaw_for": _ignore_cold_outage},
+    "restore-drops-period-lock": {"engine.storage.archive.rebuild.find_earliest_time_ns": _wait_only_for_closed_days},
+    "calendar-moves-locked-days": {
+        f"{module}.keep_locked_days": lambda _before, after, _locked_day: after
+        for module in ("engine.settings.days", "engine.service.api.ledgers")
+    },
+    "chart-moves-locked-amounts": {"engine.settings.books.find_reclassified_codes": lambda *_: []},
     "router-repeats-cancelled-post": {"router.post_handlers.PostHandlers.post": _repeat_cancelled_post},
 }
 """The replacements that revert each fix, by the dotted name of their target."""

@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Coroutine, Sequence
 from contextlib import ExitStack, suppress
-from itertools import count, permutations, takewhile, zip_longest
+from itertools import count, permutations, product, takewhile, zip_longest
 from typing import Any, Final
 
 from chaos.generator import operations
 from chaos.generator.operations import Leg, Opening, Write, build_request, legs_of
 from chaos.generator.transfers import EXPIRY_PERIOD_S
-from engine.core.formats.records import Kind
+from engine.core.formats.records import Flag, Kind
 from engine.core.placement import compute_account_slot
 from engine.core.settings import NEWEST_HASH_VERSION, list_slot_owners
 from engine.exit_codes import EngineStopped
@@ -21,6 +21,7 @@ from tests.checker.direct.client import DirectClient
 from tests.checker.disasters import events
 from tests.checker.disasters.books import Books
 from tests.checker.disasters.cluster import WAIT_S_MAX, DisasterCluster, Shape, deploy
+from tests.checker.disasters.periods import Accountant
 from tests.checker.disasters.recovery import Operator
 from tests.checker.disasters.times import TimeChecker
 from tests.checker.history import History
@@ -37,6 +38,7 @@ from tests.support.router.old_routing import start_with_routing
 SPARE_SLOTS: Final = 8
 RESPONSE_WAIT_S: Final = 0.25
 """How long the history waits for a response before its next operation starts."""
+ACCOUNTING_WAIT_S: Final = 2.0
 BACKUP_ATTEMPTS_MAX: Final = 5
 VOTER_ATTEMPTS_MAX: Final = 30
 MOVER_WAIT_S: Final = 1.5
@@ -91,6 +93,7 @@ class _Run:
     def __init__(self, cluster: DisasterCluster) -> None:
         self._cluster, self._books, self._times = cluster, Books(cluster), TimeChecker(cluster)
         self._operator, self._probe_numbers = Operator(cluster), count(1)
+        self._accountant = Accountant(cluster, self._books)
         self._callers: list[asyncio.Task[Any]] = []
         self._backup: asyncio.Task[Any] | None = None
         cluster.on_record = [self._times.check_record, self._operator.note_record]
@@ -109,6 +112,7 @@ class _Run:
                 await self._start_caller(self._books.write(operation), 0.0 if is_concurrent else RESPONSE_WAIT_S)
             else:
                 await self._perform(operation.command)
+                self._callers.append(self._spawn(self._accountant.check_one()))
             raise_first_error(self._cluster)
         if self._cluster.destroyed:
             await self._perform(events.Archive())
@@ -120,6 +124,7 @@ class _Run:
         await self._books.resend_all()
         await self._books.check_lock()
         await self._books.check_accounts()
+        await self._accountant.check_all()
         await self._cluster.wait_for_followers()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
@@ -157,6 +162,8 @@ class _Run:
                 await self._start_caller(self._administer(command))
             case operations.Lock():
                 await self._start_caller(self._books.move_lock(command))
+            case events.LockDay() | events.Recalendar() | events.Rechart() | events.Backdate():
+                await self._start_caller(self._keep_books(command), ACCOUNTING_WAIT_S)
             case events.Voters(group, names):
                 await self._start_caller(self._change_voters(group % len(cluster.logs), names), 0.0)
             case operations.MoveHistory() if cluster.shape.runs_all_tasks:
@@ -184,6 +191,22 @@ class _Run:
                 requests = [admin.RouteChainsRequest()]
         for request in requests:
             await send(cluster, router, request, ATTEMPT_S)
+
+    async def _keep_books(self, event: events.Accounting | events.Backdate) -> None:
+        if isinstance(event, events.Backdate):
+            await self._backdate(event.days_ago)
+        else:
+            await self._accountant.perform(event)
+
+    async def _backdate(self, days_ago: int) -> None:
+        """Send late payments between two account codes, within each group and between any two groups."""
+        payers, payees = map(self._choose_accounts, ("payer", "fees"))
+        day = self._accountant.count_days() - days_ago or -1  # Day 0 would mean no value date.
+        for name in (*payers, *payees):
+            await self._books.write(Operation(Opening(name)))
+        for payer, payee in product(payers, payees):
+            leg = Leg(Kind.POST, payer, payee, 1, f"late{next(self._probe_numbers)}", flags=Flag.LATE, day=day)
+            await self._books.write(Operation(build_request(leg)))
 
     async def _change_voters(self, group: int, names: str) -> None:
         """Request each step of a change of voters for a while, so that a fault can leave the change unfinished."""
@@ -227,6 +250,7 @@ class _Run:
             case events.Probe():
                 if not self._cluster.destroyed:
                     await self._probe()
+                    await self._accountant.check_all()
             case _:
                 await self._inject(command)
 
@@ -272,27 +296,31 @@ class _Run:
         for _ in range(BACKUP_ATTEMPTS_MAX):
             if not self._operator.backups:
                 await cluster.repair_all()
-                await self._operator.back_up()
+                if not await self._operator.back_up():  # Abandoned reads can fill a small limit on concurrent calls.
+                    await asyncio.sleep(ATTEMPT_S)
         if not self._operator.backups:
             raise Violation("backup fails", "every group has a survivor, but no attempt has created an archive")
         self._operator.stop_standby()
         await cluster.stop()
         times_ns = [time_ns for response in books.responses.values() for time_ns in response.booked_ns[:1]]
-        books.note_loss(self._operator.recover(event.recovery, event.replicas, cluster.rng.choice(times_ns or [0])))
+        loss = self._operator.recover(event.recovery, event.replicas, cluster.rng.choice(times_ns or [0]))
+        books.note_loss(loss)
         self._operator = Operator(cluster)
         cluster.on_record = [self._times.check_record, self._operator.note_record]
         self._times.note_recovery()
         await cluster.start()
         await books.check_lock()
         await books.check_balance()
+        await self._accountant.resume(loss.safe_until_s)
         await books.resend_all()
         await books.check_accounts()
+        await self._accountant.check_all()
 
     async def _probe(self) -> None:
         """Repair all machines, and require that a payment and a captured hold post between any two groups."""
         cluster, books = self._cluster, self._books
         await cluster.start()
-        names = self._choose_probe_accounts()
+        names = self._choose_accounts("probe")
         for name in names:
             await books.write_promptly(Opening(name))
         for debit, credit in permutations(names, 2):
@@ -323,13 +351,16 @@ class _Run:
         leader = self._cluster.get_leader(group)
         return leader is None or leader.replica.now_ns() < self._cluster.now_ns() - LAG_NS_MAX
 
-    def _choose_probe_accounts(self) -> list[str]:
-        """Return the name of an account in each group."""
+    def _choose_accounts(self, prefix: str) -> list[str]:
+        """Return the name of an account in each group that the newest placement of a running replica has."""
         cluster = self._cluster
-        replica = next(node.replica for node in cluster.nodes if node.leads)
-        owners, names = list_slot_owners(replica.machine.ledger_state.settings), dict[int, str]()
-        candidates = map("probe-{}".format, count())
-        while len(names) < len(cluster.logs):
+        copies = [node.replica.machine.ledger_state.settings for node in cluster.nodes if node.replica]
+        if not any(copies):
+            return []
+        settings = max(filter(None, copies), key=lambda settings: settings.placement_epoch)
+        owners, names = list_slot_owners(settings), dict[int, str]()
+        candidates = (f"{prefix}-{number}" for number in count())
+        while len(names) < len(set(owners)):
             name = next(candidates)
             names.setdefault(owners[compute_account_slot(id_of(name), HASH_SEED, NEWEST_HASH_VERSION)], name)
         return list(names.values())

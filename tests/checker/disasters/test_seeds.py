@@ -5,7 +5,7 @@ import pkgutil
 import pytest
 
 from tests.checker.__main__ import main
-from tests.checker.disasters.histories import FIRST_COMPLETE_SEED, FIRST_EXTREME_SEED
+from tests.checker.disasters.histories import FIRST_COMPLETE_SEED, FIRST_EXTREME_SEED, FIRST_PERIOD_SEED
 from tests.checker.disasters.planted_faults import PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
@@ -51,6 +51,9 @@ FINDINGS = {
     "leader-ignores-cold-outage": (3034, "uncaught exception"),
     "router-repeats-cancelled-post": (3056, "account differs from its transfers"),
     "lock-stays-in-first-group": (80005, "locked period changes"),
+    "restore-drops-period-lock": (90001, "locked statements change"),
+    "calendar-moves-locked-days": (90012, "locked statements change"),
+    "chart-moves-locked-amounts": (90009, "locked statements change"),
 }
 """The first seed to try for each planted fault, and the violation. A change of timing can move it to a later seed."""
 TRIED_SEEDS_MAX = 100
@@ -62,6 +65,12 @@ SEARCHED_SEEDS = (*seeds(0, 400, first=FIRST_EXTREME_SEED), *seeds(0, 400, first
     "seed", [*GATE_SEEDS, *seeds(0, 400, first=FIRST_EXTREME_SEED), *seeds(0, 400, first=FIRST_COMPLETE_SEED)]
 )
 def test_no_disaster_creates_money_loses_a_safe_write_or_stops_payments(seed: int) -> None:
+    assert main(["disasters", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(1, 100, first=FIRST_PERIOD_SEED + 1))
+def test_statements_of_locked_periods_never_change(seed: int) -> None:
     assert main(["disasters", "--seed", str(seed)]) == 0
 
 
@@ -89,7 +98,7 @@ def test_disasters_are_safe_on_the_other_request_paths(variant: str, seed: int) 
 
 
 def test_printed_history_parses_to_the_same_scenario() -> None:
-    for scenario in map(MODES["disasters"].generate, (*GATE_SEEDS, *COMPLETE_GATE_SEEDS[:-1])):
+    for scenario in map(MODES["disasters"].generate, (*GATE_SEEDS, *COMPLETE_GATE_SEEDS[:-1], FIRST_PERIOD_SEED + 15)):
         assert parse_script(str(scenario)) == scenario
 
 

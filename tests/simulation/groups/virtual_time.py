@@ -20,6 +20,7 @@ CLOCKED = (
     "engine.service.reading.open_list",
     "engine.settings.days",
     "engine.settings.books",
+    "engine.settings.report_days",
 )
 """The modules that read the `time` module directly."""
 
