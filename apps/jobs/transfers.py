@@ -33,6 +33,7 @@ from postingengine import AsyncClient, NotAllowed, StoredTransfer
 from postingengine.ids import ID_BYTES, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
+from postingengine.transfers import time_ns
 
 IdArray: TypeAlias = npt.NDArray[np.uint64]
 """An array of 16-byte ids, each as two little-endian words. Shape (n, 2)."""
@@ -175,7 +176,7 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
                     continue
                 if stored_transfer.chain_state is ChainState.OPEN or 1 <= stored_transfer.outcome <= TOOK_EFFECT_MAX:
                     exempt[index] = bool(stored_transfer.transfer.flags & Flag.LIMIT_EXEMPT)
-                    rows[index, EFFECTIVE_AT] = stored_transfer.transfer.effective_at
+                    rows[index, EFFECTIVE_AT] = time_ns(stored_transfer.transfer.effective_at, "effective_at")
                 else:
                     rows[index, ID : ID + 2] = as_ids([derive_retry_id(id)])[0]
                     refused_indexes.append(index)
