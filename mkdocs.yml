@@ -35,6 +35,7 @@ nav:
       - concepts/guarantees.md
       - concepts/accounts.md
       - concepts/transfers.md
+      - concepts/payments.md
       - concepts/idempotency.md
       - concepts/metadata.md
       - concepts/annotations.md
@@ -99,6 +100,7 @@ nav:
       - reference/limits.md
       - reference/scope.md
       - reference/books.md
+      - reference/payments.md
       - reference/edge-cases.md
       - reference/payment-schemes.md
       - reference/cross-group-differences.md

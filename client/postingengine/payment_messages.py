@@ -86,10 +86,14 @@ def _encode_action(action: Pay | Commit | Release | Adjust | Refund, ledger: Led
     if not isinstance(action, Commit | Release | Adjust | Refund):
         raise wrong_type(f"action must be a Pay, Commit, Release, Adjust or Refund; got {action!r:.100}", "action")
     fields: dict[str, Any] = action._asdict() | {"payment": _spell_id(action.payment, "payment")}
-    for name in fields.keys() & {"refunded_before", "expected_amount"}:
-        fields[name] = _spell_amount(fields[name] or None, ledger, name)
     if isinstance(action, Refund):
         fields["others"] = [_spell_id(other, "others") for other in action.others]
+        fields["refunded_before"] = _spell_amount(action.refunded_before or None, ledger, "refunded_before")
+    elif isinstance(action, Adjust):
+        fields["expected_total"] = _spell_amount(action.expected_total, ledger, "expected_total")
+    elif isinstance(action, Release) and action.or_prevent is not None:
+        source, destination = (_spell_id(account, "or_prevent") for account in action.or_prevent)
+        fields["or_prevent"] = {"source": source, "destination": destination}
     return {type(action).__name__.lower(): fields}
 
 

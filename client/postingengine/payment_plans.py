@@ -16,6 +16,7 @@ an attempt that is still in flight. Planning stores nothing, so a crash leaves n
 reversals, sends them again, and is replayed.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -96,8 +97,12 @@ async def plan_payment(payment: Payment, reader: LedgerReader, find_ledger: Find
         raise wrong_type(f"action must be a Pay, Commit, Release, Adjust or Refund; got {action!r:.100}", "action")
     if unsuitable := payment.flags & ~(_PAY_FLAGS if isinstance(action, Pay) else _FLAGS):
         raise invalid(f"flags must not have {Flag(unsuitable).name} in this request", "flags", "FLAGS_INVALID")
-    if isinstance(action, Adjust) and payment.conditions:
-        raise invalid("an adjustment cannot have conditions, because it cannot be part of a chain", "conditions")
+    is_prevention = isinstance(action, Release) and action.or_prevent is not None
+    is_recall = isinstance(action, Refund) and action.up_to_available
+    if payment.conditions and (isinstance(action, Adjust) or is_prevention or is_recall):
+        raise invalid("an adjustment, a prevention or a recall cannot have conditions", "conditions")
+    if isinstance(action, Release) and action.or_prevent is not None:
+        return await _plan_prevention(payment, action.payment, action.or_prevent, reader, find_ledger)
     if isinstance(action, Pay):
         return await _plan_new_payment(payment, action, reader, find_ledger)
     legs = await _read_decided_chain(reader, action.payment)
@@ -218,7 +223,7 @@ def _find_named_leg(legs: Sequence[StoredTransfer], id: Id) -> StoredTransfer:
     return named_leg
 
 
-async def _read_earlier_attempt(reader: LedgerReader, id: Id) -> list[StoredTransfer]:
+async def _read_chain_if_stored(reader: LedgerReader, id: Id) -> list[StoredTransfer]:
     with suppress(NotFound):
         return [leg for leg in await reader.chain(id, hidden_as_missing=True) if not is_condition(leg.transfer)]
     return []
@@ -238,9 +243,26 @@ async def _plan_ending(
     payment: Payment, action: Commit | Release, reader: LedgerReader, chain: Sequence[StoredTransfer], amount: int
 ) -> Callable[[Id], list[Transfer]]:
     hold, label = _select_hold(chain, action.payment)
-    earlier_attempt = await _read_earlier_attempt(reader, payment.id) if has_hold_changed(hold) else ()
+    earlier_attempt = await _read_chain_if_stored(reader, payment.id) if has_hold_changed(hold) else ()
     keep_rest = isinstance(action, Commit) and action.keep_rest
     return partial(end_hold, hold, amount, earlier_attempt, keep_rest=keep_rest, in_proportion=label == SHARE_LABEL)
+
+
+async def _plan_prevention(
+    payment: Payment, reservation: Id, accounts: tuple[Id, Id], reader: LedgerReader, find_ledger: FindLedger
+) -> PaymentPlan:
+    """Plan a release whose leg depends only on the request, because its reservation may be missing."""
+    if payment.ledger is None:
+        raise invalid("ledger is required for a prevention, because the reservation may be missing", "ledger")
+    ledger = await find_ledger(payment.ledger)
+    _convert_amount(payment, ledger)
+    stored_legs = await _read_chain_if_stored(reader, reservation)
+    if any(leg.outcome is Outcome.POSTED for leg in stored_legs) and len(_select_hold(stored_legs, reservation)[0]) > 1:
+        raise invalid("payment has several reservations: release it without or_prevent", "payment")
+    leg = Transfer(*accounts, 0, ledger.ledger, Kind.RESERVE, reservation)
+    return PaymentPlan(
+        ledger, as_id(leg.debit), lambda id: _complete_legs(payment, [leg.release(or_prevent=True, id=id)])
+    )
 
 
 def _plan_adjustment(
@@ -254,8 +276,15 @@ def _plan_adjustment(
         problem = f"amount must be above the {minimum} of the earlier sources, because only the last source changes"
         raise invalid(f"{problem}: commit a lower amount instead", "amount")
 
+    expected = action.expected_total
+    if expected is not None and (expected := minor_units(expected, ledger.scale) - other_total) < 0:
+        minimum = whole_units(other_total, ledger.scale)
+        raise invalid(f"expected_total must be at least the {minimum} of the earlier sources", "expected_total")
+
     def build_legs(id: Id) -> list[Transfer]:
-        leg = last_leg.transfer.adjust(amount - other_total, expires_after_s=action.expires_after_s, id=id)
+        leg = last_leg.transfer.adjust(
+            amount - other_total, expected_total=expected, expires_after_s=action.expires_after_s, id=id
+        )
         return _complete_legs(payment, [leg])
 
     return PaymentPlan(ledger, as_id(chain[0].transfer.debit), build_legs, other_total)
@@ -279,16 +308,58 @@ async def _plan_refund(
     if any(leg.reversed is None for leg in legs):
         raise build_not_ready("a group of the earlier payment did not respond")
     has_commits = any(leg.transfer.kind is Kind.RESERVE for leg in chain) or bool(refund.others)
+    if refund.up_to_available:
+        earlier_attempt = await _read_chain_if_stored(reader, payment.id) if len(legs) > 1 else []
+        return partial(_build_recall, legs, amount, earlier_attempt)
     if amount == AMOUNT_ALL:
         needs_lookup = has_commits or any(leg.reversed for leg in legs)
-        return partial(refund_all, legs, await _read_earlier_attempt(reader, payment.id) if needs_lookup else ())
+        return partial(refund_all, legs, await _read_chain_if_stored(reader, payment.id) if needs_lookup else ())
     before = minor_units(refund.refunded_before, ledger.scale)
     build_legs = refund_backwards if refund.backwards else refund_in_proportion
     build_refund = partial(build_legs, amount=amount, refunded_before=before, scale=ledger.scale)
     # A reservation may have got further commits since the first attempt.
     needs_lookup = has_commits or needs_earlier_attempt(legs, partial(build_refund, id=payment.id), before)
-    earlier_attempt = await _read_earlier_attempt(reader, payment.id) if needs_lookup else []
-    return lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt)
+    earlier_attempt = await _read_chain_if_stored(reader, payment.id) if needs_lookup else []
+
+    def build_reversals(id: Id) -> list[Transfer]:
+        reversals = build_refund(legs, id=id, earlier_attempt=earlier_attempt)
+        return _expect_totals(reversals, legs, earlier_attempt) if refund.backwards and not before else reversals
+
+    return build_reversals
+
+
+def _expect_totals(
+    reversals: Sequence[Transfer], legs: Sequence[StoredTransfer], earlier_attempt: Sequence[StoredTransfer]
+) -> list[Transfer]:
+    """Make the engine refuse a backward refund if another refund has overtaken it. A retry repeats its expectations.
+
+    Both refunds would otherwise take the money that an account has kept, and overdraw that account instead of reversing
+    what it passed on (`test_backward_refunds_through_two_routers_never_take_the_same_money`). An account that passed on
+    everything, or nothing, needs no such check, because each of its legs bounds its own reversals.
+    """
+    received, passed_on = Counter[Id](), Counter[Id]()
+    for leg in legs:
+        received[leg.transfer.credit] += leg.moved
+        passed_on[leg.transfer.debit] += leg.moved
+    if not any(0 < passed_on[account] < amount for account, amount in received.items()):
+        return list(reversals)
+    totals: dict[Id, Amount | None] = {leg.transfer.id: leg.reversed for leg in legs}
+    totals |= {leg.transfer.followed: leg.transfer.expected_total for leg in earlier_attempt}
+    return [replace(reversal, expected_total=totals[reversal.followed]) for reversal in reversals]
+
+
+def _build_recall(
+    legs: Sequence[StoredTransfer], amount: int, earlier_attempt: Sequence[StoredTransfer], id: Id
+) -> list[Transfer]:
+    """Return the reversal of a payment's only leg. A retry keeps its leg, because a reservation can get more
+    commits."""
+    recalled_ids = {leg.transfer.followed for leg in earlier_attempt}
+    original, *others = [leg.transfer for leg in legs if leg.transfer.id in recalled_ids] or [
+        leg.transfer for leg in legs
+    ]
+    if others:
+        raise invalid("payment has several legs, so it cannot be recalled as a whole: reverse each leg", "payment")
+    return [replace(original.reverse(amount, up_to_available=True, id=id), reference=original.reference)]
 
 
 async def _read_refundable_legs(

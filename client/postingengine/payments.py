@@ -60,6 +60,9 @@ class Release(NamedTuple):
 
     payment: Id
     """Id of the reserved payment."""
+    or_prevent: tuple[Id, Id] | None = None
+    """The only source and the only destination of a reservation that may not have arrived. It needs `Payment.ledger`.
+    If the reservation is missing, the outcome is RESERVATION_PREVENTED, and it is refused when it arrives."""
 
 
 class Adjust(NamedTuple):
@@ -69,6 +72,8 @@ class Adjust(NamedTuple):
     """Id of the reserved payment, which must have one destination."""
     expires_after_s: int = 0
     """Seconds from the adjustment until the last source's reservation expires. 0 keeps its deadline."""
+    expected_total: Amount | None = None
+    """The payment's current total, without which the adjustment is refused with TOTAL_DIFFERS."""
 
 
 class Refund(NamedTuple):
@@ -82,6 +87,8 @@ class Refund(NamedTuple):
     """Further payments of the same order, such as the split that followed a commit."""
     refunded_before: Amount = 0
     """The sum of the earlier refunds. With 0, it is read from the ledger, which is enough."""
+    up_to_available: bool = False
+    """For a recall of a payment with one leg: whether to return only as much as its destination still has."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -248,7 +248,7 @@ def _divide_in_proportion(hold: Sequence[StoredTransfer], amount: int) -> _Parts
 
 
 def _get_uncommitted(leg: StoredTransfer) -> int:
-    return get_total(leg) - (leg.committed or 0) if _has_ended(leg) else leg.remaining
+    return max(0, get_total(leg) - (leg.committed or 0)) if _has_ended(leg) else leg.remaining
 
 
 def _has_ended(leg: StoredTransfer) -> bool:

@@ -17,6 +17,7 @@ from engine.core.placement import compute_account_slots
 from engine.core.settings import Settings
 from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import CallFailed, Reason, invalid
+from postingengine.spelling import MisspelledField, parse_id
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest, MakeIdsResponse
 
 ID_BYTES: Final = 16
@@ -30,6 +31,8 @@ def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
 
     This takes a few milliseconds per hundred ids. Raises `CallFailed`.
     """
+    if request.spellings:
+        return _convert_spellings(request)
     if len(request.near) != ID_BYTES:
         message = f"near must be an account id of {ID_BYTES} bytes; got {len(request.near)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="near"))
@@ -47,6 +50,18 @@ def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
             ]
         ]
     return MakeIdsResponse(ids=ids[: request.count])
+
+
+def _convert_spellings(request: MakeIdsRequest) -> MakeIdsResponse:
+    if request.near or request.count or len(request.spellings) > IDS_MAX:
+        message = f"spellings must have at most {IDS_MAX} ids, and cannot be combined with near and count"
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="spellings"))
+    try:
+        return MakeIdsResponse(
+            ids=[parse_id(text, f"spellings[{index}]") for index, text in enumerate(request.spellings)]
+        )
+    except MisspelledField as error:
+        raise CallFailed(invalid(error.reason, str(error), field=error.field)) from None
 
 
 def _random_ids(time_ms: int) -> npt.NDArray[np.uint8]:

@@ -34,7 +34,7 @@ from engine.payments.requests import encode_leg
 from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.grpc.server import Context
 from postingengine.accounts import AccountState, Allowance, Limits
-from postingengine.amounts import uint128
+from postingengine.amounts import uint128, unsigned
 from postingengine.ids import as_id
 from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag as ClientFlag
@@ -138,7 +138,9 @@ class DryRun:
         faults = {fault.item: fault for fault in self._find_denials(rows) + find_item_faults(rows, unreadable)}
         events = [event for index, event in enumerate(unpack(rows.tobytes())) if index not in faults]
         await self._load(events)
-        predictions = iter(self._apply(events))
+        predictions = iter(
+            self._apply([transfer for index, transfer in enumerate(transfers) if index not in faults], events)
+        )
         return [
             TransferResult(fault=fault_to_status(faults[index])) if index in faults else next(predictions)
             for index in range(len(transfers))
@@ -184,17 +186,17 @@ class DryRun:
         lock = PeriodLock(through=_convert_day(books.settings.locked_through, books.settings.locked_until))
         self._ledger.settings = Settings("", 0, (), (), days=CalendarState(closed=closed_days), books=Books(lock=lock))
 
-    def _apply(self, events: Sequence[Event]) -> list[TransferResult]:
+    def _apply(self, transfers: Sequence[Transfer], events: Sequence[Event]) -> list[TransferResult]:
         history = self._ledger.history
         remaining_amounts = {id: record.remaining for id, record in history.items()}
         results, predictions = self._ledger.apply_chains(split_into_chains(events), 0).results, []
-        for event, result in zip(events, results, strict=True):
+        for transfer, event, result in zip(transfers, events, results, strict=True):
             is_replayed, moved = bool(result.flags & ResultFlag.REPLAYED), 0
             if result.outcome == Outcome.POSTED:
                 # The model records no amount for a release, and only the difference for an adjustment.
                 reported: dict[int, int] = {
                     Kind.RELEASE: remaining_amounts.get(event.followed, 0),
-                    Kind.ADJUST: event.amount,
+                    Kind.ADJUST: unsigned(transfer.amount),
                 }
                 moved = history[event.id].moved if is_replayed else reported.get(event.kind, history[event.id].moved)
             predictions.append(

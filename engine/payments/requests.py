@@ -53,15 +53,19 @@ def _parse_action(message: api.Payment) -> Pay | Commit | Release | Adjust | Ref
         case "commit":
             return Commit(parse_id(message.commit.payment, "payment"), message.commit.keep_rest)
         case "release":
-            return Release(parse_id(message.release.payment, "payment"))
+            release, accounts = message.release, None
+            if release.HasField("or_prevent"):
+                source = parse_id(release.or_prevent.source, "or_prevent.source")
+                accounts = source, parse_id(release.or_prevent.destination, "or_prevent.destination")
+            return Release(parse_id(release.payment, "payment"), accounts)
         case "adjust":
-            return Adjust(parse_id(message.adjust.payment, "payment"), message.adjust.expires_after_s)
+            adjust = message.adjust
+            expected = parse_decimal(adjust.expected_total, "expected_total") if adjust.expected_total else None
+            return Adjust(parse_id(adjust.payment, "payment"), adjust.expires_after_s, expected)
         case "refund":
-            refund = message.refund
+            refund, others = message.refund, _parse_ids(message.refund.others, "others")
             before = parse_decimal(refund.refunded_before or "0", "refunded_before")
-            return Refund(
-                parse_id(refund.payment, "payment"), refund.backwards, _parse_ids(refund.others, "others"), before
-            )
+            return Refund(parse_id(refund.payment, "payment"), refund.backwards, others, before, refund.up_to_available)
     raise MisspelledField("action", "is required: set one of pay, commit, release, adjust and refund", "FIELD_MISSING")
 
 
@@ -103,6 +107,8 @@ def encode_leg(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
     """Return the message of a leg that has minor units and a ledger number. Raises `InvalidItem`."""
     reference, reference_text = reference_fields(leg.reference)
     flags, followed = int(leg.flags) & ~_LINKED | is_linked, as_id(leg.followed)
+    if leg.expected_total is not None:
+        flags |= Flag.EXPECTS_TOTAL.value
     return transfer_pb2.Transfer(
         id=as_id(leg.id),
         debit_account=as_id(leg.debit),
@@ -119,4 +125,5 @@ def encode_leg(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
         effective_at=cast(int, leg.effective_at),
         description=leg.description,
         metadata=leg.metadata,
+        expected_total=None if leg.expected_total is None else uint128(int(leg.expected_total)),
     )

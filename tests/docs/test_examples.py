@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,9 +15,10 @@ import pytest
 from google.protobuf import json_format
 
 import postingengine
+from engine.payments.requests import parse_payment
 from postingengine import Account, Client, id_of_name
 from postingengine.ids import NameId
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from postingengine.v1.payment_pb2 import PostPaymentsRequest
 from tests.support.clients.typescript_client import build_client, run
 from tests.support.manual.example_cluster import ExampleCluster
 from tests.support.manual.examples import (
@@ -268,10 +270,9 @@ def test_typescript_example_prints_the_documented_output(cluster: ExampleCluster
 def test_grpcurl_example_is_a_valid_request() -> None:
     command = re.search(r"grpcurl .*?-d '(.*?)' *\\\n +\S+ (\S+)", CLIENT_GUIDE.read_text(), re.DOTALL)
     assert command
-    (transfer,) = json_format.Parse(command[1], PostTransfersRequest()).transfers
-    assert [len(value) for value in (transfer.id, transfer.debit_account, transfer.credit_account)] == [16, 16, 16]
-    assert transfer.amount.low == 1250
-    assert command[2] == "postingengine.v1.PostingService/PostTransfers"
+    (payment,) = json_format.Parse(command[1], PostPaymentsRequest()).payments
+    assert parse_payment(payment).amount == Decimal("12.50")
+    assert command[2] == "postingengine.v1.PostingService/PostPayments"
 
 
 def test_make_targets_in_the_readme_exist() -> None:

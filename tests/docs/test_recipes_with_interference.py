@@ -36,7 +36,7 @@ WRITES: Final = (
         "commit",
         "commit_from",
     ),
-    *("adjust", "release", "reverse", "annotate", "update_account"),
+    *("adjust", "release", "reverse", "annotate", "update_account", "post_payment"),
 )
 VOUCHER_CENTS: Final = 500
 _run_numbers: Final = count()

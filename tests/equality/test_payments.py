@@ -2,10 +2,13 @@
 
 import asyncio
 import random
+from contextlib import nullcontext
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from postingengine.payment_turns import PaymentTurns
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPaymentsRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
@@ -269,8 +272,9 @@ def test_a_dry_run_predicts_random_payments_on_accounts_with_limits_and_controls
             return pay(id, amount, sources, destinations, via=via, reserve=rng.random() < 0.5, conditions=conditions)
         action = rng.choice(["commit", "commit", "release", "adjust", "refund", "refund"])
         options = {"commit": {"keep_rest": rng.random() < 0.5}, "refund": {"backwards": rng.random() < 0.5}}
+        flags = [TransferFlag.TRANSFER_FLAG_FORCE] * (action != "release" and rng.random() < 0.3)
         amount = "" if action == "release" else rng.choice([amount, "0.50", "all"])
-        return follow(action, id, rng.choice(ids), amount, **options.get(action, {}))
+        return follow(action, id, rng.choice(ids), amount, flags, **options.get(action, {}))
 
     async def test(player: Player) -> None:
         await play(player, limits)
@@ -279,5 +283,76 @@ def test_a_dry_run_predicts_random_payments_on_accounts_with_limits_and_controls
             outcomes.add(result.split()[0])
             ids.extend([f"p{number}"] * result.startswith("POSTED"))
         assert len(outcomes) > 3
+
+    on_cluster(test)
+
+
+def test_backward_refunds_through_two_routers_never_take_the_same_money(on_cluster: Any) -> None:
+    async def test(player: Player) -> None:
+        await play(player, "post cash bank 10000 id=sale + post bank shop 9000 id=passed")
+        (before,) = await read_balances(player, "bank")
+        refunds = [follow("refund", f"r{number}", "sale", "10", backwards=True) for number in range(2)]
+        # Each router has its own locks.
+        with mock.patch.object(PaymentTurns, "take", lambda *_: nullcontext()):
+            results = await asyncio.gather(*(send(player, refund) for refund in refunds))
+        assert sorted(result for (result,) in results) == ["POSTED 10.00 = 10.00", "TOTAL_DIFFERS 0.00"]
+        assert (
+            await post(player, follow("refund", "again", "sale", "10", backwards=True)) == "POSTED 10.00 = 10.00 10.00"
+        )
+        assert sorted([await post(player, refund) for refund in refunds]) == [
+            "POSTED* 10.00 = 10.00",
+            "TOTAL_DIFFERS* 0.00",
+        ]
+        assert await read_balances(player, "bank shop") == [before - 1000, 8000]
+
+    on_cluster(test)
+
+
+def test_a_payment_follows_the_messages_of_a_card_scheme(on_cluster: Any) -> None:
+    force, accounts = [TransferFlag.TRANSFER_FLAG_FORCE], {"source": spell("cash"), "destination": spell("shop")}
+
+    async def test(player: Player) -> None:
+        await post(player, pay("h", "30", "promo cash", "escrow", reserve=True, expires_after_s=60))
+        assert await post(player, follow("adjust", "a1", "h", "35", expected_total="30")) == "POSTED 35.00 = 25.00"
+        assert await post(player, follow("adjust", "a2", "h", "33", expected_total="30")) == "TOTAL_DIFFERS 0.00"
+        await play(player, "wait 61")
+        assert await post(player, follow("commit", "c", "h", "40", force)) == "POSTED 40.00 = 10.00 30.00"
+        assert await read_state(player, "h") == "POSTED amount=35.00 posted=40.00 refundable=40.00"
+        assert (
+            await post(player, follow("refund", "r", "h", "all", up_to_available=True)) == "VALUE_OUT_OF_RANGE payment"
+        )
+        await post(player, pay("sent", "5", "escrow", "promo"))
+        await post(player, pay("spent", "3.80", "promo", "shop"))
+        assert await post(player, follow("refund", "r", "sent", "all", up_to_available=True)) == "POSTED 1.20 = 1.20"
+        prevention = Payment(
+            id=spell("void"), ledger="EUR", release={"payment": spell("late_hold"), "or_prevent": accounts}
+        )
+        assert await post(player, prevention) == "RESERVATION_PREVENTED 0.00"
+        assert await send(player, pay("late_hold", "1", "cash", "shop", reserve=True)) == [
+            "RESERVATION_ALREADY_RELEASED 0.00"
+        ]
+        assert await post(player, prevention) == "RESERVATION_PREVENTED* 0.00"
+
+    on_cluster(test)
+
+
+def test_a_payment_to_100_debts_and_caps_has_100_legs_and_is_refunded_backwards(on_cluster: Any) -> None:
+    names = [f"d{number}" for number in range(99)]
+    destinations = " ".join(
+        [*(f"{name}:debt" for name in names[:49]), *(f"{name}:cap=1" for name in names[49:]), "shop"]
+    )
+    script = [
+        *(f"account {name}" for name in names),
+        " ; ".join(f"post {name} bank 100 id=l{name}" for name in names[:49]),
+    ]
+
+    async def test(player: Player) -> None:
+        await play(player, "\n".join(script))
+        assert (
+            await post(player, pay("p", "60.50", "cash", destinations))
+            == f"POSTED 60.50 = {'1.00 ' * 60}0.50{' 0.00' * 39}"
+        )
+        assert await post(player, follow("refund", "r", "p", "2", backwards=True)) == "POSTED 2.00 = 0.50 1.00 0.50"
+        assert await read_balances(player, "d57 d58 d59 d60") == [100, 50, 0, 0]
 
     on_cluster(test)

@@ -71,7 +71,8 @@ type PostingServiceClient interface {
 	ListAccountChanges(ctx context.Context, in *ListAccountChangesRequest, opts ...grpc.CallOption) (*ListAccountChangesResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(ctx context.Context, in *ListLedgersRequest, opts ...grpc.CallOption) (*ListLedgersResponse, error)
-	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
+	// Generates ids for new accounts that will always be in the same group as a given account, or converts names to
+	// their ids. Nothing is stored.
 	MakeIds(ctx context.Context, in *MakeIdsRequest, opts ...grpc.CallOption) (*MakeIdsResponse, error)
 	// Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
 	// it is delivered again, except that a redaction hides its texts.
@@ -394,7 +395,8 @@ type PostingServiceServer interface {
 	ListAccountChanges(context.Context, *ListAccountChangesRequest) (*ListAccountChangesResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(context.Context, *ListLedgersRequest) (*ListLedgersResponse, error)
-	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
+	// Generates ids for new accounts that will always be in the same group as a given account, or converts names to
+	// their ids. Nothing is stored.
 	MakeIds(context.Context, *MakeIdsRequest) (*MakeIdsResponse, error)
 	// Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
 	// it is delivered again, except that a redaction hides its texts.

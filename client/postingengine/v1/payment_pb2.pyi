@@ -73,28 +73,41 @@ class Payment(_message.Message):
         keep_rest: bool
         def __init__(self, payment: _Optional[str] = ..., keep_rest: _Optional[bool] = ...) -> None: ...
     class Release(_message.Message):
-        __slots__ = ("payment",)
+        __slots__ = ("payment", "or_prevent")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
+        OR_PREVENT_FIELD_NUMBER: _ClassVar[int]
         payment: str
-        def __init__(self, payment: _Optional[str] = ...) -> None: ...
+        or_prevent: Payment.Prevention
+        def __init__(self, payment: _Optional[str] = ..., or_prevent: _Optional[_Union[Payment.Prevention, _Mapping]] = ...) -> None: ...
+    class Prevention(_message.Message):
+        __slots__ = ("source", "destination")
+        SOURCE_FIELD_NUMBER: _ClassVar[int]
+        DESTINATION_FIELD_NUMBER: _ClassVar[int]
+        source: str
+        destination: str
+        def __init__(self, source: _Optional[str] = ..., destination: _Optional[str] = ...) -> None: ...
     class Adjust(_message.Message):
-        __slots__ = ("payment", "expires_after_s")
+        __slots__ = ("payment", "expires_after_s", "expected_total")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
         EXPIRES_AFTER_S_FIELD_NUMBER: _ClassVar[int]
+        EXPECTED_TOTAL_FIELD_NUMBER: _ClassVar[int]
         payment: str
         expires_after_s: int
-        def __init__(self, payment: _Optional[str] = ..., expires_after_s: _Optional[int] = ...) -> None: ...
+        expected_total: str
+        def __init__(self, payment: _Optional[str] = ..., expires_after_s: _Optional[int] = ..., expected_total: _Optional[str] = ...) -> None: ...
     class Refund(_message.Message):
-        __slots__ = ("payment", "backwards", "others", "refunded_before")
+        __slots__ = ("payment", "backwards", "others", "refunded_before", "up_to_available")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
         BACKWARDS_FIELD_NUMBER: _ClassVar[int]
         OTHERS_FIELD_NUMBER: _ClassVar[int]
         REFUNDED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+        UP_TO_AVAILABLE_FIELD_NUMBER: _ClassVar[int]
         payment: str
         backwards: bool
         others: _containers.RepeatedScalarFieldContainer[str]
         refunded_before: str
-        def __init__(self, payment: _Optional[str] = ..., backwards: _Optional[bool] = ..., others: _Optional[_Iterable[str]] = ..., refunded_before: _Optional[str] = ...) -> None: ...
+        up_to_available: bool
+        def __init__(self, payment: _Optional[str] = ..., backwards: _Optional[bool] = ..., others: _Optional[_Iterable[str]] = ..., refunded_before: _Optional[str] = ..., up_to_available: _Optional[bool] = ...) -> None: ...
     class Condition(_message.Message):
         __slots__ = ("account", "at_least", "at_most", "available")
         ACCOUNT_FIELD_NUMBER: _ClassVar[int]

@@ -265,12 +265,14 @@ class GetTransferBalancesResponse(_message.Message):
     def __init__(self, balances: _Optional[_Iterable[_Union[_transfer_pb2.TransferBalances, _Mapping]]] = ...) -> None: ...
 
 class MakeIdsRequest(_message.Message):
-    __slots__ = ("near", "count")
+    __slots__ = ("near", "count", "spellings")
     NEAR_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    SPELLINGS_FIELD_NUMBER: _ClassVar[int]
     near: bytes
     count: int
-    def __init__(self, near: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
+    spellings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, near: _Optional[bytes] = ..., count: _Optional[int] = ..., spellings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MakeIdsResponse(_message.Message):
     __slots__ = ("ids",)

@@ -327,7 +327,8 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MakeIds(self, request, context):
-        """Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
+        """Generates ids for new accounts that will always be in the same group as a given account, or converts names to
+        their ids. Nothing is stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -274,7 +274,7 @@ def list_http_requests(target):
     own_sides = {"debit": card, "credit": str(UUID(bytes=OTHER_CARDS[0])), "ledger": "EUR"}
     dependents = [{"id": new, **fields} for fields in ({}, own_sides, sides | {"credit": partner})]
     owner, with_amount = "bank" if target is FOREIGN else "none", [body | {"amount": "1"} for body in dependents]
-    return {
+    requests = {
         "POST /v1/accounts": ("", {"id": account, "ledger": "EUR", "owner": owner}),
         "POST /v1/accounts/batches": ("", {"accounts": [{"id": account, "ledger": "EUR"}]}),
         "GET /v1/accounts": ("", {"name": f"wallet:{target.text}"}, {"reference": target.text}, {"owner": owner}),
@@ -339,7 +339,10 @@ def list_http_requests(target):
         "GET /v1/holds": ("", {"account": account}),
         "GET /v1/holds/{hold}": (hold, {}),
         "GET /v1/events": ("", {"owner": owner}, {"account": account, "from": "2020-01-01T00:00:00Z"}),
+        "GET /v1/payments/{payment}": (payment, {}),
     }
+    dry_runs = [f"POST {operation.path}" for operation in OPERATIONS if "/dry-runs/" in operation.path]
+    return requests | {route: requests[route.replace("/dry-runs", "")] for route in dry_runs}
 
 
 @asynccontextmanager
