@@ -46,9 +46,13 @@ FLAG_MEANINGS: Final[dict[FlagName, str]] = {
     "balancing_credit": "moves at most the amount, and fills the credit account up to its maximum balance, or "
     "else to zero plus any overdraft limit on credits",
     "remainder": "pays the part of the amount that the preceding balancing transfers of a chain left unpaid",
-    "force": "skips all limits and blocks, and needs the `force` role",
+    "force": "skips all limits and blocks, lets a commit pass its hold's amount, expiry or freeze, and needs the "
+    "`force` role",
     "limit_exempt": "skips the velocity limits of a `post`, and needs the `force` role",
     "late": "allows a value date in a closed day",
+    "or_prevent": "makes a `release` outside a chain refuse a hold that has not arrived yet, and then gives the code "
+    "RESERVATION_PREVENTED. It needs `debit`, `credit` and `ledger`",
+    "up_to_available": "makes a `reverse` outside a chain move only as much as both accounts allow",
 }
 
 _REVERSAL_FLAGS: Final[tuple[FlagName, ...]] = ("force", "late")
@@ -270,6 +274,8 @@ class ConditionalDependent(DependentTransfer, kw_only=True):
 class NewCommit(ConditionalDependent, kw_only=True):
     """A request to move all or part of the money that a hold reserves."""
 
+    offered_flags = ("force", "late")
+
     amount: AmountOrAll | UnsetType = UNSET
     """The amount to move. The default is `all`, which is everything that is still reserved."""
     keep_rest: bool = False
@@ -279,12 +285,18 @@ class NewCommit(ConditionalDependent, kw_only=True):
 class NewRelease(ConditionalDependent, kw_only=True):
     """A request to end a hold without moving its remaining amount."""
 
+    offered_flags = ("or_prevent", "late")
+
 
 class NewAdjustment(DependentTransfer, kw_only=True):
     """A request to raise or lower an open hold, which keeps its id."""
 
+    offered_flags = ("force", "late")
+
     amount: Amount
     """The hold's new total, including any part that is already committed."""
+    expected_total: Amount | UnsetType = UNSET
+    """The hold's current total. If the hold has another, the request is refused with TOTAL_DIFFERS."""
     expires_after_s: Unsigned32 = 0
     """Seconds from this adjustment until the hold expires. 0 keeps the current expiry."""
 
@@ -292,10 +304,12 @@ class NewAdjustment(DependentTransfer, kw_only=True):
 class NewReversal(ConditionalDependent, kw_only=True):
     """A request to move all or part of a transfer back."""
 
-    offered_flags = _REVERSAL_FLAGS
+    offered_flags = (*_REVERSAL_FLAGS, "up_to_available")
 
     amount: AmountOrAll | UnsetType = UNSET
     """The amount to move back. The default is `all`, which is everything that has not been reversed yet."""
+    expected_total: Amount | UnsetType = UNSET
+    """The amount that must have been reversed so far, or else the request is refused with TOTAL_DIFFERS."""
 
 
 class Leg(TransferWithAccounts, kw_only=True):
@@ -311,6 +325,9 @@ class Leg(TransferWithAccounts, kw_only=True):
     """For `commit`, `release`, `adjust` and `reverse`: the hold or transfer to which this transfer refers."""
     keep_rest: bool = False
     """For `commit`: keep the remaining amount reserved."""
+    expected_total: Amount | UnsetType = UNSET
+    """The hold's current total for `adjust`, or the amount reversed so far for `reverse`. If the ledger has another,
+    the transfer is refused with TOTAL_DIFFERS."""
     expires_after_s: Unsigned32 = 0
     """Seconds until the hold expires. 0 means never for `reserve`, and no change for `adjust`."""
 

@@ -52,7 +52,9 @@ EventKindName: TypeAlias = Literal[
     "annotate",
     "redact",
 ]
-FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt"]
+FlagName: TypeAlias = Literal[
+    "balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt", "or_prevent", "up_to_available"
+]
 SideName: TypeAlias = Literal["debit", "credit"]
 BasisName: TypeAlias = Literal["booked", "value"]
 CalendarName: TypeAlias = Literal["utc", "business"]

@@ -7,7 +7,7 @@ therefore gives the same transfer on any gateway, and the engine returns the sto
 from collections.abc import Mapping
 from typing import Final, NamedTuple, cast
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_transfers
@@ -86,6 +86,7 @@ class Posting(NamedTuple):
     description: str
     metadata: Mapping[str, str]
     wants_balances: bool
+    expected_total: int | None = None
 
     @classmethod
     def from_leg(cls, leg: Transfer, ledger: Ledger, *, wants_balances: bool) -> Posting:
@@ -104,6 +105,7 @@ class Posting(NamedTuple):
             leg.description,
             leg.metadata,
             wants_balances,
+            cast(int | None, leg.expected_total),
         )
 
     def to_transfer(self) -> Transfer:
@@ -124,6 +126,7 @@ class Posting(NamedTuple):
             self.effective_at,
             self.description,
             metadata=self.metadata,
+            expected_total=self.expected_total,
         )
 
 
@@ -197,7 +200,14 @@ async def adjust_hold(call: Call, body: inputs.NewAdjustment) -> outputs.Receipt
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
     posting = prepare_posting(
-        id, Kind.ADJUST, parties, body, body.amount, original=call.path_id, expires_s=body.expires_after_s
+        id,
+        Kind.ADJUST,
+        parties,
+        body,
+        body.amount,
+        original=call.path_id,
+        expires_s=body.expires_after_s,
+        expected_text=body.expected_total,
     )
     return await _post(call, posting)
 
@@ -210,7 +220,9 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
     sources or parts is rejected, unless `debit` and `credit` select its first leg. Use `/refunds` for all legs.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
-    posting = prepare_posting(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id)
+    posting = prepare_posting(
+        id, Kind.REVERSE, parties, body, body.amount, original=call.path_id, expected_text=body.expected_total
+    )
     return await _post(call, posting, body.conditions)
 
 
@@ -413,6 +425,7 @@ async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
                 original=NO_ID if leg.original is None else parse_id(leg.original, "original"),
                 keep_rest=leg.keep_rest,
                 expires_s=leg.expires_after_s,
+                expected_text=leg.expected_total,
             )
         except ProblemError as error:
             if error.problem.field != IDEMPOTENCY_KEY:
@@ -432,6 +445,7 @@ def prepare_posting(
     original: bytes = NO_ID,
     keep_rest: bool = False,
     expires_s: int = 0,
+    expected_text: str | UnsetType = UNSET,
 ) -> Posting:
     """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
     if amount_text == ALL and kind in (Kind.COMMIT, Kind.REVERSE):
@@ -459,6 +473,7 @@ def prepare_posting(
         body.description or "",
         body.metadata or _NO_METADATA,
         body.balances,
+        None if expected_text is UNSET else parse_amount(expected_text, parties.ledger, "expected_total"),
     )
 
 

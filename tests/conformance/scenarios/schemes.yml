@@ -18,9 +18,8 @@
     - balances: {$alice: [50.00, -2.00]}
 
 - name: a release that arrives first prevents its reservation
-  except: [http]  # The gateway needs the accounts of a hold that it cannot look up.
   steps:
-    - {reserve: {transfer: [$hold, $bank, $shop, 0.001]}, expect: {error: invalid}}  # This only names the accounts.
+    - {reserve: {transfer: [$hold, $bank, $shop, 0.00]}, expect: {error: invalid}}  # This only names the accounts.
     - {follow: {id: $new, original: $hold, kind: RELEASE, flags: [OR_PREVENT]}, outcome: RESERVATION_PREVENTED}
     - {reserve: {transfer: [$hold, $bank, $shop, 40.00]}, outcome: RESERVATION_ALREADY_RELEASED}
     - balances: {$bank: [0.00, 0.00]}

@@ -210,6 +210,10 @@ class Commands:
     def reverse(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/transfers/{quote(original['id'], safe='')}/reversals", fields)
 
+    def follow(self, original: Json, kind: str, flags: list[str], **fields: object) -> Json:
+        fields |= {name: original[name] for name in ("debit", "credit", "ledger")}
+        return getattr(self, kind.lower())(original, flags=[flag.lower() for flag in flags], **fields)
+
     def annotate(self, original: Json, *, redact: bool = False, **fields: object) -> Json:
         path = f"/v1/transfers/{quote(original['id'], safe='')}/{'redaction' if redact else 'annotations'}"
         return self._call(path, fields) | {"outcome": "APPLIED"}  # Any other outcome is a problem response.
