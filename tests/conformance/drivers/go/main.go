@@ -108,7 +108,7 @@ var (
 	}
 	flagsByName = map[string]pe.TransferFlags{"FORCE": pe.Force, "OR_PREVENT": pe.OrPrevent, "UP_TO_AVAILABLE": pe.UpToAvailable, "LATE": pe.Late, "LIMIT_EXEMPT": pe.LimitExempt}
 	eventKinds  = map[string]pe.Kind{
-		"CREATE_ACCOUNT": pe.KindCreateAccount,
+		"CREATE_ACCOUNT": pe.KindCreateAccount, "RELEASE": pe.KindRelease, "REVERSE": pe.KindReverse,
 		"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust, "ANNOTATE": pe.KindAnnotate, "REDACT": pe.KindRedact,
 	}
 )
