@@ -5,6 +5,7 @@ checkout's dependencies. The tests are skipped without the variable.
 """
 
 import asyncio
+import json
 import os
 import re
 import shutil
@@ -12,9 +13,12 @@ import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+import grpc
 import lmdb
 import msgspec
 import pytest
@@ -31,10 +35,26 @@ from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
 from engine.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_11
-from postingengine import Account, AsyncClient, Client, Result, Transfer, id_of_name
+from postingengine import (
+    Account,
+    AccountFlag,
+    AsyncClient,
+    Client,
+    Fault,
+    Kind,
+    Outcome,
+    Result,
+    Transfer,
+    id_of_name,
+    new_id,
+)
+from postingengine.amounts import uint128
 from postingengine.annotations import AnnotationResult
+from postingengine.v1 import transfer_pb2
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
@@ -65,6 +85,7 @@ CHAOS_RATE: Final = 20.0
 STAGE_HISTORY_LINES: Final = 200
 """The requests and responses that the chaos workload records after each fault."""
 PAUSE_S: Final = 1.0
+BANK, *PEOPLE = (id_of_name(f"scheme:{number}") for number in range(7))
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
 
@@ -637,3 +658,128 @@ async def wait_for_backup(cluster: MixedCluster, archive: Path) -> None:
     for _ in range(2):
         now_ns = time.time_ns()
         await wait_until(lambda now_ns=now_ns: read_end_ns() > now_ns)
+
+
+@pytest.fixture
+def old_cluster(open_old_cluster: OpenCluster, tmp_path: Path) -> MixedCluster:
+    cluster = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=1))
+    with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+        people = [Account(person, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) for person in PEOPLE]
+        client.create_accounts([Account(BANK, "EUR"), *people[:-1]]).results()
+    return cluster
+
+
+def build_requests(client: Client, person: object) -> list[Transfer]:
+    """Post a reservation and a payment to a person, and return one request with each option."""
+    reservation = Transfer(BANK, person, 40, "EUR", id=new_id(), kind=Kind.RESERVE)
+    payment = Transfer(BANK, person, 50, "EUR", id=new_id())
+    assert all(result.posted for result in client.post_batch([reservation, payment]).results())
+    return [
+        reservation.adjust(45, expected_total=40),
+        reservation.commit(60, force=True),
+        replace(reservation, id=new_id()).release(or_prevent=True),
+        replace(payment.reverse(1), expected_total=0),
+        payment.reverse(70, up_to_available=True),
+    ]
+
+
+def require_rejected(client: Client, requests: list[Transfer]) -> None:
+    for request in requests:
+        with pytest.raises(Fault):
+            client.post_transfer(request)
+    assert not any(client.transfers([request.id for request in requests]))
+
+
+async def test_options_are_rejected_until_the_upgrade_and_then_survive_a_restart(old_cluster: MixedCluster) -> None:
+    cluster = old_cluster
+    with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+        requests = [request for person in PEOPLE[:-1] for request in build_requests(client, person)]
+        require_rejected(client, requests)
+        adjustment = transfer_pb2.Transfer(
+            id=new_id().bytes,
+            debit_account=BANK.bytes,
+            credit_account=PEOPLE[0].bytes,
+            amount=uint128(45),
+            ledger=1,
+            kind="TRANSFER_KIND_ADJUST",
+            followed=requests[0].followed.bytes,
+            flags=["TRANSFER_FLAG_EXPECTS_TOTAL"],
+            expected_total=uint128(1),
+        )
+        async with open_channel(cluster.router) as channel:
+            response = await PostingServiceStub(channel).PostTransfers(PostTransfersRequest(transfers=[adjustment]))
+        assert response.results[0].fault.code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
+        await restart(cluster, "router")
+        require_rejected(client, requests)
+
+        await restart(cluster, *cluster.nodes)
+        await asyncio.to_thread(cluster.until_level)
+        results = await post_when_upgraded(client, requests)
+        await restart(cluster, *cluster.nodes)
+        late = [
+            replace(request, id=request.followed, kind=Kind.RESERVE, amount=5, followed=bytes(16), flags=0)
+            for request in requests[2::5]
+        ]
+
+        assert (
+            results
+            == [
+                (Outcome.POSTED, 45),
+                (Outcome.POSTED, 60),
+                (Outcome.RESERVATION_PREVENTED, 0),
+                (Outcome.POSTED, 1),
+                (Outcome.POSTED, 49),
+            ]
+            * 5
+        )
+        assert await post_when_upgraded(client, requests) == results
+        assert {client.post_transfer(request).outcome for request in late} == {Outcome.RESERVATION_ALREADY_RELEASED}
+        assert client.balance(PEOPLE[0]).posted == 60
+    assert set(cluster.stop(*cluster.nodes)) == {0}
+    assert cluster.verify(cluster.nodes) == []
+
+
+async def post_when_upgraded(client: Client, requests: list[Transfer]) -> list[tuple[Outcome, int | None]]:
+    async with asyncio.timeout(HEAL_S_MAX):
+        while True:
+            try:
+                return [(result.outcome, result.moved) for result in map(client.post_transfer, requests)]
+            except Fault as fault:
+                if fault.reason != "CALL_UNKNOWN":
+                    raise
+            await asyncio.sleep(0.2)
+
+
+def test_payroll_of_the_previous_release_continues_and_pays_nobody_twice(
+    old_cluster: MixedCluster, tmp_path: Path
+) -> None:
+    file, day = tmp_path / "pay.csv", datetime.now(UTC).date()
+    file.write_text("account,amount,description\n" + "".join(f"{person},1.00,Salary\n" for person in PEOPLE))
+    command = (
+        "job",
+        "run",
+        "payroll",
+        str(file),
+        "--from",
+        str(BANK),
+        "--day",
+        str(day),
+        "--json",
+        "--server",
+        old_cluster.router,
+    )
+    first_run = forked_servers.run(*command, timeout_s=HEAL_S_MAX, release=OLD_RELEASE)
+    assert json.loads(first_run.stdout)["paid"] == 5, first_run.stderr
+
+    with Client(old_cluster.router, timeout_s=HEAL_S_MAX) as client:
+        client.create_account(Account(PEOPLE[-1], "EUR"))
+        reports = [json.loads(run(*command, timeout_s=HEAL_S_MAX).stdout) for _ in range(2)]
+
+        assert [(report["paid"], report["paid_before"], report["paid_otherwise"]) for report in reports] == [
+            (1, 5, 0),
+            (0, 6, 0),
+        ]
+        assert {balance.posted for balance in client.balances(PEOPLE)} == {100}
+        assert [found.transfer.credit for found in client.find_transfers(metadata={"run": f"payroll-{day}"})] == [
+            PEOPLE[-1].bytes
+        ]

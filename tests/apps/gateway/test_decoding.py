@@ -48,7 +48,7 @@ def test_gateway_error_names_the_invalid_metadata_field_even_if_the_json_is_malf
 @pytest.mark.parametrize(
     ("body", "body_type", "message"),
     [
-        (b'{"flags": ["LATE"]}', inputs.NewTransfer, "'late', 'limit_exempt', 'remainder'; got 'LATE'"),
+        (b'{"flags": ["LATE"]}', inputs.NewTransfer, "'remainder', 'up_to_available'; got 'LATE'"),
         (b'{"limit": "debit"}', inputs.NewAccount, "limit must be one of 'credits', 'debits'; got 'debit'"),
         (b'{"transfers": [{"kind": "hold"}]}', inputs.NewTransfers, "kind must be one of 'adjust', 'commit', 'post', "),
     ],
@@ -66,8 +66,8 @@ def test_an_invalid_choice_in_a_query_lists_the_choices() -> None:
 
 
 def test_gateway_rejects_a_flags_list_longer_than_the_number_of_defined_flags() -> None:
-    with pytest.raises(ProblemError, match=r"^flags .* length <= 6"):
-        decode_body(b'{"flags": [%s]}' % b",".join([b'"late"'] * 7), inputs.NewCommit)
+    with pytest.raises(ProblemError, match=r"^flags .* length <= 8"):
+        decode_body(b'{"flags": [%s]}' % b",".join([b'"late"'] * 9), inputs.NewCommit)
 
 
 def test_null_in_a_query_is_rejected_unless_the_parameter_is_a_text() -> None:

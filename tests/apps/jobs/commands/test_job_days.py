@@ -3,22 +3,19 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from apps.jobs.bulk_poster import JobPace
 from apps.jobs.input_fingerprint import DATE_DISTANCE_DAYS_MAX, explain_unusual_day
 from apps.jobs.runs import payroll, runner
-from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.values import id_text
 from postingengine import AsyncClient
-from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.payer import Payer, said
+from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.service.business_days import close_now
 
 DAY, CODE = date(2026, 12, 17), 7
@@ -91,54 +88,6 @@ async def test_payroll_counts_payments_as_new_even_if_their_response_was_lost(
         payroll = ("payroll", str(tmp_path / "pay.csv"), "--from", id_text(employer), "--day", today)
         assert "2 paid, 11.00 EUR credited\n" in await said(cluster, *payroll)
         assert "0 paid, 2 paid before\n" in await said(cluster, *payroll)
-
-
-class Payer:
-    """An employer with three people, in two groups."""
-
-    def __init__(self, cluster: Running, folder: Path) -> None:
-        self.cluster, self._file = cluster, folder / "pay.csv"
-        self.account, first, self.other = cluster.accounts(0, 3)
-        self.people = [first, *cluster.accounts(1, 2)]
-
-    async def pay(self, lines: str, days: int, *more: str) -> str:
-        """lines: such as `0:5 1:6`, who gets how much. days: from today."""
-        told = (f"{id_text(self.people[int(one[0])])},{one[2:]}" for one in lines.split())
-        self._file.write_text("\n".join(["account,amount", *told]))
-        day = str(datetime.now(UTC).date() + timedelta(days=days))
-        return await said(
-            self.cluster, "payroll", str(self._file), "--from", id_text(self.account), "--day", day, *more
-        )
-
-    async def die(self, posts: int, lines: str, days: int, *more: str) -> None:
-        """Die once so many were answered."""
-        post_batch, left = AsyncClient.post_batch, [1] * posts
-
-        async def post(client: AsyncClient, *batch: Any, **given: Any) -> Any:
-            answer = await post_batch(client, *batch, **given)
-            left.pop()
-            if not left:
-                raise RuntimeError
-            return answer
-
-        with pytest.MonkeyPatch.context() as dying:
-            dying.setattr(runner, "JobPace", lambda **_: JobPace(batch_transfers=1, in_flight_batches=1))
-            dying.setattr(AsyncClient, "post_batch", post)
-            with pytest.raises(ExceptionGroup):
-                await self.pay(lines, days, *more)
-
-    async def held(self) -> list[int]:
-        return [await self.cluster.balance(one) // 100 for one in self.people]
-
-
-@pytest.fixture
-async def payer(tmp_path: Path) -> AsyncIterator[Payer]:
-    async with running(two_groups(tmp_path)) as cluster:
-        made = Payer(cluster, tmp_path)
-        await cluster.node.make_accounts(made.account, *made.people)
-        await cluster.node.make_accounts(made.other, flags=["ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS"])
-        made.people.append(cluster.accounts(1, 3)[2])
-        yield made
 
 
 @pytest.mark.long
@@ -288,15 +237,6 @@ async def test_file_of_unpaid_payroll_lines_can_be_rerun_with_the_original_optio
                 await said(cluster, "payroll", str(listed), *options, "--name", "other")
         await said(cluster, "payroll", str(left), *options)
         assert [await cluster.balance(one) for one in (ann, ben)] == [5_50, 1_250_75]
-
-
-async def said(cluster: Running, *job: str) -> str:
-    """Run a job; raises what ends it."""
-    asked = ["job", "run", *job, "--server", cluster.node.address]
-    done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
-    if done.exception:
-        raise done.exception
-    return done.output
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,8 @@ from cli.main import posting_engine
 from engine.exit_codes import EngineStopped
 from operations.common.values import id_text
 from postingengine import AsyncClient
-from tests.apps.jobs.commands.test_job_days import Payer, payer
+from tests.support.clusters.payer import Payer
 
-__all__ = ["payer"]
 pytestmark = pytest.mark.long
 
 LINES = "0:5 1:6 2:7"
