@@ -161,7 +161,8 @@ class TransferGenerator:
 
     def _draw_chain(self) -> Chain:
         legs = self._draw_unconditional_chain()
-        if legs[0].kind == Kind.ADJUST or not self.uses(Feature.CONDITIONS, 0.25):
+        stands_alone = legs[0].kind == Kind.ADJUST or legs[0].flags & (Flag.OR_PREVENT | Flag.UP_TO_AVAILABLE)
+        if stands_alone or not self.uses(Feature.CONDITIONS, 0.25):
             return legs
         return (*(self.draw_condition(legs[0]) for _ in range(self.rng.choice((1, 1, 2)))), *legs)
 
