@@ -179,6 +179,18 @@ def test_large_batch_tests_a_condition_between_its_earlier_and_later_transfers(
     assert response.split(", ") == ["POSTED"] * 4 * len(customers)
 
 
+def test_later_transfer_of_a_large_batch_does_not_break_a_condition() -> None:
+    """The wage needs only one round, and would arrive before the decision of the chain."""
+    customers = [f"customer{number}" for number in range(10)]
+    batch = " ; ".join(
+        f"{write_condition(name, 'bob')} + post {name} bob 5 id=fee-{name} ; post amy {name} 500 id=wage-{name}"
+        for name in customers
+    )
+    history = "\n".join([HISTORY, *(f"account {name}" for name in customers)])
+    response = run_scenario(HOMES | dict.fromkeys(customers, 0), history, lambda cluster: cluster.send(batch))
+    assert response.split(", ") == ["POSTED"] * 3 * len(customers)
+
+
 def test_conditional_payments_among_few_accounts_need_no_more_steps_than_plain_chains() -> None:
     async def scenario(cluster: SplitCluster) -> float:
         pairs = [("ann", "bob"), ("bob", "amy"), ("amy", "ben"), ("ben", "ann")] * 10
