@@ -348,7 +348,9 @@ class ReadChecker:
 
     def _find_reference(self, leg: Leg) -> str:
         """Return a transfer's own or inherited reference."""
-        original = self._model.transfers.get(leg.of)
+        original, ids = self._model.transfers.get(leg.of), list(self._model.transfers)
+        if original and ids.index(leg.of) > ids.index(leg.id):  # A prevention is stored before its reservation.
+            original = None
         return leg.ref or leg.ref_text or (self._find_reference(original.leg) if original else "")
 
 
