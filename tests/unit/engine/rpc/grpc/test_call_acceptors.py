@@ -36,12 +36,11 @@ async def count_most_calls_in_one_pass():
     """Post while each pass of the event loop is slow, and return the most calls that started in the same pass."""
     calls_by_pass, pass_number = Counter(), 0
 
-    async def echo(_, context):
+    async def echo(request, _):
         calls_by_pass[pass_number] += 1
-        return await context.read()
+        return request
 
-    # A streaming handler starts as soon as its call is accepted, without waiting for the request.
-    async with serving(grpc.stream_unary_rpc_method_handler(echo)) as (_, post):
+    async with serving(grpc.unary_unary_rpc_method_handler(echo)) as (_, post):
         requests = [bytes([number]) for number in range(CALLS)]
         responses = asyncio.gather(*map(post, requests))
         while not responses.done():
@@ -58,7 +57,7 @@ async def test_grpc_server_accepts_several_posts_in_one_event_loop_iteration():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("function", ["_handle_rpc", "_function_that_was_removed"])
+@pytest.mark.parametrize("function", ["execute_batch", "_function_that_was_removed"])
 async def test_grpc_server_warns_and_still_serves_if_grpcio_internals_have_changed(function, monkeypatch, caplog):
     monkeypatch.setitem(call_acceptors._EXPECTED_PARAMETERS, function, "other parameters")
     assert await count_most_calls_in_one_pass() == 1
@@ -78,9 +77,10 @@ async def test_concurrent_grpc_calls_each_keep_their_own_metadata_deadline_and_s
 
 @pytest.mark.long
 async def test_stopping_server_finishes_accepted_calls_and_ends_its_acceptors():
-    started, release = asyncio.Semaphore(0), asyncio.Event()
+    started, release, leaked_contexts = asyncio.Semaphore(0), asyncio.Event(), []
 
-    async def wait_for_release(request, _):
+    async def wait_for_release(request, context):
+        leaked_contexts.append(context)  # A reference cycle must not keep the server from stopping.
         started.release()
         await release.wait()
         return request
@@ -95,3 +95,39 @@ async def test_stopping_server_finishes_accepted_calls_and_ends_its_acceptors():
         release.set()
         assert await asyncio.gather(*calls) == [b"posted"] * CALLS
         await asyncio.gather(stopping, *tasks)
+
+
+async def test_a_cancelled_call_stops_its_handler_and_a_failed_handler_ends_its_call():
+    started, stopped = asyncio.Semaphore(0), asyncio.Semaphore(0)
+
+    async def serve(request, _):
+        if request == b"fail":
+            raise KeyError(request)
+        started.release()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            stopped.release()
+
+    async with serving(grpc.unary_unary_rpc_method_handler(serve)) as (server, post):
+        for _ in range(3):  # One of these calls may take grpcio's own dispatch.
+            call = post(b"wait")
+            await started.acquire()
+            call.cancel()
+            await stopped.acquire()
+            assert await post(b"fail").code() is grpc.StatusCode.UNKNOWN
+        while len(server._acceptors._tasks) > call_acceptors.ACCEPTORS:
+            await asyncio.sleep(0.01)
+
+
+async def test_server_stops_although_the_contexts_of_short_calls_are_still_referenced():
+    contexts = []
+
+    async def keep_context(request, context):
+        contexts.append(context)
+        return request
+
+    async with serving(grpc.unary_unary_rpc_method_handler(keep_context)) as (server, post):
+        assert [await post(b"posted") for _ in range(3)] == [b"posted"] * 3
+        await server.stop(WAIT_S_MAX)
+    assert len(contexts) == 3
