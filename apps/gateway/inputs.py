@@ -381,6 +381,8 @@ class NewPaymentRelease(DerivedChainInput, kw_only=True):
 class NewPaymentCommit(NewPaymentRelease, kw_only=True):
     """A request to move all or part of the money that a hold from several accounts reserves."""
 
+    offered_flags = ("force", "late")
+
     amount: AmountOrAll | UnsetType = UNSET
     """The amount to move. The default is `all`, which is the whole hold."""
     keep_rest: bool = False

@@ -19,9 +19,10 @@ REFERENCE: Final = render_reference_page(build_document(OPERATIONS, needs_tokens
 
 
 def test_every_code_that_the_gateway_reports_is_documented() -> None:
-    source = "".join(path.read_text() for path in (ROOT / "apps/gateway").rglob("*.py"))
+    paths = [*(ROOT / "apps/gateway").rglob("*.py"), ROOT / "client/postingengine/spelling.py"]
+    source = "".join(path.read_text() for path in paths)
     with_status = set(re.findall(r'\(\s*([45]\d\d),\s+"([A-Z_]+)"', source))
-    of_fields = {("400", name) for name in re.findall(r'invalid_field\(.*"([A-Z]+_[A-Z_]+)"\)', source)}
+    of_fields = {("400", name) for name in re.findall(r'(?:_field|Field)\(.*"([A-Z]+_[A-Z_]+)"\)', source)}
     assert {("413", "BODY_TOO_LARGE"), ("400", "AMOUNT_INEXACT")} <= with_status | of_fields
     assert with_status | of_fields <= {(str(code.status), name) for name, code in PROBLEM_CODES.items()}
     for name, (status, meaning) in PROBLEM_CODES.items():

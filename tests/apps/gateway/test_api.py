@@ -414,8 +414,8 @@ def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(
     unknown_source = {"id": books.id("other"), "sources": [sources[0], books.id("missing")], "amount": "1"}
     assert books.post("/v1/payments", payment | unknown_source, 422)["field"] == "sources[1]"
 
-    books.post("/v1/holds", books.payment("single", "50", flags=["balancing_debit"]))
-    assert books.post(f"/v1/holds/{books.id('single')}/commit", {"id": books.id("capture")})["amount"] == "10.00"
+    books.post("/v1/holds", books.payment("single", "150", flags=["balancing_debit"]))
+    assert books.post(f"/v1/holds/{books.id('single')}/commit", {"id": books.id("capture")})["amount"] == "100.00"
 
 
 def test_concurrent_gateway_requests_each_get_their_own_outcome(books: Books) -> None:
@@ -777,12 +777,12 @@ def test_openapi_schema_lists_exactly_the_flags_that_each_request_accepts(books:
         "NewTransfer": ("transfers", payment),
         "NewHold": ("holds", payment),
         "NewAdjustment": (f"holds/{hold}/adjust", one),
-        "NewCommit": (f"holds/{hold}/commit", {}),
+        "NewCommit": (f"holds/{hold}/commit", one),
         "NewRelease": (f"holds/{hold}/release", {}),
         "NewReversal": (f"transfers/{paid}/reversals", one),
         "NewRefund": (f"transfers/{paid}/refunds", one),
         "NewPayment": ("payments", money | {"sources": [payer], "credit": payee}),
-        "NewPaymentCommit": (f"payments/{hold}/commit", {}),
+        "NewPaymentCommit": (f"payments/{hold}/commit", one),
         "NewPaymentRelease": (f"payments/{hold}/release", {}),
         "NewAllocation": ("allocations", money | {"debit": payer, "destinations": [{"credit": payee}]}),
         "NewSplit": ("splits", money | {"debit": payer, "parts": [{"credit": payee, "share": "1"}]}),
