@@ -10,6 +10,9 @@ import (
 // destinationsMax keeps the legs of a payment within one chain, in any order of debts and caps.
 const destinationsMax = 100
 
+// trancheLegsMax is the most legs that PostTo takes from LegsToDestinations. The servers have the same limit.
+const trancheLegsMax = 300
+
 // Destination is an account that receives a part of a payment.
 type Destination struct {
 	Account ID
@@ -30,6 +33,9 @@ func (c *Client) PostTo(ctx context.Context, destinations []Destination, payment
 		return nil, err
 	}
 	legs, err := LegsToDestinations(destinations, payment, ledger.Scale)
+	if len(legs) > trancheLegsMax {
+		legs, err = fillWithCappedRemainders(destinations, payment, ledger.Scale)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -69,7 +75,8 @@ func (c *Client) checkDebts(ctx context.Context, destinations []Destination, pay
 }
 
 // LegsToDestinations builds the legs of PostTo for a ledger with scale decimal places, but posts nothing. The Python
-// client's destinations.py explains the method.
+// client's destinations.py explains the method. If there are more than 300 legs, PostTo and the servers use one leg per
+// destination instead, so a retry through them gets a conflict.
 func LegsToDestinations(destinations []Destination, payment Transfer, scale int) ([]Transfer, error) {
 	if err := checkDestinations(destinations, payment.Debit); err != nil {
 		return nil, err
@@ -101,9 +108,48 @@ func LegsToDestinations(destinations []Destination, payment Transfer, scale int)
 			balancingLegs = append(buildTranche(payment, debts, destination.Account), balancingLegs...)
 		}
 	}
-	legs = append(legs, balancingLegs...)
+	return deriveLegIDs(append(legs, balancingLegs...))
+}
+
+// fillWithCappedRemainders builds at most one leg per destination. A cap that follows a debt is a Remainder leg with the
+// cap as its amount.
+func fillWithCappedRemainders(destinations []Destination, payment Transfer, scale int) ([]Transfer, error) {
+	unassigned, err := exactUnits("amount", payment.Amount, scale)
+	if err != nil {
+		return nil, err
+	}
+	var legs []Transfer
+	followsDebt := false
+	for index, destination := range destinations {
+		units := unassigned
+		if destination.Cap != nil {
+			if units, err = exactUnits("destinations", destination.Cap, scale); err != nil {
+				return nil, err
+			}
+			units = smaller(units, unassigned)
+		}
+		if units.Sign() == 0 {
+			continue
+		}
+		leg := payment
+		leg.Credit, leg.Amount = destination.Account, Money{units, scale}
+		if followsDebt {
+			leg.Flags |= Remainder
+		}
+		if destination.Cap == nil && index < len(destinations)-1 {
+			leg.Flags, followsDebt = leg.Flags|BalancingCredit, true
+		}
+		if legs = append(legs, leg); !followsDebt {
+			unassigned = new(big.Int).Sub(unassigned, units)
+		}
+	}
+	return deriveLegIDs(legs)
+}
+
+// deriveLegIDs gives each leg after the first the id that derives from its position.
+func deriveLegIDs(legs []Transfer) (_ []Transfer, err error) {
 	for index := 1; index < len(legs); index++ {
-		if legs[index].ID, err = LegID(payment.ID, strconv.Itoa(index)); err != nil {
+		if legs[index].ID, err = LegID(legs[0].ID, strconv.Itoa(index)); err != nil {
 			return nil, err
 		}
 	}

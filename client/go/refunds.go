@@ -161,7 +161,7 @@ func sortByDestination(legs []*StoredTransfer) {
 				firstIndexes[accounts] = index
 			}
 			rank = firstIndexes[accounts]
-		case leg.Flags&(Remainder|BalancingDebit) == Remainder:
+		case leg.Flags&(Remainder|BalancingDebit) == Remainder && index > 0 && legs[index-1].Flags&(BalancingDebit|BalancingCredit) != 0:
 			tieBreak = len(legs) - index
 		default:
 			rank = index

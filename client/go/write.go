@@ -86,7 +86,7 @@ func decodeOutcome(outcome pb.Outcome) Outcome {
 func tookEffect(outcome pb.Outcome) bool { return 1 <= outcome && outcome <= 9 }
 func isConflict(outcome pb.Outcome) bool { return 10 <= outcome && outcome <= 39 }
 
-// itemResponse is the part that the results of transfers and of accounts share.
+// itemResponse is the part that the results of transfers, payments and accounts share.
 type itemResponse interface {
 	GetOutcome() pb.Outcome
 	GetFault() *statuspb.Status
@@ -94,7 +94,7 @@ type itemResponse interface {
 	GetTimestamp() uint64
 }
 
-// writeItem tracks one transfer or account through the attempts of a call.
+// writeItem tracks one transfer, payment or account through the attempts of a call.
 type writeItem[Request any] struct {
 	id      ID
 	request Request
@@ -102,6 +102,8 @@ type writeItem[Request any] struct {
 	ledger Ledger
 	// chain is the index of the first item of the chain. The items of a chain are only sent together.
 	chain int
+	// isDryRun is the same for all items of a call. A dry run never takes effect.
+	isDryRun bool
 	// response holds the outcome. While it is nil, fault says why there is none.
 	response           itemResponse
 	fault              *fault
@@ -145,10 +147,13 @@ func write[Request any, Response itemResponse](
 			item.recordResponse(responses[index])
 		}
 		var f *fault
-		if pending, f = selectRetries(pending); f != nil {
-			return f
+		if pending, f = selectRetries(pending); f == nil {
+			return nil
 		}
-		return nil
+		if items[0].isDryRun {
+			pending = items // Each payment of a dry run sees the effects of the earlier ones.
+		}
+		return f
 	})
 	if !hasResponse {
 		var unknownIDs []ID
@@ -166,6 +171,10 @@ func write[Request any, Response itemResponse](
 
 func (item *writeItem[Request]) recordFault(f *fault, wasSent bool) {
 	item.fault = f
+	if item.isDryRun {
+		item.response = nil
+		return
+	}
 	item.mayHaveTakenEffect = item.mayHaveTakenEffect || wasSent && !f.hadNoEffect
 }
 

@@ -5,15 +5,17 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import grpc
+from google.rpc.status_pb2 import Status
 
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.payment_pb2 import PaymentResult, PostPaymentsResponse
 from postingengine.v1.posting_service_pb2 import CreateAccountsResponse, ListEntriesResponse, UpdateAccountsResponse
 from postingengine.v1.totals_pb2 import GetTotalsResponse
 from tests.support.ports import free_address
 
-POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers", "/AnnotateTransfers")
+POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers", "/PostPayments", "/AnnotateTransfers")
 NEWER_RESPONSE_FIELDS: Final = {
     "CreateAccounts": (CreateAccountsResponse, ["knows_owners"]),
     "UpdateAccounts": (UpdateAccountsResponse, ["knows_owners"]),
@@ -35,6 +37,8 @@ class LossyProxy(grpc.GenericRpcHandler):
         self.address = free_address()
         self.losses_left: float = 0
         """The number of responses to posts and annotations that the proxy will still lose. It may be infinite."""
+        self.item_losses_left = 0
+        """The number of responses to PostPayments whose last result the proxy will replace with a transient fault."""
         self.is_older_release = False
         """Whether the responses are missing `NEWER_RESPONSE_FIELDS`."""
         self._channel = grpc.insecure_channel(router, NO_HTTP_PROXY)
@@ -64,10 +68,21 @@ class LossyProxy(grpc.GenericRpcHandler):
                 if self.losses_left and method.endswith(POSTING_METHODS):
                     self.losses_left -= 1
                     context.abort(grpc.StatusCode.UNAVAILABLE, "the connection to the router was reset")
-                yield _remove_newer_fields(name, response) if self.is_older_release else response
+                if self.item_losses_left and name == "PostPayments":
+                    self.item_losses_left -= 1
+                    yield _lose_last_result(response)
+                else:
+                    yield _remove_newer_fields(name, response) if self.is_older_release else response
         except grpc.RpcError:
             context.set_trailing_metadata(call.trailing_metadata() or ())
             context.abort(call.code(), call.details())
+
+
+def _lose_last_result(data: bytes) -> bytes:
+    response = PostPaymentsResponse.FromString(data)
+    fault = Status(code=grpc.StatusCode.UNAVAILABLE.value[0], message="the payment's group did not respond")
+    response.results[-1].CopyFrom(PaymentResult(id=response.results[-1].id, fault=fault))
+    return response.SerializeToString()
 
 
 def _remove_newer_fields(method: str, data: bytes) -> bytes:

@@ -65,7 +65,7 @@ def _build_expectation(step: Json, command: Json) -> Json:
         return {
             "results": [result | {"id": leg["id"], "outcome": name} for leg, name in zip(legs, outcomes, strict=True)]
         }
-    id = command.get("transfer", command)["id"]
+    id = command.get("transfer", command.get("payment", command))["id"]
     if "parts" not in step:
         return result | {"id": id}
     ids = [id, *(str(leg_id(uuid.UUID(id), f"source:{index}")) for index in range(1, len(step["parts"])))]
@@ -78,8 +78,8 @@ class ScenarioRun:
 
     client: str
     driver: Driver
-    reference: Callable[[Json], Json]
-    """Runs a command with the test's own Python client."""
+    others: dict[str, Callable[[Json], Json]]
+    """The functions that run a command through another interface, by the step's `by`."""
     variables: Json
     get_proxy: Callable[[], LossyProxy]
     transfers: dict[str, Json] = field(default_factory=dict)
@@ -103,7 +103,7 @@ class ScenarioRun:
             self._perform(self._substitute(template))
 
     def _perform(self, step: Json) -> None:
-        call = self.reference if step.get("by") == "reference" else lambda command: self.driver.call(**command)
+        call = self.others[step["by"]] if "by" in step else lambda command: self.driver.call(**command)
         if "connect" in step:
             self.driver.connect(*step["connect"].pop("servers"), **step["connect"])
         elif "proxy" in step:

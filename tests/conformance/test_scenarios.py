@@ -59,10 +59,16 @@ def run_scenario(request: pytest.FixtureRequest, variables: Json) -> None:
     get_fixture, reference = request.getfixturevalue, Commands()
     reference.client, driver = get_fixture("observer"), get_fixture("running_driver")
     driver.connect(variables["router"])
+
+    def call_gateway(command: Json) -> Json:
+        gateway = get_fixture("start_driver")("http")
+        gateway.connect(variables["router"])
+        return gateway.call(**command)
+
     ScenarioRun(
         get_fixture("client").removesuffix("_released"),
         driver,
-        lambda command: reference.respond(copy.deepcopy(command)),
+        {"reference": lambda command: reference.respond(copy.deepcopy(command)), "gateway": call_gateway},
         dict(variables),
         lambda: get_fixture("proxy"),
     ).run(get_fixture("scenario"))
@@ -88,6 +94,7 @@ def variables(cluster: Cluster, accounts: Accounts, observer: Client, scenario: 
     "destinations",
     "conditions",
     "schemes",
+    "whole_payments",
 )
 def test_scenario(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)
@@ -225,6 +232,86 @@ def test_a_proportional_refund_is_the_same_chain_in_every_client(
             assert {(leg.outcome.name, leg.replayed) for leg in observer.post_chain(retry)} == {("POSTED", True)}
             refunded += Decimal(amount)
         assert {balance.posted for balance in observer.balances(list(ids.values()))} == {0}
+
+
+def payment_from(source: str, amount: str, destinations: list[Json]) -> Json:
+    pay = {"sources": [source], "destinations": destinations}
+    return {"id": str(new_id()), "ledger": "EUR", "amount": amount, "pay": pay}
+
+
+def check_replay(response: Json, payment: Json) -> None:
+    """Assert that a chain is the replay of a payment's legs."""
+    check(response, {"results": [result(leg, replayed=True) for leg in payment["legs"]]})
+
+
+def test_the_server_splits_a_payment_as_the_offline_functions_do(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
+    payees = [str(new_id()) for _ in range(3)]
+    observer.create_accounts(Account(uuid.UUID(payee), "EUR") for payee in payees).results()
+    for vector in SPLITS:
+        shares, field = dict(zip(payees, vector.shares, strict=False)), "share" if vector.by == "shares" else "percent"
+        remainder = {} if vector.remainder_to is None else {"remainder_to": payees[vector.remainder_to]}
+        destinations = [{"account": payee, field: share} for payee, share in shares.items()]
+        payment = payment_from(
+            accounts.bank, vector.amount, destinations + [{"account": id} for id in remainder.values()]
+        )
+        response = driver.call("post_payment", payment=payment)
+        if vector.parts is None:
+            check(response, {"error": "invalid"})
+            continue
+        legs = [{"credit": payees[index], "amount": amount} for index, amount in vector.parts.items()]
+        check(response, result(payment) | {"legs": legs})
+        offline = split(accounts.bank, vector.amount, shares, vector.by, id=payment["id"], **remainder)
+        check_replay(driver.call("split", **offline), response)
+
+
+def test_the_server_refunds_a_chain_as_the_offline_functions_do(driver: Driver, observer: Client) -> None:
+    for vector in REFUNDS:
+        ids = {name: new_id() for leg in vector.legs for name in leg[:2]}
+        observer.create_accounts(Account(id, "EUR") for id in ids.values()).results()
+        legs = [Transfer(ids[debit], ids[credit], Decimal(amount), "EUR") for debit, credit, amount in vector.legs]
+        any_leg, refunded = str(observer.post_chain(legs)[-1].uuid), Decimal(0)
+        for amount, expected in vector.refunds:
+            refund = {"payment": any_leg, "refunded_before": str(refunded)}
+            payment = {"id": str(new_id()), "amount": amount, "refund": refund}
+            response = driver.call("post_payment", payment=payment)
+            if expected is None:
+                check(response, {"error": "invalid"})
+                continue
+            check(response, result(payment) | {"legs": [{"amount": moved} for moved in expected]})
+            retry = driver.call("refund", id=payment["id"], leg=any_leg, amount=amount, refunded_before=str(refunded))
+            check_replay(retry, response)
+            refunded += Decimal(amount)
+        assert {balance.posted for balance in observer.balances(list(ids.values()))} == {0}
+
+
+@pytest.mark.parametrize(("leading_caps", "leg_count"), [(2, 300), (3, 48)])
+def test_a_payment_to_many_destinations_has_the_legs_of_the_server(
+    driver: Driver, accounts: Accounts, observer: Client, leading_caps: int, leg_count: int
+) -> None:
+    """The tranches of 22 debts, each followed by a cap, have 298 legs. Each leading cap adds one."""
+    caps = ["1.00"] * leading_caps + ["0.00"] + [None, "1.00"] * 22 + [None]
+    ids = observer.ids_near(uuid.UUID(accounts.bank), len(caps))
+    observer.create_accounts(Account(id, "EUR") for id in ids).results()
+    debts = [id for id, cap in zip(ids[:-1], caps, strict=False) if cap is None]
+    observer.post_batch([Transfer(id, uuid.UUID(accounts.bank), 200, "EUR") for id in debts]).results()
+    parts = [{"cap": cap} if cap else {"debt": True} for cap in caps[:-1]] + [{}]
+    destinations = [{"account": str(id)} | part for id, part in zip(ids, parts, strict=True)]
+    payment = payment_from(accounts.bank, f"{leading_caps + 22 * 3 + 5}.00", destinations)
+
+    credits = [{"credit": str(id)} | ({"cap": cap} if cap else {}) for id, cap in zip(ids, caps, strict=True)]
+    template = transfer(accounts.bank, accounts.shop, payment["amount"], id=payment["id"])
+    posted = driver.call("post_to", destinations=credits, transfer=template)
+    check(posted, {"results": [{"outcome": "POSTED", "replayed": False}] * leg_count})
+    legs = [{"id": leg["id"]} for leg in posted["results"]]
+    check(driver.call("post_payment", payment=payment), result(payment, replayed=True) | {"legs": legs})
+
+    refund = {"id": str(new_id()), "amount": "5.50"}
+    reversals = driver.call("refund", **refund, leg=payment["id"], refunded_before="0", backwards=True)
+    assert [balance.posted for balance in observer.balances(ids[-3:])] == [0, 50, 0], reversals
+    retry = driver.call("post_payment", payment=refund | {"refund": {"payment": payment["id"], "backwards": True}})
+    check(retry, result(refund, replayed=True))
 
 
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:

@@ -32,7 +32,7 @@ import type { CallSettings } from "./call-settings.js";
 import { oneOf, refuse, whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
 import { type BusinessDays, type DayReport, type DaysMessage, daysOf, type ReportMessage, reportOf } from "./days.js";
-import { type Allocation, checkDebts, type Destination, legsToDestinations } from "./destinations.js";
+import { type Allocation, buildPostedLegs, checkDebts, type Destination } from "./destinations.js";
 import { type AccountEntry, entriesOf } from "./entries.js";
 import type { AnnotationEventKind, Event, EventKind, Following } from "./events.js";
 import { clientStatus, Fault, isOutage, type StatusMessage, type Told, toldBy } from "./faults.js";
@@ -51,6 +51,17 @@ import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, keyLegs, newId, newIdWithoutPlacement } from "./ids.js";
 import { allRows, firstPage, markUnordered, pageMessage, type PageOptions, type Pages, type ReadPointMessage, type ResultPage } from "./pages.js";
+import {
+  decodePaymentResult,
+  decodeStoredPayment,
+  encodePayments,
+  type PaymentOptions,
+  type PaymentRequest,
+  type PaymentResult,
+  type PaymentResultMessage,
+  type StoredPayment,
+  type StoredPaymentMessage,
+} from "./payments.js";
 import { requireSingleLeg } from "./refunds.js";
 import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
@@ -62,18 +73,22 @@ import { type Totals, type TotalsMessage, totalsMessage, totalsOf, type TotalsSe
 import { type AmountsMessage, type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
 
 const ITEMS_MAX = 8190;
+const PAYMENTS_MAX = 1000;
 const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
-const MISSING_RESULT: ResultMessage = { outcome: 0, fault: null, replayed: false };
 
 export interface Options extends TlsOptions, CallSettings {
   /** Lets concurrent requests share calls even with your own `credentials`. Set it unless those depend on the caller. */
   alwaysShare?: boolean;
 }
 
-interface ResultMessage extends AmountsMessage {
+/** The fields that the results of transfers, payments and accounts share. */
+interface ItemMessage {
   answer?: string;
+  fault?: StatusMessage | null;
+}
+
+interface ResultMessage extends ItemMessage, AmountsMessage {
   outcome: string | number;
-  fault: StatusMessage | null;
   replayed: boolean;
 }
 
@@ -272,6 +287,35 @@ export class PostingClient {
   }
 
   /**
+   * Posts a payment, or commits, releases, adjusts or refunds an earlier one. The server builds its legs.
+   *
+   * A refusal is returned, not thrown, so check `posted`. Throws a TypeError for an unknown field or a wrong type, and a
+   * `Fault` if there is no outcome. If `outcomeUnknown` is true, the money may have moved: post the same payment again.
+   */
+  async postPayment(payment: PaymentRequest, options: PaymentOptions = {}): Promise<PaymentResult> {
+    return singleResult(await this.postPayments([payment], options));
+  }
+
+  /**
+   * Posts up to 1000 independent payments, and returns one `PaymentResult` or `Fault` per payment, in order.
+   *
+   * Throws a `Fault` if the call as a whole got no results. A retry with the same payments is safe.
+   */
+  async postPayments(payments: readonly PaymentRequest[], options: PaymentOptions = {}): Promise<(PaymentResult | Fault)[]> {
+    const request = encodePayments(requireBatchSize(payments, PAYMENTS_MAX), options);
+    const ids = payments.map(({ id }) => id);
+    return this.#sendItems<PaymentResultMessage & ItemMessage, PaymentResult>("PostPayments", request, ids, decodePaymentResult, options.dryRun);
+  }
+
+  /**
+   * Reads the payment that a transfer belongs to, with its legs, its state and its later commits and refunds. Throws a
+   * `Fault` if no transfer has this id.
+   */
+  async payment(id: string): Promise<StoredPayment> {
+    return decodeStoredPayment(await this.#connection.read<StoredPaymentMessage>("GetPayment", { id }));
+  }
+
+  /**
    * Pays from several accounts in order, all or nothing, and returns one `Result` per source. Throws as `postChain`.
    *
    * Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
@@ -290,7 +334,7 @@ export class PostingClient {
    * With caps, a destination may have no leg or several legs. The first leg has the payment's `id`.
    */
   async postTo(destinations: readonly (string | Destination)[], payment: Allocation & LegOptions): Promise<Result[]> {
-    const legs = legsToDestinations(destinations, payment);
+    const legs = buildPostedLegs(destinations, payment);
     await checkDebts(this, destinations, legs[0]!.id!);
     return this.postChain(legs);
   }
@@ -646,28 +690,42 @@ export class PostingClient {
   }
 
   /** Retries a batch until each item has an outcome or a fault. `holds` says which items are reservations. */
-  async #sendBatch(method: string, request: object, ids: readonly string[], holds: readonly boolean[] = []): Promise<(Result | Fault)[]> {
+  #sendBatch(method: string, request: object, ids: readonly string[], holds: readonly boolean[] = []): Promise<(Result | Fault)[]> {
+    return this.#sendItems(method, request, ids, (item: ResultMessage, index) => resultOf(ids[index]!, item.outcome, item.replayed, holds[index] ?? false, item));
+  }
+
+  /** Implements `#sendBatch` for any type of result. A dry run never has an unknown outcome. */
+  async #sendItems<Message extends ItemMessage, Value>(
+    method: string,
+    request: object,
+    ids: readonly string[],
+    decodeResult: (message: Message, index: number) => Value,
+    isDryRun = false,
+  ): Promise<(Value | Fault)[]> {
     // Keep the first outcome, because a retry for other items would report this one as replayed.
-    const outcomes: (Result | Fault | undefined)[] = [];
+    const outcomes: (Value | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
     let hasResponded = false;
-    const read = (response: { results: ResultMessage[] }, mayBeLogged: boolean): [(Result | Fault)[], Told | undefined] => {
+    const read = (response: { results: Message[] }, mayBeLogged: boolean): [(Value | Fault)[], Told | undefined] => {
       hasResponded = true;
+      if (isDryRun) {
+        outcomes.length = 0; // Each payment of a dry run sees the effects of the earlier ones.
+      }
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, ...amounts } = response.results[index] ?? MISSING_RESULT;
-        if (answer === "outcome") {
-          outcomes[index] ??= resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
+        const item = response.results[index];
+        if (item?.answer === "outcome") {
+          outcomes[index] ??= decodeResult(item, index);
         }
         if (outcomes[index] !== undefined) {
           return outcomes[index];
         }
-        const itemStatus = toldBy(fault ?? MISSING_RESULT_STATUS);
+        const itemStatus = toldBy(item?.fault ?? MISSING_RESULT_STATUS);
         // `mayBeLogged` applies to this item only, not to the whole call. `failFast` must not end other items' retries.
         if (itemStatus.isTransient && (retryStatus === undefined || isOutage(retryStatus))) {
           retryStatus = { ...itemStatus, mayBeLogged: false };
         }
-        if (mayBeLogged || itemStatus.mayBeLogged) {
+        if (!isDryRun && (mayBeLogged || itemStatus.mayBeLogged)) {
           inDoubt.add(index);
         }
         return new Fault(itemStatus, inDoubt.has(index), [id]);
@@ -675,7 +733,7 @@ export class PostingClient {
       return [results, retryStatus];
     };
     try {
-      return await this.#connection.ask(method, request, ids, read);
+      return await this.#connection.ask(method, request, isDryRun ? [] : ids, read);
     } catch (error) {
       if (!hasResponded || !(error instanceof Fault)) {
         throw error;
@@ -686,9 +744,9 @@ export class PostingClient {
 }
 
 /** Returns the items, or throws the engine's BATCH_TOO_LARGE `Fault` before sending if there are too many. */
-function requireBatchSize<Item>(items: readonly Item[]): readonly Item[] {
-  if (items.length > ITEMS_MAX) {
-    const message = `a call can have at most ${ITEMS_MAX} items; got ${items.length}: send several calls`;
+function requireBatchSize<Item>(items: readonly Item[], countMax = ITEMS_MAX): readonly Item[] {
+  if (items.length > countMax) {
+    const message = `a call can have at most ${countMax} items; got ${items.length}: send several calls`;
     const failure = toldBy({ code: status.INVALID_ARGUMENT, message, details: [] });
     throw new Fault({ ...failure, reason: "BATCH_TOO_LARGE", mayBeLogged: false, isTransient: false }, false, []);
   }
@@ -696,7 +754,7 @@ function requireBatchSize<Item>(items: readonly Item[]): readonly Item[] {
 }
 
 /** Returns the result of a one-item call, or throws its fault. */
-function singleResult([answer]: (Result | Fault)[]): Result {
+function singleResult<Value>([answer]: (Value | Fault)[]): Value {
   if (answer instanceof Fault) {
     throw answer;
   }

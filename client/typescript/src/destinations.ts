@@ -23,8 +23,15 @@ export type Allocation = Omit<Transfer, "credit" | "kind" | "followed">;
 
 /** Keeps the legs of a payment within one chain, in any order of debts and caps. */
 const DESTINATIONS_MAX = 100;
+/** The most legs that `client.postTo` takes from `legsToDestinations`. The servers have the same limit. */
+const TRANCHE_LEGS_MAX = 300;
 
-/** Returns the legs of `client.postTo`, for `postChain`. Nothing is posted yet. Throws a TypeError or RangeError. */
+/**
+ * Returns the legs of `client.postTo`, for `postChain`. Nothing is posted yet. Throws a TypeError or RangeError.
+ *
+ * If there are more than 300 legs, `postTo` and the servers use one leg per destination instead, so a retry through them
+ * gets a conflict.
+ */
 export function legsToDestinations(destinations: readonly (string | Destination)[], { keyedLegs, ...payment }: Allocation & LegOptions): Transfer[] {
   const parsed = parseDestinations(destinations, payment.debit);
   halvesOf(payment.amount, "amount");
@@ -50,8 +57,41 @@ export function legsToDestinations(destinations: readonly (string | Destination)
     }
   });
   const id = payment.id ?? (keyedLegs ? newIdWithoutPlacement(payment.debit) : newId());
-  const legs = [...plainLegs, ...balancingLegs].map((leg, index) => ({ ...leg, id: index > 0 ? legId(id, String(index)) : id }));
-  return keyedLegs ? keyLegs(legs) : legs;
+  return deriveIds([...plainLegs, ...balancingLegs], id, keyedLegs);
+}
+
+/** Returns the legs that the servers build for a payment: its tranches if they fit, or else one per destination. */
+export function buildPostedLegs(destinations: readonly (string | Destination)[], options: Allocation & LegOptions): Transfer[] {
+  const tranches = legsToDestinations(destinations, options);
+  if (tranches.length <= TRANCHE_LEGS_MAX) {
+    return tranches;
+  }
+  const { keyedLegs, ...payment } = options;
+  return deriveIds(fillWithCappedRemainders(parseDestinations(destinations, payment.debit), payment), tranches[0]!.id!, keyedLegs);
+}
+
+/** Returns at most one leg per destination. A cap that follows a debt is a REMAINDER leg with the cap as its amount. */
+function fillWithCappedRemainders(destinations: readonly Destination[], payment: Allocation): Transfer[] {
+  const legs: Transfer[] = [];
+  let unassigned = payment.amount;
+  let followsDebt = false;
+  for (const [index, { account, cap }] of destinations.entries()) {
+    const amount = cap !== undefined && cap < unassigned ? cap : unassigned;
+    if (amount > 0n) {
+      const isDebt = cap === undefined && index < destinations.length - 1;
+      const part = { ...payment, credit: account, amount };
+      const leg = followsDebt ? withFlag(part, "REMAINDER") : part;
+      legs.push(isDebt ? withFlag(leg, "BALANCING_CREDIT") : leg);
+      followsDebt ||= isDebt;
+      unassigned -= followsDebt ? 0n : amount;
+    }
+  }
+  return legs;
+}
+
+function deriveIds(legs: readonly Transfer[], id: string, keyedLegs: boolean | undefined): Transfer[] {
+  const withIds = legs.map((leg, index) => ({ ...leg, id: index > 0 ? legId(id, String(index)) : id }));
+  return keyedLegs ? keyLegs(withIds) : withIds;
 }
 
 /** Throws a TypeError if a new payment would overpay a debt, as far as the caller may read the accounts. */

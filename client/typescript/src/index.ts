@@ -23,6 +23,8 @@ export type { AccountSearch, AccountStatus, Found, ReservationState, Search } fr
 export type { History, Step } from "./history.js";
 export { idFor, idOfKeyedName, idOfName, keyLegs, legId, newId } from "./ids.js";
 export type { PageOptions, ResultPage } from "./pages.js";
+export type { PaymentChange, PaymentCondition, PaymentDestination, PaymentLeg, PaymentOptions } from "./payments.js";
+export type { PaymentRequest, PaymentResult, StoredPayment } from "./payments.js";
 export { refundBackwards, refundInProportion } from "./refunds.js";
 export type { Refund } from "./refunds.js";
 export { splitByPercentages, splitByShares } from "./shares.js";

@@ -110,6 +110,10 @@ function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, i
   return [{ ...first!, id }, ...others];
 }
 
+function isBalancing(leg: Found | undefined): boolean {
+  return leg?.flags?.some((flag) => flag === "BALANCING_DEBIT" || flag === "BALANCING_CREDIT") ?? false;
+}
+
 /** Puts the tranches of a payment from `postTo` back in the order of its destinations. */
 function sortByDestination(legs: readonly Found[]): Found[] {
   const firstIndexes = new Map<string, number>();
@@ -119,7 +123,7 @@ function sortByDestination(legs: readonly Found[]): Found[] {
     if (leg.flags?.includes("BALANCING_CREDIT")) {
       rank = firstIndexes.get(accounts) ?? index;
       firstIndexes.set(accounts, rank);
-    } else if (leg.flags?.includes("REMAINDER") && !leg.flags.includes("BALANCING_DEBIT")) {
+    } else if (leg.flags?.includes("REMAINDER") && !isBalancing(leg) && isBalancing(legs[index - 1])) {
       return { leg, rank, tieBreak: legs.length - index };
     } else {
       rank = index;

@@ -53,6 +53,9 @@ type command struct {
 		AtMost    *pe.Decimal `json:"at_most"`
 		Available bool
 	}
+	Payment                                      json.RawMessage
+	Payments                                     []json.RawMessage
+	DryRun                                       bool `json:"dry_run"`
 	Backwards                                    bool
 	RemainderTo                                  *pe.ID     `json:"remainder_to"`
 	RefundedBefore                               pe.Decimal `json:"refunded_before"`
@@ -254,6 +257,13 @@ func (c command) run(ctx context.Context) (object, error) {
 		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
 	case "post_to":
 		return c.postTo(ctx)
+	case "post_payment":
+		return c.postPayment(ctx)
+	case "post_payments":
+		return c.postPayments(ctx)
+	case "get_payment":
+		payment, err := client.GetPayment(ctx, c.ID.String())
+		return formatMessage(payment), err
 	case "post_if":
 		return c.postIf(ctx)
 	case "commit_from":

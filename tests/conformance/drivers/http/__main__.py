@@ -57,6 +57,31 @@ def format_stored(transfer: Json) -> Json:
     return fields | hold | {"state": hold["state"].upper(), "expires_at": expires_at}
 
 
+def route_payment(payment: Json) -> tuple[str, Json]:
+    """Return the path and the body of the request that stands for a payment."""
+    body = payment | {"flags": [flag.removeprefix("TRANSFER_FLAG_").lower() for flag in payment.get("flags", ())]}
+    (name,) = body.keys() & {"pay", "commit", "release", "refund"}
+    action = body.pop(name)
+    if name != "pay":
+        earlier = action.pop("payment")
+        return f"transfers/{earlier}/refunds" if name == "refund" else f"payments/{earlier}/{name}", body | action
+    destinations, by = action["destinations"], "share" if "share" in action["destinations"][0] else "percent"
+    if destinations[0].keys() == {"account"}:
+        kind = "reserve" if action.get("reserve") else "post"
+        return "payments", body | {"sources": action["sources"], "credit": destinations[0]["account"], "kind": kind}
+    (body["debit"],) = action["sources"]
+    if by not in destinations[0]:
+        items = [{"credit": item["account"]} | ({"cap": item["cap"]} if "cap" in item else {}) for item in destinations]
+        return "allocations", body | {"destinations": items}
+    body["parts"] = [{"credit": item["account"], "share": item[by]} for item in destinations if by in item]
+    body |= {} if by in destinations[-1] else {"remainder_to": destinations[-1]["account"]}
+    return "splits", body | {"by": "shares" if by == "share" else "percentages"}
+
+
+def format_kinds(items: list[Json]) -> list[Json]:
+    return [item | {"kind": item["kind"].upper()} for item in items]
+
+
 def format_entry(entry: Json) -> Json:
     return {
         "id": entry["transfer"],
@@ -168,6 +193,23 @@ class Commands:
         # The gateway reports only the refused leg, which implies the outcome of the others.
         others = refusal | {"outcome": "CHAIN_FAILED"}
         return {"results": [refusal if leg["id"] == refusal["id"] else others | {"id": leg["id"]} for leg in transfers]}
+
+    def post_payment(self, payment: Json, *, dry_run: bool = False, **options: bool) -> Json:
+        path, body = route_payment(payment)
+        if dry_run:
+            result = self._call(f"/v1/dry-runs/{path}", body)
+            fields = {"id": payment["id"], "replayed": result["is_retry"], "legs": format_kinds(result["transfers"])}
+            return result | fields
+        try:
+            legs = format_kinds(self._call(f"/v1/{path}", body | options)["transfers"])
+        except ProblemResponse as error:
+            return problem_to_response(error.problem) | {"id": payment["id"]}
+        return {name: legs[0][name] for name in ("id", "outcome", "replayed")} | {"legs": legs}
+
+    def get_payment(self, id: str) -> Json:
+        payment = self._call(f"/v1/payments/{quote(id, safe='')}")
+        lists = {"legs": format_kinds(payment["transfers"]), "changes": format_kinds(payment["changes"])}
+        return payment | lists | {"status": payment["status"].upper()}
 
     def post_from(self, transfer: Json, **fields: object) -> Json:
         del transfer["debit"]

@@ -2,7 +2,12 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.gson.Gson;
 import com.google.gson.GsonBuilder;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
 import com.google.gson.annotations.SerializedName;
+import com.google.protobuf.Descriptors.EnumValueDescriptor;
+import com.google.protobuf.Descriptors.FieldDescriptor;
+import com.google.protobuf.Message;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -33,6 +38,7 @@ import postingengine.v1.AccountFlag;
 import postingengine.v1.AccountStatus;
 import postingengine.v1.Basis;
 import postingengine.v1.EventKind;
+import postingengine.v1.Payment;
 import postingengine.v1.TransferFlag;
 
 /**
@@ -106,6 +112,9 @@ public class Driver {
     List<UUID> sources;
     List<Part> parts, destinations;
     List<ConditionFields> conditions;
+    JsonObject payment;
+    List<JsonObject> payments;
+    @SerializedName("dry_run") boolean dryRun;
     boolean backwards;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
@@ -207,6 +216,10 @@ public class Driver {
         case "reserve_from" -> formatChain(() -> keyedLegs
             ? postLegs(client.newPaymentFrom(sources, transfer.parse().asReservation(Duration.ZERO)))
             : client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
+        case "post_payment" -> postPayment();
+        case "post_payments" -> object("results", client.postPayments(payments.stream().map(Driver::parsePayment).toList(),
+            listPaymentOptions()).stream().map(Driver::formatPaymentResponse).toList());
+        case "get_payment" -> formatMessage(client.getPayment(id));
         case "post_to" -> formatChain(this::postTo);
         case "post_if" -> formatChain(() -> postLegs(Condition.withConditions(
             conditions.stream().map(ConditionFields::parse).toList(), transfers.stream().map(TransferFields::parse).toList())));
@@ -423,6 +436,19 @@ public class Driver {
       return amount == null ? client.commitFrom(ownId, hold) : client.commitFrom(ownId, hold, amount);
     }
 
+    PaymentOption[] listPaymentOptions() {
+      return Stream.of(PaymentOption.values())
+          .filter(option -> option == PaymentOption.DRY_RUN ? dryRun : balances).toArray(PaymentOption[]::new);
+    }
+
+    Map<String, Object> postPayment() {
+      try {
+        return formatPaymentResponse(new PaymentResponse(client.postPayment(parsePayment(payment), listPaymentOptions()), null));
+      } catch (OutcomeException refusal) {
+        return object("id", refusal.id(), "outcome", formatValue(refusal.outcome().getValueDescriptor()));
+      }
+    }
+
     List<Result> postTo() {
       List<Destination> parsed = destinations.stream().map(part -> new Destination(Ids.parse(part.credit), part.cap)).toList();
       return keyedLegs ? postLegs(client.newPaymentTo(parsed, transfer.parse())) : client.postTo(parsed, transfer.parse());
@@ -592,6 +618,60 @@ public class Driver {
       response.put("error", error instanceof InvalidRequestException ? "invalid" : "failed");
     }
     return response;
+  }
+
+  static Payment parsePayment(JsonObject fields) {
+    return (Payment) parseMessage(Payment.newBuilder(), fields);
+  }
+
+  static Message parseMessage(Message.Builder builder, JsonObject fields) {
+    for (Map.Entry<String, JsonElement> entry : fields.entrySet()) {
+      FieldDescriptor field = builder.getDescriptorForType().findFieldByName(entry.getKey());
+      if (field.isRepeated()) {
+        entry.getValue().getAsJsonArray().forEach(item -> builder.addRepeatedField(field, parseValue(builder, field, item)));
+      } else {
+        builder.setField(field, parseValue(builder, field, entry.getValue()));
+      }
+    }
+    return builder.build();
+  }
+
+  static Object parseValue(Message.Builder parent, FieldDescriptor field, JsonElement value) {
+    return switch (field.getJavaType()) {
+      case MESSAGE -> parseMessage(parent.newBuilderForField(field), value.getAsJsonObject());
+      case ENUM -> field.getEnumType().findValueByName(value.getAsString());
+      case BOOLEAN -> value.getAsBoolean();
+      case INT -> value.getAsInt();
+      default -> value.getAsString();
+    };
+  }
+
+  static Map<String, Object> formatPaymentResponse(PaymentResponse response) {
+    if (response.result() == null) {
+      return formatError(response.error());
+    } else if ((response.error() == null) != (response.result().getOutcome() == postingengine.v1.Outcome.OUTCOME_POSTED)) {
+      throw new AssertionError("the error does not match the outcome: " + response);
+    }
+    return formatMessage(response.result());
+  }
+
+  static Map<String, Object> formatMessage(Message message) {
+    Map<String, Object> fields = object();
+    for (FieldDescriptor field : message.getDescriptorForType().getFields()) {
+      if (field.getContainingOneof() == null || message.hasField(field)) {
+        fields.put(field.getName(), formatValue(message.getField(field)));
+      }
+    }
+    return fields;
+  }
+
+  static Object formatValue(Object value) {
+    if (value instanceof Message message) {
+      return formatMessage(message);
+    } else if (value instanceof EnumValueDescriptor member) {
+      return member.getName().replaceFirst("^(OUTCOME|TRANSFER_KIND|PAYMENT_STATUS)_", "");
+    }
+    return value instanceof List<?> items ? items.stream().map(Driver::formatValue).toList() : value;
   }
 
   static Map<String, Object> formatAccount(AccountState state) {

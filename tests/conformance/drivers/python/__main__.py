@@ -50,6 +50,7 @@ from postingengine import (
     with_conditions,
 )
 from postingengine.ids import NAMED_PREFIXES, parse_named_id
+from tests.conformance.drivers.python.payments import format_payment, parse_payment
 
 Json = dict[str, Any]
 SCALE = 2
@@ -114,6 +115,13 @@ def format_results(results: list[Result]) -> Json:
     return {"results": [format_result(result) for result in results]}
 
 
+def format_fault(fault: Fault) -> Json:
+    if isinstance(fault, InvalidRequest):
+        return {"error": "invalid", "message": str(fault)}
+    error = "unknown_outcome" if fault.outcome_unknown else "failed"
+    return {"error": error, "message": str(fault), "ids": [str(id) for id in fault.ids]}
+
+
 def format_change(change: AnnotationRevision) -> Json:
     return change._asdict() | {"id": str(change.id), "set": dict(change.set), "caller": change.asked_by}
 
@@ -141,11 +149,8 @@ class Commands:
     def respond(self, command: Json) -> Json:
         try:
             return getattr(self, command.pop("op"))(**command)
-        except InvalidRequest as fault:
-            return {"error": "invalid", "message": str(fault)}
         except Fault as fault:
-            error = "unknown_outcome" if fault.outcome_unknown else "failed"
-            return {"error": error, "message": str(fault), "ids": [str(id) for id in fault.ids]}
+            return format_fault(fault)
 
     def together(self, commands: list[Json]) -> Json:
         with ThreadPoolExecutor(len(commands)) as callers:
@@ -205,6 +210,18 @@ class Commands:
     def chain(self, transfers: list[Json]) -> Json:
         requests = [fields.pop("balances", False) for fields in transfers]
         return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers], balances=any(requests))
+
+    def post_payment(self, payment: Json, **options: bool) -> Json:
+        return format_payment(self.client.post_payment(parse_payment(payment), **options))
+
+    def post_payments(self, payments: list[Json], **options: bool) -> Json:
+        results = self.client.post_payments(map(parse_payment, payments), **options)
+        return {
+            "results": [format_fault(item) if isinstance(item, Fault) else format_payment(item) for item in results]
+        }
+
+    def get_payment(self, id: str) -> Json:
+        return format_payment(self.client.payment(parse_id(id)))
 
     def id_for(self, id: str, text: str) -> Json:
         return {"id": str(id_for(parse_id(id), text))}

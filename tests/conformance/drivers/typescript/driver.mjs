@@ -73,6 +73,20 @@ function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, me
   return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
 }
 
+/** Renames the fields of a payment or its result at every depth, except for the keys of metadata. */
+function renameFields(value, rename) {
+  if (Array.isArray(value)) return value.map((item) => renameFields(item, rename));
+  if (value?.constructor !== Object) return value;
+  return Object.fromEntries(Object.entries(value).map(([name, item]) => [rename(name), name === "metadata" ? item : renameFields(item, rename)]));
+}
+
+function parsePayment({ flags, ...fields }) {
+  const payment = renameFields(fields, (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()));
+  return { ...payment, flags: flags?.map((flag) => flag.replace("TRANSFER_FLAG_", "")) };
+}
+
+const formatPayment = (payment) => renameFields(payment, (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
+
 const formatBookSettings = ({ chart, lockedThrough }) => ({ chart, locked_through: lockedThrough });
 
 /** A replacer for JSON.stringify that formats the amounts of each result. */
@@ -136,6 +150,12 @@ const commandsFor = (client) => ({
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
   },
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
+  post_payment: ({ payment, dry_run, balances }) => client.postPayment(parsePayment(payment), { dryRun: dry_run, balances }).then(formatPayment),
+  async post_payments({ payments, dry_run, balances }) {
+    const results = await client.postPayments(payments.map(parsePayment), { dryRun: dry_run, balances });
+    return { results: results.map((result) => (result instanceof Fault ? formatError(result) : formatPayment(result))) };
+  },
+  get_payment: ({ id }) => client.payment(id).then(formatPayment),
   id_for: async ({ id, text }) => ({ id: idFor(id, text) }),
   async post_from({ sources, transfer, keyed_legs }) {
     return { results: await client.postFrom(sources, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };

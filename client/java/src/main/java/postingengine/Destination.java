@@ -17,6 +17,8 @@ import postingengine.v1.TransferFlag;
 public record Destination(UUID account, BigDecimal cap) {
   /** Keeps the legs of a payment within one chain, in any order of debts and caps. */
   private static final int DESTINATIONS_MAX = 100;
+  /** The most legs of a posted payment in tranches. The servers have the same limit. */
+  private static final int TRANCHE_LEGS_MAX = 300;
   private static final int SCALE_MAX = 38;
 
   /** Creates a destination without a cap. */
@@ -51,8 +53,14 @@ public record Destination(UUID account, BigDecimal cap) {
     return account.balanceMax().isPresent() || limitsCredits && account.overdraftLimit().signum() > 0;
   }
 
-  /** Returns the legs of a payment. The Python client's destinations.py explains the method. */
+  /** Returns the legs that the servers build for a payment: its tranches if they fit, or else one per destination. */
   static List<Transfer> buildLegs(List<Destination> destinations, Transfer payment) {
+    List<Transfer> legs = buildTranches(destinations, payment);
+    return legs.size() <= TRANCHE_LEGS_MAX ? legs : fillWithCappedRemainders(destinations, payment);
+  }
+
+  /** Returns the legs of a payment in tranches. The Python client's destinations.py explains the method. */
+  static List<Transfer> buildTranches(List<Destination> destinations, Transfer payment) {
     check(destinations, payment.debit());
     BigDecimal unassigned = checkAmount("amount", payment.amount().orElse(null));
     if (unassigned.signum() == 0) {
@@ -73,6 +81,29 @@ public record Destination(UUID account, BigDecimal cap) {
         plainCount += debts.isEmpty() ? 1 : 0;
       }
     }
+    return deriveIds(legs, payment);
+  }
+
+  /** Returns at most one leg per destination. A cap that follows a debt is a REMAINDER leg with the cap as its amount. */
+  private static List<Transfer> fillWithCappedRemainders(List<Destination> destinations, Transfer payment) {
+    List<Transfer> legs = new ArrayList<>();
+    BigDecimal unassigned = checkAmount("amount", payment.amount().orElse(null));
+    boolean followsDebt = false;
+    for (Destination destination : destinations) {
+      BigDecimal part = destination.cap == null ? unassigned : unassigned.min(checkAmount("cap", destination.cap));
+      if (part.signum() > 0) {
+        boolean isDebt = destination.cap == null && destination != destinations.get(destinations.size() - 1);
+        Transfer leg = payment.asPart(destination.account, part);
+        leg = followsDebt ? leg.withFlag(TransferFlag.TRANSFER_FLAG_REMAINDER) : leg;
+        legs.add(isDebt ? leg.withFlag(TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT) : leg);
+        followsDebt |= isDebt;
+        unassigned = followsDebt ? unassigned : unassigned.subtract(part);
+      }
+    }
+    return deriveIds(legs, payment);
+  }
+
+  private static List<Transfer> deriveIds(List<Transfer> legs, Transfer payment) {
     for (int index = 1; index < legs.size(); index++) {
       legs.set(index, legs.get(index).asLeg(Ids.ofLeg(payment.id(), String.valueOf(index)), payment.debit()));
     }

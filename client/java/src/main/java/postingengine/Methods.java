@@ -16,6 +16,8 @@ import postingengine.v1.GetBalanceAtRequest;
 import postingengine.v1.GetBalanceAtResponse;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetChainResponse;
+import postingengine.v1.GetPaymentRequest;
+import postingengine.v1.GetPaymentResponse;
 import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransferHistoryRequest;
@@ -36,6 +38,8 @@ import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.ListTransfersResponse;
 import postingengine.v1.LockPeriodRequest;
 import postingengine.v1.LockPeriodResponse;
+import postingengine.v1.PostPaymentsRequest;
+import postingengine.v1.PostPaymentsResponse;
 import postingengine.v1.PostTransfersRequest;
 import postingengine.v1.PostTransfersResponse;
 import postingengine.v1.PostingServiceProto;
@@ -67,6 +71,10 @@ final class Methods {
   static final MethodDescriptor<StreamTransfersRequest, StreamTransfersResponse> STREAM_TRANSFERS =
       describe("StreamTransfers", StreamTransfersRequest.getDefaultInstance(), StreamTransfersResponse.getDefaultInstance())
           .toBuilder().setType(MethodType.BIDI_STREAMING).build();
+  static final MethodDescriptor<PostPaymentsRequest, PostPaymentsResponse> POST_PAYMENTS =
+      describe("PostPayments", PostPaymentsRequest.getDefaultInstance(), PostPaymentsResponse.getDefaultInstance());
+  static final MethodDescriptor<GetPaymentRequest, GetPaymentResponse> GET_PAYMENT =
+      describe("GetPayment", GetPaymentRequest.getDefaultInstance(), GetPaymentResponse.getDefaultInstance());
   static final MethodDescriptor<GetAccountsRequest, GetAccountsResponse> GET_ACCOUNTS =
       describe("GetAccounts", GetAccountsRequest.getDefaultInstance(), GetAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<GetTransfersRequest, GetTransfersResponse> GET_TRANSFERS =

@@ -25,6 +25,10 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import postingengine.v1.Basis;
+import postingengine.v1.GetPaymentRequest;
+import postingengine.v1.GetPaymentResponse;
+import postingengine.v1.Payment;
+import postingengine.v1.PaymentResult;
 import postingengine.v1.TransferFlag;
 
 /**
@@ -38,6 +42,8 @@ import postingengine.v1.TransferFlag;
 public class PostingClient implements AutoCloseable {
   /** The most transfers, accounts or ids that one call takes. */
   public static final int BATCH_ITEMS_MAX = 8190;
+  /** The most payments that one call takes. */
+  public static final int PAYMENTS_MAX = 1000;
 
   private final Calls calls;
   private final LedgerCache ledgers;
@@ -147,6 +153,38 @@ public class PostingClient implements AutoCloseable {
     return writes.postChain(legs, calls.newDeadline());
   }
 
+  /**
+   * Posts a payment, or commits, releases, adjusts or refunds an earlier one. The server builds its legs.
+   *
+   * <p>It returns only if the payment took effect, or would in a dry run. {@link #postPayments} also returns the result
+   * of a refusal, which names a failed condition.
+   *
+   * @throws NotFoundException if the earlier payment does not exist
+   */
+  public PaymentResult postPayment(Payment payment, PaymentOption... options) {
+    return postPayments(List.of(Fields.required("payment", payment)), options).get(0).orThrow();
+  }
+
+  /**
+   * Posts up to 1000 payments independently of each other, and returns one response per payment, in order.
+   *
+   * <p>Check each response, because this method throws only if an id is invalid or no attempt got any results.
+   */
+  public List<PaymentResponse> postPayments(List<Payment> payments, PaymentOption... options) {
+    return writes.postPayments(payments, List.of(options), calls.newDeadline());
+  }
+
+  /**
+   * Reads the payment that a transfer belongs to, with its legs, its state and its later commits and refunds.
+   *
+   * @param id a UUID, name:TEXT or key:KEY~TEXT, as in a payment
+   * @throws NotFoundException if no transfer has the id
+   */
+  public GetPaymentResponse getPayment(String id) {
+    GetPaymentRequest request = GetPaymentRequest.newBuilder().setId(Fields.required("id", id)).build();
+    return calls.read(calls.newDeadline(), attempt -> attempt.call(Methods.GET_PAYMENT, request));
+  }
+
   /** Reserves the transfer's amount until it is committed, is released or expires. Duration.ZERO never expires. */
   public Result reserve(Transfer reservation, Duration expiresAfter) {
     return post(reservation.asReservation(expiresAfter));
@@ -227,9 +265,12 @@ public class PostingClient implements AutoCloseable {
     return postChain(legs);
   }
 
-  /** Builds the legs of {@link #postTo}, but posts nothing. */
+  /**
+   * Builds the legs of {@link #postTo}, but posts nothing. If there are more than 300 legs, postTo and the servers use
+   * one leg per destination instead, so a retry through them gets a conflict.
+   */
   public List<Transfer> newPaymentTo(List<Destination> destinations, Transfer payment) {
-    return Destination.buildLegs(destinations, payment);
+    return Destination.buildTranches(destinations, payment);
   }
 
   /** Like {@link #postFrom}, but makes one reservation per source. End the hold with commitFrom or releaseFrom. */

@@ -130,6 +130,11 @@ public final class Refunds {
         });
   }
 
+  private static boolean isBalancing(Transfer leg) {
+    return leg.flags().contains(TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT)
+        || leg.flags().contains(TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT);
+  }
+
   /** Puts the tranches of a payment from postTo back in the order of its destinations. */
   private static List<StoredTransfer> sortByDestination(List<StoredTransfer> legs) {
     Map<List<UUID>, Integer> firstIndexes = new HashMap<>();
@@ -141,8 +146,8 @@ public final class Refunds {
       if (flags.contains(TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT)) {
         ranks[index] = firstIndexes.merge(List.of(leg.debit(), leg.credit()), index, Math::min);
       } else if (flags.contains(TransferFlag.TRANSFER_FLAG_REMAINDER)
-          && !flags.contains(TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT)) {
-        ranks[index] = ranks[Math.max(0, index - 1)];
+          && !isBalancing(leg) && index > 0 && isBalancing(legs.get(index - 1).transfer())) {
+        ranks[index] = ranks[index - 1];
         tieBreaks[index] = legs.size() - index;
       } else {
         ranks[index] = index;

@@ -16,8 +16,8 @@ import postingengine.v1.Outcome;
 import postingengine.v1.TransferResult;
 
 /**
- * One call that posts transfers or creates accounts. It sends its items until each has an outcome or a permanent
- * fault, or until the deadline. A retry carries only the chains that still need one.
+ * One call that posts transfers or payments, or creates accounts. It sends its items until each has an outcome or a
+ * permanent fault, or until the deadline. A retry carries only the chains that still need one.
  */
 final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, List<Result>> {
   private static final int ATTEMPT_NUMBER_MAX = 65535;
@@ -28,9 +28,10 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
   private final Function<R, List<Response>> decode;
   private List<Item> pending = items;
   private boolean hasResponse;
+  private boolean isDryRun;
 
-  /** The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts. */
-  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts) {}
+  /** The result of a transfer, a payment or an account, with its whole message. The outcome is 0 if there is none. */
+  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, Message message) {}
 
   private final class Item {
     final int index = items.size();
@@ -52,7 +53,8 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
 
     void recordFault(Fault latest) {
       fault = latest;
-      mayHaveTakenEffect |= !latest.hadNoEffect;
+      mayHaveTakenEffect |= !isDryRun && !latest.hadNoEffect;
+      response = isDryRun ? null : response;
     }
 
     void recordResponse(Response latest) {
@@ -78,8 +80,8 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
       } else if (!Outcomes.tookEffect(response.outcome())) {
         error = new RefusedException(id, outcome).atItem(index);
       }
-      return new Result(id, outcome, response.replayed(), Fields.decodeTime(response.timestamp()), error)
-          .withAmounts(response.amounts(), ledger);
+      Result result = new Result(id, outcome, response.replayed(), Fields.decodeTime(response.timestamp()), error);
+      return response.message() instanceof TransferResult amounts ? result.withAmounts(amounts, ledger) : result;
     }
   }
 
@@ -94,6 +96,17 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
   /** Adds an item. Items with the same chain number are only sent together. */
   void add(UUID id, I request, Ledger ledger, int chain) {
     items.add(new Item(id, request, ledger, chain));
+  }
+
+  /** Sets whether the call is a dry run, which never takes effect. */
+  void setDryRun(boolean dryRun) {
+    isDryRun = dryRun;
+  }
+
+  /** Returns the message with an item's outcome, or null if the item has none. */
+  Message getMessage(int index) {
+    Response response = items.get(index).response;
+    return response == null ? null : response.message();
   }
 
   @Override
@@ -142,6 +155,7 @@ final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, L
     Optional<Fault> fault =
         pending.stream().map(item -> item.fault).filter(Objects::nonNull).min(Comparator.comparing(Fault::isOutage));
     if (fault.isPresent()) {
+      pending = isDryRun ? items : pending; // Each payment of a dry run sees the effects of the earlier ones.
       throw fault.get();
     }
     return items.stream().map(Item::toResult).toList();

@@ -7,22 +7,26 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
+import java.util.stream.IntStream;
 import postingengine.WriteCall.Response;
 import postingengine.v1.AccountResult;
 import postingengine.v1.AccountUpdate;
 import postingengine.v1.CreateAccountsRequest;
 import postingengine.v1.CreateAccountsResponse;
 import postingengine.v1.Outcome;
+import postingengine.v1.Payment;
+import postingengine.v1.PaymentResult;
+import postingengine.v1.PostPaymentsRequest;
+import postingengine.v1.PostPaymentsResponse;
 import postingengine.v1.PostTransfersRequest;
 import postingengine.v1.PostTransfersResponse;
-import postingengine.v1.TransferResult;
 import postingengine.v1.UpdateAccountsRequest;
 import postingengine.v1.UpdateAccountsResponse;
 
-/** Implements the calls of PostingClient that create or update accounts and post transfers. */
+/** Implements the calls of PostingClient that create or update accounts and post transfers or payments. */
 record Writes(Calls calls, LedgerCache ledgers) {
   List<Result> createAccounts(List<Account> accounts, Deadline deadline) {
-    checkSize("accounts", accounts);
+    checkSize("accounts", accounts, PostingClient.BATCH_ITEMS_MAX);
     WriteCall<postingengine.v1.Account, CreateAccountsRequest, CreateAccountsResponse> call = new WriteCall<>(
         Methods.CREATE_ACCOUNTS,
         (requests, number) -> CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build(),
@@ -57,7 +61,7 @@ record Writes(Calls calls, LedgerCache ledgers) {
 
   Calls.Exchange<PostTransfersRequest, PostTransfersResponse, List<Result>> prepareBatch(
       List<Transfer> transfers, boolean strictOrder, Deadline deadline) {
-    checkSize("transfers", transfers);
+    checkSize("transfers", transfers, PostingClient.BATCH_ITEMS_MAX);
     int last = transfers.size() - 1;
     if (transfers.get(last).flags().contains(TRANSFER_FLAG_LINKED)) {
       throw Fields.invalid("flags", "must not link the last transfer: pass all legs to postChain", "LINKED")
@@ -89,6 +93,30 @@ record Writes(Calls calls, LedgerCache ledgers) {
 
   List<Result> postChain(List<Transfer> legs, Deadline deadline) {
     return requireSuccess(postBatch(link(legs), false, deadline));
+  }
+
+  List<PaymentResponse> postPayments(List<Payment> payments, List<PaymentOption> options, Deadline deadline) {
+    checkSize("payments", payments, PostingClient.PAYMENTS_MAX);
+    boolean isDryRun = options.contains(PaymentOption.DRY_RUN);
+    WriteCall<Payment, PostPaymentsRequest, PostPaymentsResponse> call = new WriteCall<>(
+        Methods.POST_PAYMENTS,
+        (requests, number) -> PostPaymentsRequest.newBuilder().addAllPayments(requests).setAttempt(number)
+            .setDryRun(isDryRun).setWithBalances(options.contains(PaymentOption.WITH_BALANCES)).build(),
+        response -> response.getResultsList().stream()
+            .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), 0, row.getFault(), row)).toList());
+    call.setDryRun(isDryRun);
+    int index = 0;
+    for (Payment payment : payments) {
+      try {
+        call.add(Ids.parse(Fields.required("payments", payment).getId()), payment, null, index);
+      } catch (InvalidRequestException error) {
+        throw error.atItem(index);
+      }
+      index++;
+    }
+    List<Result> results = calls.exchange(deadline, call);
+    return IntStream.range(0, results.size())
+        .mapToObj(item -> new PaymentResponse((PaymentResult) call.getMessage(item), results.get(item).error())).toList();
   }
 
   static List<Transfer> link(List<Transfer> legs) {
@@ -128,12 +156,12 @@ record Writes(Calls calls, LedgerCache ledgers) {
 
   private static List<Response> toResponses(List<AccountResult> results) {
     return results.stream().map(row -> new Response(
-        row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), TransferResult.getDefaultInstance())).toList();
+        row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row)).toList();
   }
 
-  private static void checkSize(String field, List<?> items) {
-    if (items.isEmpty() || items.size() > PostingClient.BATCH_ITEMS_MAX) {
-      throw Fields.invalid(field, "must have 1 to " + PostingClient.BATCH_ITEMS_MAX + " items", items.size());
+  private static void checkSize(String field, List<?> items, int countMax) {
+    if (items.isEmpty() || items.size() > countMax) {
+      throw Fields.invalid(field, "must have 1 to " + countMax + " items", items.size());
     }
   }
 }
