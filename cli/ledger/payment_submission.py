@@ -10,7 +10,14 @@ import click
 from cli.ledger.conditions import require_conditions_met
 from cli.ledger.new_ids import generate_chain_id
 from cli.ledger.payment import print_prediction
-from cli.ledger.submit import build_read_error, parse_amount_argument, post_legs, print_chain_results, require_posted
+from cli.ledger.submit import (
+    build_post_error,
+    build_read_error,
+    parse_amount_argument,
+    post_legs,
+    print_chain_results,
+    require_posted,
+)
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_names import format_typed_id
 from operations.common.connection import Server
@@ -35,7 +42,7 @@ from postingengine import (
 )
 from postingengine.amounts import LedgerName
 from postingengine.ids import has_placement_key, new_id_without_placement
-from postingengine.payment_plans import PaymentPlan, plan_payment
+from postingengine.payment_plans import PaymentPlan, plan_after_conflict, plan_payment
 from postingengine.sync import run_without_loop
 
 
@@ -124,9 +131,20 @@ class Submission(NamedTuple):
             click.echo(f"id {id_text(payment_id)}", err=True)
         legs = with_conditions(payment.conditions, legs)
         results = post_legs(self.server, legs, payment_id, with_balances=self.with_balances)
+        if any(result.conflict for result in results) and (new_plan := self._plan_after_conflict(payment, plan)):
+            legs = with_conditions(payment.conditions, new_plan.build_legs(payment_id))
+            results = post_legs(self.server, legs, payment_id, with_balances=self.with_balances)
         print_chain_results(self.server, legs, results, as_json=self.as_json)
         require_conditions_met(payment.conditions, results, payment_id)
         require_posted(self.server, legs, results)
+
+    def _plan_after_conflict(self, payment: Payment, plan: PaymentPlan) -> PaymentPlan | None:
+        with closing(self.server.build_client()) as client:
+            reader = _BlockingReader(self.server, client)
+            try:
+                return run_without_loop(plan_after_conflict(payment, plan, reader, reader.find_ledger))
+            except Fault as fault:
+                raise build_post_error(self.server, fault, as_id(payment.id)) from fault
 
     def _generate_id(self, payment: Payment, plan: PaymentPlan) -> bytes:
         """Return a new id that belongs to the payer's group."""

@@ -109,7 +109,7 @@ def post_legs(server: Server, legs: Sequence[Transfer], retry_id: bytes, *, with
         results = client.post_chain(legs, balances=with_balances)
     except Fault as fault:
         client.close()
-        raise _build_post_error(server, fault, retry_id) from fault
+        raise build_post_error(server, fault, retry_id) from fault
     client.close()
     _warn_about_missing_balances(results)
     return results
@@ -124,7 +124,8 @@ def build_read_error(fault: Fault) -> EngineStopped:
     return EngineStopped(code, f"nothing was sent: {format_status(fault.told)}{advice}")
 
 
-def _build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineStopped:
+def build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineStopped:
+    """Return the error for a post that has no outcome, which says whether the money may have moved."""
     # A proxy that denies the only attempt does not state, as the engine does, that nothing was logged.
     is_denied = fault.code in PERMANENT_CODES and not fault.reason and fault.attempts == 1
     if is_denied or not fault.outcome_unknown:

@@ -8,9 +8,10 @@ itself changes. A retry must still send the same legs, through any interface.
 1. Read the earlier payment, which must have an outcome. For a refund, also read the commits of its reservations.
 2. If that payment has changed since it was made, read the chain that is stored under the request's own id.
 3. Repeat that chain if it is the same request. Otherwise build the legs from what the ledger says is left.
+4. If the legs get a conflict, plan again, because step 2 may have missed an attempt that was still in flight.
 
-**The invariant.** The first leg always has the request's id, so at most one attempt takes effect, even if step 2 misses
-an attempt that is still in flight. Planning stores nothing, so a crash leaves nothing to clean up.
+**The invariant.** The first leg always has the request's id, so at most one attempt takes effect.
+Planning stores nothing, so a crash leaves nothing to clean up.
 
 **Example.** A refund of "all" reverses both legs of a payment. Its retry finds nothing left to refund, reads the stored
 reversals, sends them again, and is replayed.
@@ -31,7 +32,7 @@ from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName, minor_units, w
 from postingengine.conditions import Condition, is_condition
 from postingengine.debts import check_debts
 from postingengine.events import EventKind
-from postingengine.faults import ErrorStatus, NotFound, Unavailable, invalid, wrong_type
+from postingengine.faults import ErrorStatus, Fault, InvalidItem, NotFound, Unavailable, invalid, wrong_type
 from postingengine.history import TransferHistory
 from postingengine.ids import NO_ID, Id, IdBytes, as_id
 from postingengine.payment_legs import (
@@ -84,6 +85,21 @@ class PaymentPlan(NamedTuple):
     """Returns the legs for the payment's id, without its conditions and in minor units. Raises `InvalidItem`."""
     other_legs_total: int = 0
     """For an adjustment, the minor units of the reservations that it leaves unchanged."""
+    found_no_attempt: bool = False
+    """Whether an earlier attempt could have other legs, and the request's id has stored nothing."""
+
+
+class _AttemptLookup:
+    """Reads the chain that an earlier attempt of a request has stored."""
+
+    def __init__(self, reader: LedgerReader, id: Id) -> None:
+        self._reader, self._id, self.found_nothing = reader, id, False
+
+    async def read(self, *, is_needed: bool) -> list[StoredTransfer]:
+        """Return the chain's legs, or none if the id is unused or the lookup is not needed."""
+        legs = await _read_chain_if_stored(self._reader, self._id) if is_needed else []
+        self.found_nothing = is_needed and not legs
+        return legs
 
 
 type FindLedger = Callable[[LedgerName], Awaitable[Ledger]]
@@ -110,13 +126,42 @@ async def plan_payment(payment: Payment, reader: LedgerReader, find_ledger: Find
     if payment.ledger is not None and (stated := await find_ledger(payment.ledger)) != ledger:
         raise invalid(f"ledger must be {ledger.code}, as in the earlier payment; got {stated.code}", "ledger")
     amount = _convert_amount(payment, ledger)
+    lookup, other_total = _AttemptLookup(reader, payment.id), 0
     if isinstance(action, Adjust):
-        return _plan_adjustment(payment, action, legs, ledger, amount)
-    if isinstance(action, Refund):
-        build = await _plan_refund(payment, action, reader, legs, ledger, amount)
+        build, other_total = await _plan_adjustment(action, reader, lookup, legs, ledger, amount)
+    elif isinstance(action, Refund):
+        build = await _plan_refund(payment, action, reader, lookup, legs, ledger, amount)
     else:
-        build = await _plan_ending(payment, action, reader, legs, amount)
-    return PaymentPlan(ledger, as_id(legs[0].transfer.debit), lambda id: _complete_legs(payment, build(id)))
+        build = await _plan_ending(action, lookup, legs, amount)
+    payer = as_id(legs[0].transfer.debit)
+    return PaymentPlan(ledger, payer, lambda id: _complete_legs(payment, build(id)), other_total, lookup.found_nothing)
+
+
+async def plan_after_conflict(
+    payment: Payment, sent: PaymentPlan, reader: LedgerReader, find_ledger: FindLedger
+) -> PaymentPlan | None:
+    """Return the plan to post after the legs of `sent` got a conflict, or None if another request has the id.
+
+    Two attempts of one request have different legs if the earlier payment changes between their reads. The attempt that
+    arrives second then gets a conflict, and must repeat the legs of the first
+    (`test_an_attempt_that_its_retry_overtakes_gets_the_outcome_of_that_retry`).
+
+    Raises `Unavailable` with an unknown outcome if the other attempt cannot be read, because it may move the money.
+    """
+    if isinstance(payment.action, Pay):
+        return None
+    try:
+        plan = await plan_payment(payment, reader, find_ledger)
+        if not plan.found_no_attempt:
+            return None if plan.build_legs(payment.id) == sent.build_legs(payment.id) else plan
+        problem = "an attempt with other legs has taken the id, and has stored nothing yet"
+    except InvalidItem, NotFound:
+        return None
+    except Fault as fault:
+        problem = f"the id is in use, and its legs could not be read ({fault.told.message})"
+    message = f"{problem}, so the money may still move: retry with the same id"
+    status = ErrorStatus(grpc.StatusCode.UNAVAILABLE, message, "FATE_UNKNOWN", "unknown")
+    raise Unavailable(status, outcome_unknown=True)
 
 
 def convert_conditions(payment: Payment, ledger: Ledger) -> list[Condition]:
@@ -240,10 +285,10 @@ def _select_hold(chain: Sequence[StoredTransfer], any_leg: Id) -> tuple[Sequence
 
 
 async def _plan_ending(
-    payment: Payment, action: Commit | Release, reader: LedgerReader, chain: Sequence[StoredTransfer], amount: int
+    action: Commit | Release, lookup: _AttemptLookup, chain: Sequence[StoredTransfer], amount: int
 ) -> Callable[[Id], list[Transfer]]:
     hold, label = _select_hold(chain, action.payment)
-    earlier_attempt = await _read_chain_if_stored(reader, payment.id) if has_hold_changed(hold) else ()
+    earlier_attempt = await lookup.read(is_needed=has_hold_changed(hold))
     keep_rest = isinstance(action, Commit) and action.keep_rest
     return partial(end_hold, hold, amount, earlier_attempt, keep_rest=keep_rest, in_proportion=label == SHARE_LABEL)
 
@@ -265,13 +310,24 @@ async def _plan_prevention(
     )
 
 
-def _plan_adjustment(
-    payment: Payment, action: Adjust, chain: Sequence[StoredTransfer], ledger: Ledger, amount: int
-) -> PaymentPlan:
+async def _plan_adjustment(
+    action: Adjust,
+    reader: LedgerReader,
+    lookup: _AttemptLookup,
+    chain: Sequence[StoredTransfer],
+    ledger: Ledger,
+    amount: int,
+) -> tuple[Callable[[Id], list[Transfer]], int]:
+    """Return the builder of an adjustment's leg, and the total of the sources that it leaves unchanged."""
     (*other_legs, last_leg), label = _select_hold(chain, action.payment)
     if label:
         raise invalid("payment has several destinations, so it cannot be adjusted: adjust one of its legs", "payment")
-    if amount <= (other_total := sum(map(get_total, other_legs))):
+    other_total = sum(map(get_total, other_legs))
+    # An earlier source may have been adjusted on its own since the first attempt.
+    for attempt in (await lookup.read(is_needed=any(leg.adjusted_amount is not None for leg in other_legs)))[:1]:
+        if (earlier_total := amount - int(attempt.transfer.amount)) in await _read_past_totals(reader, other_legs):
+            other_total = earlier_total
+    if amount <= other_total:
         minimum = whole_units(other_total, ledger.scale)
         problem = f"amount must be above the {minimum} of the earlier sources, because only the last source changes"
         raise invalid(f"{problem}: commit a lower amount instead", "amount")
@@ -285,13 +341,35 @@ def _plan_adjustment(
         leg = last_leg.transfer.adjust(
             amount - other_total, expected_total=expected, expires_after_s=action.expires_after_s, id=id
         )
-        return _complete_legs(payment, [leg])
+        return [leg]
 
-    return PaymentPlan(ledger, as_id(chain[0].transfer.debit), build_legs, other_total)
+    return build_legs, other_total
+
+
+async def _read_past_totals(reader: LedgerReader, reservations: Sequence[StoredTransfer]) -> set[int]:
+    """Return every sum that the totals of these reservations have had."""
+    ids = set[Id]()
+    for reservation in (leg for leg in reservations if leg.adjusted_amount is not None):
+        if (history := await reader.history(reservation.transfer.id)).missing:
+            raise build_not_ready("a group of the earlier payment did not respond")
+        ids.update(event.transfer_id for event in history.events if event.kind is EventKind.ADJUST)
+    totals = {leg.transfer.id: leg.moved for leg in reservations}
+    sums = {sum(totals.values())}
+    for adjustment in sorted(filter(None, await reader.transfers(ids)), key=lambda stored: stored.timestamp):
+        if adjustment.outcome is Outcome.POSTED:
+            totals[adjustment.transfer.followed] = adjustment.moved
+            sums.add(sum(totals.values()))
+    return sums
 
 
 async def _plan_refund(
-    payment: Payment, refund: Refund, reader: LedgerReader, chain: Sequence[StoredTransfer], ledger: Ledger, amount: int
+    payment: Payment,
+    refund: Refund,
+    reader: LedgerReader,
+    lookup: _AttemptLookup,
+    chain: Sequence[StoredTransfer],
+    ledger: Ledger,
+    amount: int,
 ) -> Callable[[Id], list[Transfer]]:
     if len(refund.others) > OTHER_PAYMENTS_MAX:
         raise invalid(f"others must have at most {OTHER_PAYMENTS_MAX} ids; got {len(refund.others)}", "others")
@@ -309,17 +387,16 @@ async def _plan_refund(
         raise build_not_ready("a group of the earlier payment did not respond")
     has_commits = any(leg.transfer.kind is Kind.RESERVE for leg in chain) or bool(refund.others)
     if refund.up_to_available:
-        earlier_attempt = await _read_chain_if_stored(reader, payment.id) if len(legs) > 1 else []
-        return partial(_build_recall, legs, amount, earlier_attempt)
+        return partial(_build_recall, legs, amount, await lookup.read(is_needed=len(legs) > 1))
     if amount == AMOUNT_ALL:
         needs_lookup = has_commits or any(leg.reversed for leg in legs)
-        return partial(refund_all, legs, await _read_chain_if_stored(reader, payment.id) if needs_lookup else ())
+        return partial(refund_all, legs, await lookup.read(is_needed=needs_lookup))
     before = minor_units(refund.refunded_before, ledger.scale)
     build_legs = refund_backwards if refund.backwards else refund_in_proportion
     build_refund = partial(build_legs, amount=amount, refunded_before=before, scale=ledger.scale)
     # A reservation may have got further commits since the first attempt.
     needs_lookup = has_commits or needs_earlier_attempt(legs, partial(build_refund, id=payment.id), before)
-    earlier_attempt = await _read_chain_if_stored(reader, payment.id) if needs_lookup else []
+    earlier_attempt = await lookup.read(is_needed=needs_lookup)
 
     def build_reversals(id: Id) -> list[Transfer]:
         reversals = build_refund(legs, id=id, earlier_attempt=earlier_attempt)

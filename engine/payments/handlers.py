@@ -5,6 +5,7 @@
 2. Each payment of a round is planned (`postingengine.payment_plans`), with reads that need the caller's roles.
 3. All chains of the round go to this server's PostTransfers handler as one batch, or else to the dry run.
 4. The results of each chain are summed up as one outcome.
+5. A payment whose legs conflict with those of its own concurrent attempt repeats the legs of that attempt.
 
 The server keeps nothing between calls, so every guarantee of a payment is that of its chain.
 """
@@ -34,6 +35,7 @@ from engine.rpc.faults import (
     fault_from_status,
     fault_to_status,
     invalid,
+    outcome_unknown,
     parse_request,
     unavailable,
 )
@@ -44,9 +46,10 @@ from postingengine.amounts import LedgerName
 from postingengine.conditions import with_conditions
 from postingengine.ids import as_id
 from postingengine.ledger_codes import LedgerCodes
-from postingengine.payment_plans import PaymentPlan, convert_conditions, plan_payment
+from postingengine.payment_plans import PaymentPlan, convert_conditions, plan_after_conflict, plan_payment
 from postingengine.payment_turns import PaymentTurns, list_followed_ids
 from postingengine.payments import Payment
+from postingengine.results import CONFLICT_MAX, CONFLICT_MIN
 from postingengine.spelling import MisspelledField, format_id, parse_id
 from postingengine.transfers import Transfer
 from postingengine.v1 import payment_pb2 as api
@@ -81,6 +84,12 @@ class _Item:
     transfers: list[transfer_pb2.Transfer] = field(default_factory=list)
     result: api.PaymentResult | None = None
     fault: Fault | None = None
+
+    def set_plan(self, plan: PaymentPlan) -> None:
+        """Build the payment's transfers. Raises the client's `InvalidItem`."""
+        self.plan, payment = plan, cast(Payment, self.payment)
+        self.legs = with_conditions(convert_conditions(payment, plan.ledger), plan.build_legs(payment.id))
+        self.transfers = [encode_leg(leg, is_linked=leg is not self.legs[-1]) for leg in self.legs]
 
 
 class PaymentHandlers:
@@ -187,9 +196,26 @@ class PaymentHandlers:
                 legs_max = BALANCES_TRANSFERS_MAX if request.with_balances else BATCH_TRANSFERS_MAX
                 for batch in _divide_into_batches(await self._plan(items, session), legs_max):
                     await _post_batch(batch, session, request, response)
+                for item in items:
+                    if item.result and CONFLICT_MIN <= item.result.outcome <= CONFLICT_MAX:
+                        await self._resolve_conflict(item, session, request, response)
         except client_faults.Unavailable as fault:
             for item in items:
                 item.fault = to_server_fault(fault)
+
+    async def _resolve_conflict(
+        self, item: _Item, session: CallerSession, request: api.PostPaymentsRequest, response: api.PostPaymentsResponse
+    ) -> None:
+        payment, sent = cast(Payment, item.payment), cast(PaymentPlan, item.plan)
+        try:
+            plan = await plan_after_conflict(payment, sent, session, partial(self._find_ledger, session))
+        except client_faults.Unavailable as fault:
+            item.result, item.fault = None, outcome_unknown(fault.told.message)
+            return
+        if plan is not None:
+            item.result = None
+            item.set_plan(plan)
+            await _post_batch([item], session, request, response)
 
     async def _plan(self, items: Sequence[_Item], session: CallerSession) -> list[_Item]:
         """Give each payment its transfers or a fault, and return the payments that have transfers."""
@@ -203,9 +229,7 @@ class PaymentHandlers:
     async def _plan_item(self, item: _Item, session: CallerSession) -> None:
         payment = cast(Payment, item.payment)
         try:
-            item.plan = plan = await plan_payment(payment, session, partial(self._find_ledger, session))
-            item.legs = with_conditions(convert_conditions(payment, plan.ledger), plan.build_legs(payment.id))
-            item.transfers = [encode_leg(leg, is_linked=leg is not item.legs[-1]) for leg in item.legs]
+            item.set_plan(await plan_payment(payment, session, partial(self._find_ledger, session)))
         except client_faults.Fault as fault:
             item.fault = to_server_fault(fault)
 

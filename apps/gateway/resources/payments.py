@@ -6,6 +6,7 @@ result.
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Any, Final, cast
 
 from msgspec import UNSET, UnsetType
@@ -39,7 +40,7 @@ from postingengine import (
     Release,
     as_id,
 )
-from postingengine.payment_plans import plan_payment
+from postingengine.payment_plans import PaymentPlan, plan_after_conflict, plan_payment
 from postingengine.payment_turns import PaymentTurns
 from postingengine.spelling import ALL
 
@@ -195,9 +196,9 @@ def _build_operations(
 
     async def post(call: Call, body: inputs.DerivedChainInput) -> outputs.ChainReceipt:
         payment, session = await parse(call, body), call.session
-        async with _turns.take([payment], TURN_WAIT_S_MAX):
+
+        async def post_plan(plan: PaymentPlan) -> outputs.ChainReceipt:
             try:
-                plan = await plan_payment(payment, session.client, session.find_ledger)
                 legs = plan.build_legs(payment.id)
             except InvalidItem as fault:
                 raise _describe_invalid(call, fault, body) from None
@@ -206,6 +207,20 @@ def _build_operations(
             return await post_chain(
                 call, postings, body.conditions, has_listed_legs=False, has_listed_sources=has_sources
             )
+
+        async with _turns.take([payment], TURN_WAIT_S_MAX):
+            try:
+                plan = await plan_payment(payment, session.client, session.find_ledger)
+            except InvalidItem as fault:
+                raise _describe_invalid(call, fault, body) from None
+            try:
+                return await post_plan(plan)
+            except ProblemError as error:
+                if error.problem.status == HTTPStatus.CONFLICT and (
+                    new_plan := await plan_after_conflict(payment, plan, session.client, session.find_ledger)
+                ):
+                    return await post_plan(new_plan)
+                raise
 
     async def predict(call: Call, body: inputs.DerivedChainInput) -> payment_outputs.Prediction:
         payment = replace(await parse(call, body), conditions=parse_conditions(body.conditions, None))
