@@ -6,7 +6,8 @@ run `make crashpoints` for all of them.
 
 That load mostly crashes a process at an ordinary step. The failpoints that runs and settlements pass are therefore
 tested a second time, with a load that needs no ordinary steps until the process has crashed. Further loads
-consist of reservations or of payments with a fee, which routers post as arrays of steps.
+consist of reservations or of payments with a fee, which routers post as arrays of steps, or of whole payments
+from several sources with their commits and refunds.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from typing import Final
 import pytest
 
 from tests.chaos.mixed_cluster import MixedCluster
+from tests.chaos.payment_caller import PaymentCaller
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, ReservationCaller, count_run_transfers
 from tests.chaos.waits import ENDED_S_MAX, at_rest, until_fallen
 from tests.support.processes.cluster import Cluster
@@ -61,6 +63,8 @@ RUN_POINTS: Final = (
 STEP_ARRAY_POINTS: Final = (*RUN_POINTS, "node-before-hold-logged", "node-after-hold-logged")
 PURCHASE_POINTS: Final = ("router-before-commit-sent", "node-after-reserve-logged")
 """The failpoints at which arrays of chains are tested by default."""
+PAYMENT_POINTS: Final = ("node-after-decide-logged", "router-before-commit-sent")
+"""The failpoints at which whole payments are tested by default."""
 
 
 def chosen() -> tuple[str, ...]:
@@ -116,6 +120,21 @@ async def test_arrays_of_payments_with_a_fee_stay_atomic_after_a_crash(cluster: 
     assert {ask.took_effect for ask in caller.books.told} == {True, False}, "no chain had to leave its array"
     assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
+
+
+async def test_whole_payments_with_their_commits_and_refunds_stay_atomic_after_a_crash(cluster: Cluster) -> None:
+    caller = PaymentCaller([cluster.address_of(name) for name in cluster.routers], seed=SEED)
+    await caller.open_accounts()
+    points = [point for point in chosen() if point in STEP_ARRAY_POINTS]
+    for number, point in enumerate(points if os.environ.get("CRASHPOINTS") else PAYMENT_POINTS):
+        # The first requests of a restarted process then include commits and refunds.
+        await caller.prepare_changes()
+        await crash_at(cluster, caller, point, number)
+        assert await caller.check_payments() == []
+    assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
+    assert cluster.verify(cluster.nodes) == []
+    print(f"payments: {len(caller.books.told)} answered, retried after a crash: {sorted(caller.retried_actions)}")
+    assert caller.retried_actions >= {"pay", "commit", "refund"} or not points
 
 
 @pytest.mark.full_run
