@@ -264,7 +264,8 @@ simulate: setup ## simulate the replicated log and whole clusters in virtual tim
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
 	for mode in busy contention disasters direct-disasters generated-disasters interleavings lifecycle placements routes routes-lifecycle shared \
 		direct-contention direct-lifecycle direct-routes retries stray-contention stray-interleavings stray-lifecycle \
-		stray-retries stray-routes generated-contention generated-direct-routes array-contention array-interleavings array-lifecycle array-retries array-routes; do \
+		stray-retries stray-routes generated-contention generated-direct-routes array-contention array-interleavings array-lifecycle array-retries array-routes \
+		payments array-payments payments-contention payments-disasters; do \
 		$(BIN)/python -m tests.checker $$mode --seeds $(SEEDS) --seed $(SEED) --jobs $(PROCESSES) || exit 1; done
 
 clean: ## remove .venv and all generated files, but keep ./data

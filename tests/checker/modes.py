@@ -35,6 +35,10 @@ from tests.checker.lifecycle import planted_faults as lifecycle_faults
 from tests.checker.lifecycle.runner import find_violation
 from tests.checker.owners import planted_faults as owner_faults
 from tests.checker.owners.callers import limit_callers
+from tests.checker.payments import planted_faults as payment_faults
+from tests.checker.payments import schedules as payments
+from tests.checker.payments.books import run_disasters_with_payments
+from tests.checker.payments.runner import run_payments
 from tests.checker.pins import planted_faults as pin_faults
 from tests.checker.pins import schedules as pins
 from tests.checker.placements import histories as placements
@@ -123,6 +127,12 @@ MODES.update(
 )
 MODES["busy"] = Mode(busy.generate_scenario, runner.sweep)
 MODES["array-busy"] = Mode(busy.generate_scenario, partial(run_with_arrays, runner.sweep))
+MODES["payments"] = Mode(payments.generate_scenario, run_payments)
+MODES["array-payments"] = Mode(payments.generate_scenario, partial(run_with_arrays, run_payments))
+MODES["payments-contention"] = Mode(partial(payments.add_payments, contention.generate_scenario), run_payments)
+MODES["payments-disasters"] = Mode(
+    partial(payments.add_payments, disasters.generate_scenario), run_disasters_with_payments
+)
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {
@@ -153,6 +163,7 @@ PLANTED_FAULTS: Final = {
     **interleaving_faults.PLANTED_FAULTS,
     **lifecycle_faults.PLANTED_FAULTS,
     **owner_faults.PLANTED_FAULTS,
+    **payment_faults.PLANTED_FAULTS,
     **pin_faults.PLANTED_FAULTS,
     **route_faults.PLANTED_FAULTS,
 }

@@ -32,6 +32,7 @@ from postingengine.v1 import posting_service_pb2 as api
 from tests.checker.caller import AMOUNT_OMITTED, Attempt, omits_amount
 from tests.checker.history import CheckedRead, StepItem, items_of
 from tests.checker.model import INVALID, REFUSED, Item, LedgerModel, Result, list_ids, read_account, summarize_results
+from tests.checker.payments.commands import GetPayment, PostPayments, build_payment_message
 from tests.checker.scenario import Command
 from tests.equality.play import (
     account_answer,
@@ -57,6 +58,8 @@ _REQUEST_BUILDERS: Final = {
     Batch: lambda batch: api.PostTransfersRequest(
         transfers=[row for chain in batch.chains for row in transfers_of(chain)], strict_order=batch.strict
     ),
+    PostPayments: build_payment_message,
+    GetPayment: build_payment_message,
     Read: lambda read: api.GetAccountsRequest(ids=map(id_of, read.name.split(","))),
     Transfer: lambda read: api.GetTransfersRequest(ids=map(id_of, read.id.split(","))),
     Legs: lambda read: api.GetChainRequest(id=id_of(read.id)),

@@ -19,7 +19,8 @@ post pool shop 5 id=t2 ! kill 3     # an `Action` before the third call between 
 > read pool,shop @timeout=2 @once   # that caller's next request has a deadline of 2 ms, and is not retried
 audit                               # checks the cluster's state, as at the end of every scenario
 
-`tests.checker.disasters.events` has the further commands of the mode `disasters`.
+`tests.checker.disasters.events` has the further commands of the mode `disasters`, and
+`tests.checker.payments.commands` has those of whole payments.
 """
 
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ from typing import Final, TypeAlias
 from engine.core.settings import ChainRouting
 from tests.checker.disasters.events import EVENT_WORDS, Event, format_event, parse_event
 from tests.checker.limits import SHEDDING_LIMITS
+from tests.checker.payments.commands import PAYMENT_WORDS, PaymentCommand, parse_payment_command
 from tests.equality.acts import Act, Grow, Opening, read_lines, text_of
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
@@ -69,7 +71,7 @@ class Import:
     """Starts a lifecycle run from an import of the preceding accounts and transfers, whose requests become retries."""
 
 
-Command: TypeAlias = Act | Until | Clock | Audit | RouteChains | Import | Event
+Command: TypeAlias = Act | Until | Clock | Audit | RouteChains | Import | Event | PaymentCommand
 _WORDS: Final = {"audit": Audit(), "route-chains": RouteChains(), "import": Import()}
 
 
@@ -222,6 +224,8 @@ def format_command(command: Command) -> str:
     """Format a command as the start of a script line."""
     if isinstance(command, Event):
         return format_event(command)
+    if isinstance(command, PaymentCommand):
+        return str(command)
     if isinstance(command, Until):
         return f"until {command.time_s}"
     if isinstance(command, Clock):
@@ -287,6 +291,8 @@ def _parse_command(text: str) -> Command:
     word, _, argument = text.partition(" ")
     if word in EVENT_WORDS:
         return parse_event(text)
+    if word in PAYMENT_WORDS:
+        return parse_payment_command(text)
     if word == "until":
         return Until(float(argument))
     if word == "clock":

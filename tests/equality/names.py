@@ -1,4 +1,7 @@
-"""Converts the names in scripts to ids and back. A name such as `shop_k1` has the placement key "k1"."""
+"""Converts the names in scripts to ids and back. A name such as `shop_k1` has the placement key "k1".
+
+An id that contains no text, such as a leg id that a server has derived, has the name "~" followed by its hex digits.
+"""
 
 import re
 
@@ -17,6 +20,8 @@ def id_of(name: str) -> bytes:
     """Pad a name to a 16-byte id."""
     if name in generated_id_by_name:
         return generated_id_by_name[name]
+    if name.startswith("~"):
+        return bytes.fromhex(name[1:])
     if "_k" in name and (keyed := _KEYED_NAME.fullmatch(name)):
         padded = keyed[1].encode().ljust(KEYED_NAME_CHARACTERS_MAX, b"\0")
         return padded[:4] + keyed[2].encode() + KEY_MARKER + padded[4:]
@@ -29,4 +34,7 @@ def name_of(data: bytes) -> str:
         return name
     if data[6:9] == KEY_MARKER:
         return f"{name_of(data[:4] + data[9:])}_{data[4:6].decode()}"
-    return data.rstrip(b"\0").decode()
+    try:
+        return data.rstrip(b"\0").decode()
+    except UnicodeDecodeError:
+        return f"~{data.hex()}"

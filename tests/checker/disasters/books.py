@@ -212,8 +212,8 @@ class Books:
         # Only FORCE can take an account beyond its limit, and an update can set a limit that is exceeded.
         exempt = {
             name
-            for write in self.writes
-            for leg in legs_of(write)
+            for chain in self.responses
+            for leg in (chain if isinstance(chain, tuple) else ())
             if leg.flags & Flag.FORCE
             for name in (leg.debit, leg.credit)
         }

@@ -27,6 +27,7 @@ from tests.checker.disasters.times import TimeChecker
 from tests.checker.history import History
 from tests.checker.lifecycle.cold_history import move_history
 from tests.checker.lifecycle.imports import import_history, select_imported
+from tests.checker.payments.commands import PostPayments
 from tests.checker.scenario import Command, Import, Operation, RouteChains, Scenario, Start
 from tests.checker.shared.client import share_batches
 from tests.checker.violations import Violation
@@ -106,7 +107,7 @@ class _Run:
         await self._cluster.start()
         await self._cluster.save_settings()
         for operation, successor in zip_longest(history[len(setup) :], history[len(setup) + 1 :]):
-            if isinstance(operation.command, Write):
+            if isinstance(operation.command, Write | PostPayments):
                 self._times.note_sent(legs_of(operation.command))
                 is_concurrent = successor is not None and successor.start is Start.NEW_CALLER
                 await self._start_caller(self._books.write(operation), 0.0 if is_concurrent else RESPONSE_WAIT_S)

@@ -1,0 +1,1 @@
+"""Generates whole payments for PostPayments and GetPayment, and checks them together with the other operations."""

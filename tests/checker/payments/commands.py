@@ -1,0 +1,126 @@
+"""The commands of whole payments, with their script lines and their messages. Amounts are in minor units.
+
+payments pay p1 amount=9 sources=promo,cash to=loan:debt,fees:cap=2,shop via=escrow conditions=cash:at_least=5
+payments reserve p2 amount=9 sources=cash to=shop:share=2,fees:share=1 timeout=1000
+payments commit c1 amount=4 of=p2 keep_rest flags=FORCE ; refund r1 amount=all of=p2     # one request
+dry-run adjust a1 amount=12 of=p2 expects=9
+payment p1                                                                               # GetPayment
+"""
+
+from dataclasses import dataclass, fields
+from decimal import Decimal
+from typing import Final, TypeAlias
+
+from postingengine import Flag
+from postingengine.spelling import format_amount, format_id
+from postingengine.v1 import payment_pb2 as api
+from tests.equality.acts import _named, _options
+from tests.equality.names import id_of
+
+ALL: Final = "all"
+SCALE: Final = 2
+PAYMENT_WORDS: Final = ("payments", "dry-run", "payment")
+
+
+@dataclass(frozen=True)
+class Payment:
+    """A new payment, or a request that follows one. No two different payments of a scenario share an id."""
+
+    action: str
+    """One of pay, reserve, commit, release, adjust and refund."""
+    id: str
+    amount: int | str = 0
+    of: str = ""
+    """The id of the earlier payment."""
+    sources: str = ""
+    to: str = ""
+    via: str = ""
+    conditions: str = ""
+    flags: Flag = Flag.NONE
+    timeout: int = 0
+    keep_rest: bool = False
+    backwards: bool = False
+    expects: int = 0
+    """The total that an adjustment expects, or 0 for any."""
+
+    def __str__(self) -> str:
+        return " ".join([self.action, self.id, *_options(self, [field.name for field in fields(self)[2:]])])
+
+
+@dataclass(frozen=True)
+class PostPayments:
+    """Sends payments in one request."""
+
+    payments: tuple[Payment, ...]
+    is_dry_run: bool = False
+
+    def __str__(self) -> str:
+        return f"{'dry-run' if self.is_dry_run else 'payments'} {' ; '.join(map(str, self.payments))}"
+
+
+@dataclass(frozen=True)
+class GetPayment:
+    """Reads a payment with its state."""
+
+    of: str
+
+    def __str__(self) -> str:
+        return f"payment {self.of}"
+
+
+PaymentCommand: TypeAlias = PostPayments | GetPayment
+
+
+def parse_payment_command(text: str) -> PaymentCommand:
+    """Parse a line that starts with one of the `PAYMENT_WORDS`."""
+    word, _, arguments = text.partition(" ")
+    if word == "payment":
+        return GetPayment(arguments)
+    payments = (Payment(action, id, **_named(options)) for action, id, *options in map(str.split, arguments.split(";")))
+    return PostPayments(tuple(payments), word == "dry-run")
+
+
+def parse_parts(text: str) -> list[tuple[str, str, int]]:
+    """Return the account, the rule and the number of each item of a list such as "loan:debt,fees:cap=2,shop"."""
+    items = ([*item.replace("=", ":").split(":"), "", ""] for item in text.split(",") if item)
+    return [(account, rule, int(number or 0)) for account, rule, number, *_ in items]
+
+
+def parse_amount(text: str) -> int:
+    """Return the minor units of an amount in a response."""
+    return int(Decimal(text).scaleb(SCALE))
+
+
+def build_payment_message(command: PaymentCommand) -> api.PostPaymentsRequest | api.GetPaymentRequest:
+    """Return the request of a command."""
+    if isinstance(command, GetPayment):
+        return api.GetPaymentRequest(id=_spell(command.of))
+    return api.PostPaymentsRequest(payments=map(_build_payment, command.payments), dry_run=command.is_dry_run)
+
+
+def _spell(name: str) -> str:
+    return name and format_id(id_of(name))
+
+
+def _format(amount: int | str) -> str:
+    return ALL if amount == ALL else format_amount(amount, SCALE) if amount else ""
+
+
+def _build_payment(payment: Payment) -> api.Payment:
+    message = api.Payment(id=_spell(payment.id), ledger="EUR", amount=_format(payment.amount))
+    message.flags.extend(map(int, payment.flags))
+    for account, bound, amount in parse_parts(payment.conditions):
+        message.conditions.add(account=_spell(account), **{bound: format_amount(amount, SCALE)})
+    if payment.of:
+        action = getattr(message, payment.action)
+        options = {"keep_rest": payment.keep_rest, "backwards": payment.backwards}
+        options["expected_total"] = _format(payment.expects)
+        action.MergeFrom(type(action)(payment=_spell(payment.of), **{key: on for key, on in options.items() if on}))
+        return message
+    pay = message.pay
+    pay.sources.extend(map(_spell, payment.sources.split(",")))
+    pay.via, pay.reserve, pay.expires_after_s = _spell(payment.via), payment.action == "reserve", payment.timeout
+    for account, rule, number in parse_parts(payment.to):
+        value = True if rule == "debt" else _format(number) if rule == "cap" else str(number)
+        pay.destinations.add(account=_spell(account), **({rule: value} if rule else {}))
+    return message

@@ -1,0 +1,202 @@
+"""Draws scenarios in which payments race their own retries, and adds payments to the scenarios of other modes."""
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import count, zip_longest
+from typing import Final
+
+from chaos.generator.operations import Batch, Expire, Grow, Leg, Opening, Read, Split, Update, build_request
+from chaos.generator.transfers import EXPIRY_PERIOD_S
+from postingengine import Flag, Kind
+from tests.checker.contention.schedules import JITTERS_MS, SHORT_TIMES_MS
+from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments
+from tests.checker.scenario import Action, Command, Import, Interruption, Operation, Scenario, Start
+from tests.equality.cluster import OTHER_ROUTER, ROUTER
+
+ROUTERS: Final = (ROUTER, OTHER_ROUTER)
+EPISODES: Final = 3
+LIMITS: Final = dict.fromkeys(("bank", "shop", "fees"), "") | dict.fromkeys(("promo", "cash", "escrow"), "debits")
+LIMITS["loan"] = "credits"
+CALL_NUMBERS: Final = (*range(1, 15), *range(6, 12))
+"""The positions of interruptions. A change usually sends its legs between its sixth and its eleventh call."""
+HOLDING_ACTIONS: Final = (Action.DELAY, Action.STOP, Action.DELIVER_LATE, Action.LOSE_RESPONSE)
+"""The interruptions after which a first attempt continues, so that a retry can overtake it."""
+
+
+class _PaymentGenerator:
+    """Draws well-formed payments. It does not predict their outcomes."""
+
+    def __init__(self, rng: random.Random, split_names: Sequence[str]) -> None:
+        self._rng, self._split_names, self._numbers = rng, split_names, count(1)
+
+    def new_id(self) -> str:
+        return f"pm{next(self._numbers)}"
+
+    def draw_payment(self, sources: Sequence[str], destinations: Sequence[str], via: str) -> Payment:
+        """Return a payment from the last of these sources to the last of these destinations."""
+        rng = self._rng
+        sources = sources[-rng.choice((1, 2, 2, 3)) :]
+        *firsts, last = destinations[-rng.choice((1, 1, 2, 2, 3)) :]
+        rules = [rng.choice(("debt", f"cap={rng.randint(1, 6)}")) for _ in firsts] + [""]
+        if firsts and rng.random() < 0.3:
+            rules = [f"share={rng.randint(1, 3)}" for _ in rules]
+        elif firsts and rng.random() < 0.3:
+            rules = [f"percent={rng.choice((10, 25, 33))}" for _ in firsts] + [""]
+        to = ",".join(f"{name}:{rule}".rstrip(":") for name, rule in zip((*firsts, last), rules, strict=True))
+        payment = Payment("pay", self.new_id(), rng.randint(4, 20), sources=",".join(sources), to=to)
+        if (len(sources) > 1 and "debt" in rules) or rng.random() < 0.15:
+            payment = replace(payment, via=via)
+        elif rng.random() < 0.55:
+            payment = replace(payment, action="reserve")
+        elif not firsts and rng.random() < 0.2:
+            payment = replace(payment, flags=Flag.BALANCING_DEBIT)
+        return self._add_condition(payment, [*sources, *destinations])
+
+    def draw_change(self, original: Payment, earlier: Sequence[Payment]) -> Payment:
+        """Return a commit, release, adjustment or refund of a payment that has had the `earlier` changes."""
+        rng, actions = self._rng, ["refund"]
+        if original.action == "reserve":
+            actions *= 4 * any(change.action == "commit" for change in earlier)
+            actions += ["commit"] * 6 + ["release"] + ["adjust"] * 2 * ("," not in original.to)
+        amount = rng.choice((1, 1, 2, 3, rng.randint(1, original.amount), original.amount // 2, ALL))
+        change = Payment(rng.choice(actions), self.new_id(), amount, original.id)
+        match change.action:
+            case "adjust":
+                expects = original.amount * (rng.random() < 0.3)
+                return replace(change, amount=original.amount + rng.randint(-2, 5), expects=expects)
+            case "release":
+                change = replace(change, amount=0)
+            case "commit" if amount != ALL and rng.random() < 0.2:
+                change = replace(change, amount=rng.choice((amount, original.amount + 2)), flags=Flag.FORCE)
+            case "commit":
+                change = replace(change, keep_rest=rng.random() < 0.75)
+            case _:  # Most refunds of one payment have the same kind, because only then is their sum checked.
+                change = replace(change, backwards=(original.amount % 3 == 0) != (rng.random() < 0.1))
+        return self._add_condition(change, original.sources.split(","))
+
+    def _add_condition(self, payment: Payment, names: Sequence[str]) -> Payment:
+        if (name := self._rng.choice(names)) in self._split_names or self._rng.random() > 0.2:
+            return payment
+        bound = self._rng.choice(("at_least=-40", "at_least=0", "at_least=3", "at_most=-1", "at_most=5", "at_most=40"))
+        return replace(payment, conditions=f"{name}:{bound}")
+
+
+def _post(*payments: Payment, is_dry_run: bool = False) -> PostPayments:
+    return PostPayments(payments, is_dry_run)
+
+
+def generate_scenario(seed: int) -> Scenario:
+    """Return the scenario of a seed: a few payments, each with several rounds of changes."""
+    rng = random.Random(f"payments {seed}")
+    groups = rng.choice((2, 3, 3))
+    operations = tuple(_ScheduleGenerator(rng, groups).draw_operations())
+    return Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
+
+
+class _ScheduleGenerator:
+    def __init__(self, rng: random.Random, groups: int) -> None:
+        self._rng, self._groups, self._has_faults = rng, groups, rng.random() < 0.8
+        self._split_names = rng.sample(("shop", "fees", "cash", "bank"), rng.choice((0, 0, 1, 2)))
+        self._payments = _PaymentGenerator(rng, self._split_names)
+        self._changes, self._is_uncontested = list[Payment](), False
+        """The changes of the current payment, and whether only their own retries may run at the same time."""
+        self._events: list[Command] = [*map(Split, self._split_names)]
+        self._events += [Grow(str(rng.randrange(groups)))] * (rng.random() < 0.25)
+        self._events += [Update("promo", "block", 1, credit_block="review")] * (rng.random() < 0.15)
+
+    def draw_operations(self) -> Iterator[Operation]:
+        rng = self._rng
+        yield from (Operation(Opening(name, rng.randrange(self._groups), limit)) for name, limit in LIMITS.items())
+        for _ in range(EPISODES):
+            refills = ("bank", "promo", rng.randint(1, 7)), ("bank", "cash", rng.randint(5, 20)), ("loan", "bank", 5)
+            yield Operation(Batch(tuple((Leg(Kind.POST, *refill, self._payments.new_id()),) for refill in refills)))
+            sources = rng.choice((("promo", "cash"), ("promo", "bank"), ("promo", "cash", "bank")))
+            destinations = rng.choice((("loan", "fees", "shop"), ("fees", "loan", "shop"), ("fees", "shop")))
+            original = self._payments.draw_payment(sources, destinations, "escrow")
+            if original.action == "reserve" and rng.random() < 0.25:
+                original = replace(original, timeout=EXPIRY_PERIOD_S)
+            self._changes, self._is_uncontested = [], rng.random() < (0.6 if original.action == "pay" else 0.15)
+            yield from self._draw_round(original, original)
+            for _ in range(rng.randint(2, 4)):
+                yield from self._draw_round(original, self._draw_change(original))
+                yield from [Operation(Expire())] * (original.timeout and rng.random() < 0.3)
+
+    def _draw_change(self, original: Payment) -> Payment:
+        self._changes.append(self._payments.draw_change(original, self._changes))
+        return self._changes[-1]
+
+    def _draw_round(self, original: Payment, payment: Payment) -> Iterator[Operation]:
+        """Send a payment alone after its dry run, or with concurrent callers, or with an interruption."""
+        rng = self._rng
+        router, other_router = rng.sample(ROUTERS, 2)
+        operation, choice = Operation(_post(payment), router), rng.random()
+        if choice < 0.35:
+            yield from (Operation(_post(payment, is_dry_run=True), other_router), operation)
+            yield Operation(GetPayment(original.id), other_router)
+            return
+        rivals = [self._draw_rival(original) for _ in range(rng.randint(1, 2))]
+        if rng.random() < 0.8:
+            rivals.insert(rng.choice((0, len(rivals), len(rivals))), operation.command)
+        if self._events and rng.random() < 0.4:
+            rivals.insert(0, self._events.pop(0))
+        if choice < 0.6 or not self._has_faults:
+            is_impatient = self._has_faults and rng.random() < 0.5
+            yield replace(
+                operation, **{rng.choice(("timeout_ms", "cancel_ms")): rng.choice(SHORT_TIMES_MS) * is_impatient}
+            )
+            yield from (Operation(rival, rng.choice(ROUTERS), start=Start.NEW_CALLER) for rival in rivals)
+        else:
+            action = rng.choice((*Action, *HOLDING_ACTIONS))
+            rival_operations = tuple(Operation(rival, other_router) for rival in rivals)
+            yield replace(operation, interruption=Interruption(action, rng.choice(CALL_NUMBERS), rival_operations))
+
+    def _draw_rival(self, original: Payment) -> Command:
+        rng, new_id = self._rng, self._payments.new_id
+        source, has_one_payee = original.sources.split(",")[0], not original.via and "," not in original.to
+        match rng.randrange(4 if self._is_uncontested else 12):
+            case 0:
+                return rng.choice((GetPayment(original.id), Read(",".join(LIMITS))))
+            case 1:
+                return build_request(Leg(Kind.POST, *rng.sample(sorted(LIMITS), 2), rng.randint(1, 6), new_id()))
+            case 2:
+                return _post(self._payments.draw_change(original, self._changes), is_dry_run=True)
+            case 3:
+                return _post(rng.choice((original, *self._changes)), is_dry_run=rng.random() < 0.3)
+            case 4 | 5 if has_one_payee:  # Another caller changes the first leg on its own.
+                kind = (
+                    rng.choice((Kind.COMMIT, Kind.RELEASE, Kind.ADJUST))
+                    if original.action == "reserve"
+                    else Kind.REVERSE
+                )
+                amount = rng.randint(1, 4) * (kind != Kind.RELEASE)
+                return build_request(Leg(kind, source, original.to, amount, new_id(), original.id))
+        return _post(*(self._draw_change(original) for _ in range(rng.choice((1, 1, 1, 1, 2)))))
+
+
+def add_payments(generate: Callable[[int], Scenario], seed: int) -> Scenario:
+    """Return a seed's scenario with further callers, which make and change payments between its accounts."""
+    scenario, rng = generate(seed), random.Random(f"added payments {seed}")
+    commands = list(scenario.commands())
+    generator = _PaymentGenerator(rng, [command.name for command in commands if isinstance(command, Split)])
+    operations, names, payments = list[Operation](), list[str](), list[Payment]()
+    is_importing = Import() in commands
+    for operation, successor in zip_longest(scenario.operations, scenario.operations[1:]):
+        operations.append(operation)
+        command = operation.command
+        is_importing &= command != Import()
+        if isinstance(command, Opening) and command.ledger == 1 and 0 < len(command.name) < 16:
+            names += {command.name} - {*names}
+        continues = successor is not None and successor.start is Start.SAME_CALLER
+        if is_importing or continues or not isinstance(command, Batch) or len(names) < 4 or rng.random() < 0.3:
+            continue
+        if payments and rng.random() < 0.65:
+            original = rng.choice([payment for payment in payments if not payment.of][-2:])
+            payments.append(generator.draw_change(original, [other for other in payments if other.of == original.id]))
+        else:
+            via, *others = rng.sample(names[:2] + names[2:][-4:], min(len(names), 6))
+            middle = rng.randint(1, len(others) - 1)
+            payments.append(generator.draw_payment(others[:middle], others[middle:], via))
+        for router in rng.sample(ROUTERS, rng.choice((1, 1, 2))):
+            operations.append(Operation(_post(payments[-1]), router, start=Start.NEW_CALLER))
+    return replace(scenario, operations=tuple(operations))
