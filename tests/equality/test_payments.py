@@ -279,7 +279,7 @@ def test_a_dry_run_predicts_random_payments_on_accounts_with_limits_and_controls
     async def test(player: Player) -> None:
         await play(player, limits)
         for number in range(30):
-            result = await post(player, draw_payment(f"p{number}"))
+            result = await post(player, draw_payment(f"p{number}"), accepts_any_reason=len(player.cluster.begun) > 1)
             outcomes.add(result.split()[0])
             ids.extend([f"p{number}"] * result.startswith("POSTED"))
         assert len(outcomes) > 3

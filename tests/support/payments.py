@@ -54,10 +54,14 @@ async def send(player: Player, *payments: Payment, dry_run: bool = False) -> lis
     return list(map(describe, (await call(player, PostPaymentsRequest(payments=payments, dry_run=dry_run))).results))
 
 
-async def post(player: Player, payment: Payment) -> str:
-    """Post a payment, and check that a dry run has predicted its result and that a retry is replayed."""
+async def post(player: Player, payment: Payment, *, accepts_any_reason: bool = False) -> str:
+    """Post a payment, and check that a dry run has predicted its result and that a retry is replayed.
+
+    Several groups may refuse a chain for any of its reasons. Set `accepts_any_reason` if the payment may have several.
+    """
     (prediction,), (result,) = await send(player, payment, dry_run=True), await send(player, payment)
-    assert prediction == result, (prediction, result, payment)
+    are_refused = all(text.endswith(" 0.00") and not text.startswith("POSTED") for text in (prediction, result))
+    assert prediction == result or (accepts_any_reason and are_refused), (prediction, result, payment)
     for is_dry_run in (True, False):
         (retry,) = await send(player, payment, dry_run=is_dry_run)
         assert retry.replace("*", "") == result.replace("*", ""), (retry, result, is_dry_run, payment)
