@@ -48,8 +48,8 @@ export interface FinancialLine {
   amount: bigint;
   /** `amount` plus the amounts of all codes below this code. */
   subtotal: bigint;
-  /** The code's account number in the chart, or else the code as text. */
-  number: string;
+  /** The code's account number in the chart, or else the code as text. The client always sets it. */
+  number?: string;
 }
 
 /**
@@ -62,7 +62,7 @@ export interface FinancialStatements extends Record<SumName, bigint> {
   balanceSheet: FinancialLine[];
   incomeStatement: FinancialLine[];
   /** The account numbers of the equity codes that seem to have closing entries, but have no `closing` in the chart. */
-  suspectedClosingNumbers: string[];
+  suspectedClosingNumbers?: string[];
 }
 
 type LineMessage = Omit<FinancialLine, "amount" | "subtotal"> & { amount: string; subtotal: string };

@@ -29,6 +29,14 @@ public record FinancialStatements(
     BigDecimal expenses,
     BigDecimal result,
     List<String> suspectedClosingNumbers) {
+  /** Creates statements without suspected closing entries. */
+  public FinancialStatements(String ledger, List<Line> balanceSheet, List<Line> incomeStatement, BigDecimal assets,
+      BigDecimal liabilities, BigDecimal equity, BigDecimal unclassified, BigDecimal earlierResult, BigDecimal income,
+      BigDecimal expenses, BigDecimal result) {
+    this(ledger, balanceSheet, incomeStatement, assets, liabilities, equity, unclassified, earlierResult, income, expenses,
+        result, List.of());
+  }
+
   /**
    * One account code. Assets and expenses are debits minus credits, and other types are credits minus debits.
    *
@@ -38,7 +46,12 @@ public record FinancialStatements(
    * @param subtotal the amount plus the amounts of all codes below this code
    * @param number the code's account number in the chart, or else the code as text
    */
-  public record Line(String type, int code, String name, int depth, BigDecimal amount, BigDecimal subtotal, String number) {}
+  public record Line(String type, int code, String name, int depth, BigDecimal amount, BigDecimal subtotal, String number) {
+    /** Creates the line of a code without an account number. */
+    public Line(String type, int code, String name, int depth, BigDecimal amount, BigDecimal subtotal) {
+      this(type, code, name, depth, amount, subtotal, String.valueOf(code));
+    }
+  }
 
   static FinancialStatements decode(postingengine.v1.FinancialStatements message) {
     Function<String, BigDecimal> amount = digits -> new BigDecimal(new BigInteger(digits), message.getLedger().getScale());
