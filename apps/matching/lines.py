@@ -274,7 +274,7 @@ def assign_line_ids(
         digest = hash_line(account, line)
         id, count = b"", repeat_counts.get(digest, 0)
         while not id or id in used_ids or id in lines_by_id:
-            id = first_unspent_id(custom(hashlib.sha256(digest + count.to_bytes(8, "big")).digest()), withdrawn_ids)
+            id = first_unspent_id(derive_line_id(digest, count), withdrawn_ids)
             count += 1
         if count > 1:
             repeat_counts[digest] = count
@@ -289,13 +289,19 @@ def assign_ids_per_statement(
 
     `lines` pairs each line with a string that identifies its statement.
     """
-    repeat_counts, lines_with_ids = Counter[bytes](), list[StoredLine]()
+    repeat_counts, lines_with_ids = Counter[tuple[bytes, str]](), list[StoredLine]()
     for statement, line in lines:
-        digest = hashlib.sha256(hash_line(account, line) + statement.encode()).digest()
-        id = custom(hashlib.sha256(digest + repeat_counts[digest].to_bytes(8, "big")).digest())
-        repeat_counts[digest] += 1
+        digest = hash_line(account, line)
+        id = derive_line_id(digest, repeat_counts[digest, statement], statement)
+        repeat_counts[digest, statement] += 1
         lines_with_ids.append(line._replace(id=first_unspent_id(id, withdrawn_ids)))
     return attach_previous_ids(lines_with_ids, withdrawn_ids)
+
+
+def derive_line_id(digest: bytes, count: int, statement: str = "") -> bytes:
+    """Return the id of the line with this hash that follows `count` identical lines, within a statement if given."""
+    digest = hashlib.sha256(digest + statement.encode()).digest() if statement else digest
+    return custom(hashlib.sha256(digest + count.to_bytes(8, "big")).digest())
 
 
 def first_unspent_id(id: bytes, spent_ids: Collection[bytes]) -> bytes:

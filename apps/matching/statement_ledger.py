@@ -9,10 +9,13 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import date
+from itertools import batched
 from typing import Final, NamedTuple
 
 from apps.matching.deduplicate import LineIdsByFile, decode_spans, encode_spans
 from apps.matching.entries import (
+    EPOCH_DAY,
+    NS_PER_DAY,
     PAGE_ENTRIES,
     REFERENCE_WORDS_MAX,
     REPAIR_PREFIX,
@@ -26,6 +29,7 @@ from apps.matching.entries import (
 from apps.matching.lines import DayBalances, StoredLine, attach_previous_ids, first_unspent_id
 from apps.matching.matcher import MatchResult, MatchState, OpenItem
 from apps.matching.ordering import StatementNumber
+from apps.matching.redacted_lines import DayRanges, describe_redacted
 from apps.matching.repair_checks import OpenAmount
 from apps.matching.suggestions import ExhaustiveSumSearch, SumSearch, SumTerm
 from operations.files.errors import MatchingError
@@ -119,6 +123,8 @@ class StatementLedger:
         """The ids of all imported statement lines in posting order, including withdrawn lines."""
         self.withdrawn: dict[bytes, StoredLine] = {}
         """The statement lines whose import was undone, keyed by id, as of the last call to `load_lines`."""
+        self.redacted: DayRanges = {}
+        """The possible dates of the redacted statement lines, as of the last call to `load_lines`."""
 
     def _load_statements_account(self) -> AccountState | None:
         (account,) = self._client.accounts([self.statements])
@@ -207,8 +213,11 @@ class StatementLedger:
             for index, line in enumerate(_page_to_lines(page)):
                 if (original_id := page.original_ids.get(index)) in lines_by_id:
                     reversed_amounts[original_id] += abs(line.amount)
-                elif line.is_dated:
+                elif line.is_dated or not line.description:
                     lines_by_id[line.id] = line
+        if import_days := self._find_redacted(lines_by_id):
+            balances = (day_balances for _, day_balances in self.load_day_balances())
+            self.redacted = describe_redacted(lines_by_id, import_days, balances)
         self._posting_order = dict.fromkeys(lines_by_id)
         self.withdrawn = {
             id: lines_by_id[id] for id, amount in reversed_amounts.items() if amount >= abs(lines_by_id[id].amount)
@@ -216,6 +225,17 @@ class StatementLedger:
         return attach_previous_ids(
             (line for line in lines_by_id.values() if line.id not in self.withdrawn), self.withdrawn
         )
+
+    def _find_redacted(self, lines: dict[bytes, StoredLine]) -> dict[bytes, date]:
+        """Return the day of each redacted line's import. Remove the other lines without a description."""
+        ids, import_days = [id for id, line in lines.items() if not line.description], dict[bytes, date]()
+        for batch in batched(ids, BATCH_TRANSFERS, strict=False):
+            for id, stored in zip(batch, self._client.transfers(batch), strict=True):
+                if stored is not None and stored.redacted:
+                    import_days[id] = date.fromordinal(EPOCH_DAY + stored.timestamp // NS_PER_DAY)
+                else:
+                    del lines[id]
+        return import_days
 
     def accept(
         self, line: bytes, entries: Sequence[bytes], ledger: int, previous_ids: Collection[bytes] = ()

@@ -17,6 +17,7 @@ from apps.matching.deduplicate import (
     find_new_lines,
     first_complete_day,
     is_file_record_valid,
+    iterate_lines,
     plan_withdrawal,
 )
 from apps.matching.duplicate_lines import require_no_duplicates, reword_repeated_lines
@@ -32,6 +33,7 @@ from apps.matching.ordering import (
     sort_files,
 )
 from apps.matching.reader import ReadOptions, read_file
+from apps.matching.redacted_lines import pair_redacted, recognize_redacted
 from apps.matching.repair_checks import (
     OpenAmount,
     RepairObjection,
@@ -222,8 +224,9 @@ class MatchingSession:
             deferred_errors = dict[Path, MatchingError]()
             for path in pending_paths:
                 try:
-                    statements = self._reword_repeated_lines(statements_by_path[path])
-                    new_lines = self._import_statements(statements)
+                    with self._recognize_redacted(statements_by_path[path]):
+                        statements = self._reword_repeated_lines(statements_by_path[path])
+                        new_lines = self._import_statements(statements)
                 except MatchingError as error:
                     deferred_errors[path] = MatchingError(f"{path}: {error}")
                 else:
@@ -256,15 +259,16 @@ class MatchingSession:
         """
         statements_by_path = {path: read_file(path, self.account_currency, self._read_options) for path in paths}
         for path in reversed(_sort_paths(statements_by_path)):
-            statements_by_path[path] = self._reword_repeated_lines(statements_by_path[path])
             try:
-                lines, shared_statements = plan_withdrawal(
-                    self.statement_ledger.statements,
-                    statements_by_path[path],
-                    self.lines,
-                    self.statement_ledger.withdrawn,
-                    self.files,
-                )
+                with self._recognize_redacted(statements_by_path[path]):
+                    statements_by_path[path] = self._reword_repeated_lines(statements_by_path[path])
+                    lines, shared_statements = plan_withdrawal(
+                        self.statement_ledger.statements,
+                        statements_by_path[path],
+                        self.lines,
+                        self.statement_ledger.withdrawn,
+                        self.files,
+                    )
             except MatchingError as error:
                 raise MatchingError(f"{path}: {error}") from error
             if lines:
@@ -289,6 +293,20 @@ class MatchingSession:
             self.statement_ledger.delete_bank_account_notes(self._ensure_statement_ledger())
             self.bank_account_numbers.clear()
             self._zero_balance_day = None
+
+    @contextmanager
+    def _recognize_redacted(self, statements: Sequence[ParsedStatement]) -> Iterator[None]:
+        """Give the redacted lines their texts from a file, for as long as that file is compared with them."""
+        ledger, hidden = self.statement_ledger, dict[bytes, StoredLine]()
+        if ledger.redacted:
+            hidden = {line.id: line for line in self.lines if line.id in ledger.redacted}
+            file_lines = iterate_lines(statements)
+            self.lines = recognize_redacted(ledger.statements, file_lines, self.lines, hidden, self.statement_numbers)
+        try:
+            yield
+        finally:
+            if hidden:
+                self.lines = [hidden.get(line.id, line) for line in self.lines]
 
     def _reword_repeated_lines(self, statements: list[ParsedStatement]) -> list[ParsedStatement]:
         return reword_repeated_lines(
@@ -667,15 +685,18 @@ class MatchingSession:
             last_covered_day(self.statement_numbers),
         )
         grace_days, withdrawn = self._options.grace_days, self.statement_ledger.withdrawn.values()
-        decision = match_lines(
+        match = partial(
+            match_lines,
             self.lines,
             self.entries,
             grace_days,
-            accepted_pairs,
-            coverage_end,
+            covered_until=coverage_end,
             withdrawn=withdrawn,
             since=self._zero_balance_day,
         )
+        decision, redacted = match(accepted_pairs), self.statement_ledger.redacted
+        if redacted and (pairs := list(pair_redacted(self.lines, redacted, self.entries, decision))):
+            decision = match([*accepted_pairs, *pairs])
         return Reconciliation(self.lines, self.entries, decision, self.account_currency.scale)
 
 
