@@ -15,6 +15,7 @@ import msgspec
 from click.core import ParameterSource
 
 from engine.formatting import escape_for_terminal
+from engine.host.paths import is_dir
 from operations.common.chart import assign_codes, read_chart_file
 from operations.common.cluster_file import ClusterShape, parse_ledgers
 from operations.common.output import json_option, print_json, print_line
@@ -37,7 +38,11 @@ COLLECTED_ALLOCATIONS: Final = 20_000
 _EXAMPLE_TIME: Final = datetime(2024, 11, 23, 15, 4, 5, tzinfo=UTC)
 
 
-def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[Path, ...]) -> tuple[Path, ...]:
+def _list_regular_files(_: click.Context, __: click.Parameter, paths: tuple[Path, ...]) -> tuple[Path, ...]:
+    for folder in paths:
+        if is_dir(folder) and not any(folder.rglob("*.parquet")):
+            raise click.BadParameter(f"the folder {folder} has no Parquet files: name a file, or a table of the relay")
+    paths = tuple(file for path in paths for file in (sorted(path.rglob("*.parquet")) if is_dir(path) else [path]))
     for path in paths:
         if not S_ISREG(path.stat().st_mode):
             raise click.BadParameter(f"{path} is not a regular file, and must be read twice: save it to a file first")
@@ -47,9 +52,9 @@ def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[P
 def _files_option[Command: Callable[..., None]](name: str, contents: str) -> Callable[[Command], Command]:
     return click.option(
         name,
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        type=click.Path(exists=True, path_type=Path),
         multiple=True,
-        callback=_require_regular_files,
+        callback=_list_regular_files,
         help=f"File of {contents}. May be repeated.",
     )
 
@@ -140,9 +145,10 @@ def _report(message: str) -> None:
 def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: Any) -> None:
     """Build a new cluster from exported history.
 
-    The files are CSV, .xlsx or Parquet. The cluster keeps their order, booking times and opening dates. A further run
-    may book older accounts and holds at the end of the imported history. All files are checked first, and nothing is
-    imported if a row is bad or a balance differs. After an interruption, run the same command again.
+    The files are CSV, .xlsx or Parquet, or the folders `accounts` and `transfers` of `relay parquet`. The cluster keeps
+    their order, booking times and opening dates. A further run may book older accounts and holds at the end of the
+    imported history. All files are checked first, and nothing is imported if a row is bad or a balance differs.
+    After an interruption, run the same command again.
 
     The report accounts for every line. An ambiguous value stops the import, and the error names the deciding option.
 

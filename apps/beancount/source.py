@@ -1,7 +1,7 @@
 """Reads a Beancount file by running Beancount in a subprocess, and defines the records that the subprocess returns."""
 
+import codecs
 import datetime
-import json
 import os
 import subprocess
 import sys
@@ -15,7 +15,6 @@ import msgspec
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import is_file
 from operations.common.extras import install_command
-from operations.files.decoding import MARKED_ENCODINGS
 from operations.files.formats import START_BYTES, explain_wrong_format
 
 EXPORT_SCRIPT: Final = Path(__file__).parent / "scripts" / "beancount_export.py"
@@ -117,7 +116,9 @@ def read_source(path: Path) -> BeancountFile:
     if errors or not lines:  # Beancount skips lines that start with some signs, so another format may look empty.
         _refuse_known_format(path)
     if errors:
-        if json.detect_encoding(_read_start(bad_file := Path(errors[0].file or path))) in MARKED_ENCODINGS:
+        if _read_start(bad_file := Path(errors[0].file or path)).startswith(
+            (codecs.BOM_UTF8, codecs.BOM_LE, codecs.BOM_BE)
+        ):
             message = (
                 f"{bad_file} begins with a byte-order mark, which Beancount cannot read: save it as UTF-8 without one"
             )

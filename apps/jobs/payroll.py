@@ -12,8 +12,6 @@ from apps.jobs.payroll_mapping import PayrollMapping, propose_payroll_mapping
 from apps.jobs.transfers import IdArray, Job, as_amounts, as_ids, build_transfer_rows
 from engine.core.formats.records import ID, Words
 from operations.files.amounts import (
-    CURRENCIES,
-    CURRENCIES_BY_SYMBOL,
     SCIENTIFIC_NOTATION,
     THOUSAND_DIGITS,
     AccountCurrency,
@@ -33,6 +31,7 @@ from operations.files.csv_tables import (
     read_heading,
     require_heading_currency,
 )
+from operations.files.currencies import CURRENCIES, CURRENCIES_BY_SYMBOL
 from operations.files.decoding import FileText, get_last_character
 from operations.files.errors import MatchingError
 from operations.files.formulas import unescape_formulas, unescape_start

@@ -1,7 +1,6 @@
 """Parses camt.053, the ISO 20022 account statement, in all of its versions."""
 
 import re
-from codecs import BOM_UTF8
 from collections.abc import Collection, Iterable, Iterator
 from datetime import date
 from functools import cache
@@ -23,7 +22,7 @@ from apps.matching.lines import (
 from operations.files.amounts import AccountCurrency, parse_units
 from operations.files.csv_tables import normalize_whitespace
 from operations.files.dates import parse_day
-from operations.files.decoding import DecodedText
+from operations.files.decoding import EncodedText, split_into_chunks
 from operations.files.errors import MatchingError
 from operations.files.input_files import InputFile
 
@@ -51,45 +50,29 @@ NUMBER_DIGITS_MAX: Final = 18
 INTERIM_BALANCE_CODE: Final = "ITBD"
 TRUE_VALUES: Final = ("true", "1")
 DECLARED_ENCODING: Final = re.compile(rb"""encoding\s*=\s*["']([A-Za-z0-9._-]+)""")
-ENCODING_ERROR_CODES: Final = frozenset(
-    expat.errors.codes[element]
-    for element in (
-        expat.errors.XML_ERROR_INVALID_TOKEN,
-        expat.errors.XML_ERROR_PARTIAL_CHAR,
-        expat.errors.XML_ERROR_UNKNOWN_ENCODING,
-        expat.errors.XML_ERROR_INCORRECT_ENCODING,
-    )
-)
-"""The expat error codes that suggest that a file was read in the wrong encoding."""
 DECLARATION: Final = re.compile(r"\s*<\?xml[^>]*>")
 BLOCK_BYTES: Final = 1 << 16
 DEPTH_MAX: Final = 1000
 """Deepest nesting of elements that is accepted. The depth is only estimated, by counting tags."""
 
 
-class XmlEncodingError(MatchingError):
-    """The XML is damaged, or is not in the encoding that it declares."""
-
-
 class _RootSeen(Exception):
     """Raised to stop the DTD check at the root element, because no DTD can follow it."""
 
 
-def read_decoded_camt(text: Iterable[str], account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
-    """Yield the statements of an already decoded file whose XML declaration names the wrong encoding."""
-    return read_camt(_strip_declaration(text), account_currency)
-
-
-def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
+def read_camt(
+    data: InputFile, account_currency: AccountCurrency, encoding: str | None = None
+) -> Iterator[ParsedStatement]:
     """Yield the statements in a camt.053 file. Raise `MatchingError` if the file is invalid.
 
-    `data` holds the raw bytes, because XML declares its own encoding.
+    `encoding` overrules the encoding that the XML declares.
     """
-    try:
-        _require_no_dtd(data)
-    except LookupError, ValueError:  # The encoding is unknown, or multi-byte, which expat does not support.
-        data = _transcode_to_utf8(data)
-        _require_no_dtd(data)
+    declaration = DECLARED_ENCODING.search(data.first_chunk.partition(b"?>")[0])
+    chunks = split_into_chunks(EncodedText(data, encoding or (declaration[1].decode() if declaration else "utf-8")))
+    data = InputFile(
+        (chunk if index else DECLARATION.sub("", chunk, count=1)).encode() for index, chunk in enumerate(chunks)
+    )
+    _require_no_dtd(data)
     parser: XMLPullParser[Any] = XMLPullParser(("end",))
     statement_count = 0
     names: dict[str, str] = {}
@@ -140,7 +123,7 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
 
 def _read_blocks(data: InputFile) -> Iterator[bytes]:
     """Yield the file in blocks from its first tag on. Raise `MatchingError` if elements are nested too deeply."""
-    depth, chunks = 0, chain([data.first_chunk.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
+    depth, chunks = 0, chain([data.first_chunk.lstrip()], islice(data, 1, None))
     for block in (
         chunk[offset : offset + BLOCK_BYTES] for chunk in chunks for offset in range(0, len(chunk), BLOCK_BYTES)
     ):
@@ -180,23 +163,7 @@ def _require_no_dtd(data: InputFile) -> None:
 
 
 def _build_parse_error(line: int, code: int) -> MatchingError:
-    kind = XmlEncodingError if code in ENCODING_ERROR_CODES else MatchingError
-    return kind(f"line {line}: the XML is truncated or damaged ({expat.ErrorString(code)})")
-
-
-def _transcode_to_utf8(data: InputFile) -> InputFile:
-    declaration = DECLARED_ENCODING.search(data.first_chunk.partition(b"?>")[0])
-    encoding = declaration[1].decode() if declaration else "utf-8"
-    try:
-        return _strip_declaration(DecodedText(data, encoding))
-    except (LookupError, UnicodeError) as error:
-        raise MatchingError(f"the file is not in its declared encoding, {encoding}: download the file again") from error
-
-
-def _strip_declaration(text: Iterable[str]) -> InputFile:
-    return InputFile(
-        (chunk if index else DECLARATION.sub("", chunk, count=1)).encode() for index, chunk in enumerate(text)
-    )
+    return MatchingError(f"line {line}: the XML is truncated or damaged ({expat.ErrorString(code)})")
 
 
 def _require_statement(tag: str, data: InputFile) -> None:

@@ -4,16 +4,12 @@ The functions that take `cells` see only the first rows of a file. They select t
 the checks then examine all rows.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Final
 
+from operations.files.cell_kinds import looks_like_amount
 from operations.files.csv_tables import CsvRow
 from operations.files.currencies import is_currency, names_currency
-from operations.files.dates import looks_like_date
-
-_AMOUNT: Final = re.compile(r"[^0-9]{0,6}[0-9][0-9.,'’\s]*[^0-9]{0,6}")
 
 
 def has_currencies(cells: Iterable[str]) -> bool:
@@ -23,9 +19,7 @@ def has_currencies(cells: Iterable[str]) -> bool:
 
 def has_amounts(cells: Iterable[str]) -> bool:
     """Return whether most of a column's filled cells could be amounts, such as a running balance."""
-    return _is_majority(
-        [bool(_AMOUNT.fullmatch(cell)) and (cell.isdecimal() or not looks_like_date(cell)) for cell in cells if cell]
-    )
+    return _is_majority([looks_like_amount(cell) for cell in cells if cell])
 
 
 def choose_currency_column(rows: Iterable[CsvRow], titles: Sequence[str], currency: str) -> str | None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from apps.matching.bai2 import read_bai2
-from apps.matching.camt import XmlEncodingError, read_camt, read_decoded_camt
+from apps.matching.camt import read_camt
 from apps.matching.lines import ParsedStatement
 from apps.matching.mt940 import read_mt940
 from apps.matching.ordering import sort_files
@@ -18,9 +18,9 @@ from apps.matching.settlement import (
     read_settlement,
 )
 from operations.files.amounts import AccountCurrency
-from operations.files.decoding import BAI2, CAMT, MT940, decode_file, detect_format, get_first_chunk
+from operations.files.decoding import decode_file, get_first_chunk
 from operations.files.errors import MatchingError
-from operations.files.formats import explain_wrong_format
+from operations.files.formats import BAI2, CAMT, MT940, detect_format, explain_wrong_format
 from operations.files.input_files import InputFile, InputFileError, read_input_file, require_short_lines
 
 ERROR_END_CHARACTERS_MAX: Final = 500
@@ -97,10 +97,7 @@ def _parse(
 
 def _parse_xml(data: InputFile, account_currency: AccountCurrency, encoding: str | None) -> list[ParsedStatement]:
     require_short_lines(data, b">")
-    try:
-        return list(read_camt(data, account_currency))
-    except XmlEncodingError:  # The file may have been saved in another encoding without updating its declaration.
-        return list(read_decoded_camt(decode_file(data, encoding), account_currency))
+    return list(read_camt(data, account_currency, encoding))
 
 
 def _select_account(statements: Sequence[ParsedStatement], number: str | None) -> list[ParsedStatement]:

@@ -22,8 +22,6 @@ from apps.matching.column_contents import (
 from apps.matching.lines import FEE_TEXT_PREFIX, DayBalances, LineKind, ParsedLine, ParsedLines, ParsedStatement
 from apps.matching.proposals import propose_mapping
 from operations.files.amounts import (
-    CURRENCIES,
-    CURRENCIES_BY_SYMBOL,
     SCIENTIFIC_NOTATION,
     AccountCurrency,
     AmountParser,
@@ -55,8 +53,8 @@ from operations.files.csv_tables import (
     read_heading,
     require_heading_currency,
 )
-from operations.files.currencies import names_currency
-from operations.files.dates import detect_date_order, parse_day, require_no_compact_times
+from operations.files.currencies import CURRENCIES, CURRENCIES_BY_SYMBOL, names_currency
+from operations.files.dates import detect_date_order, looks_like_date, parse_day, require_no_compact_times
 from operations.files.decisions import Decisions, format_rule, pop_decisions, read_mapping_file
 from operations.files.decoding import FileText
 from operations.files.errors import MatchingError
@@ -133,6 +131,8 @@ class ColumnMapping(NamedTuple):
     sign_by_side: Mapping[str, int] = SIGN_BY_SIDE
     """The sign of a row's amount, by the lower-case cell of the `side` column."""
     has_minor_units: bool = False
+    negative_credits: str = ""
+    """"in" or "out" for the direction of a negative amount in the column `credit`, or empty to detect it."""
     has_detected_currency: bool = False
     """Whether the column `currency` was recognized by its title, and not named in the mapping."""
     skip_titles: tuple[str, ...] = ()
@@ -224,6 +224,8 @@ def _parse_mapping(document: dict[str, Any], path: Path) -> ColumnMapping:
     # An empty list in `skip` has always declared its column harmless.
     harmless = {title: frozenset([ANY_SET_CELL]) for title, cells in decisions.skipped.items() if not cells}
     has_minor_units = columns.pop("minor_units", False) is True
+    if (negative_credits := columns.pop("negative_credits", "")) not in ("", "in", "out"):
+        raise MatchingError(f'the mapping {path} has negative_credits = {negative_credits!r}: write "in" or "out"')
     if unknown_keys := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
         "columns",
         *OTHER_MAPPING_KEYS,
@@ -266,6 +268,7 @@ def _parse_mapping(document: dict[str, Any], path: Path) -> ColumnMapping:
         checks_totals=bool(document.get("check_totals", True)),
         sign_by_side=sign_by_side,
         has_minor_units=has_minor_units,
+        negative_credits=negative_credits,
         skip_titles=skip_titles,
     )
 
@@ -323,7 +326,7 @@ ACCOUNT_TITLE: Final = re.compile(
 
 A column titled `IBAN` usually holds the counterparty's.
 """
-AMOUNT_WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
+AMOUNT_WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|Cr|Dr|S|H)")
 
 
 class FormatHints(NamedTuple):
@@ -343,6 +346,8 @@ class _FileFormats(NamedTuple):
     day_order: str
     debit_sign: int
     """The sign of outgoing amounts in the `debit` column, because some banks write them as negative numbers."""
+    credit_sign: int = 1
+    """The sign of incoming amounts in the `credit` column."""
 
 
 class _RowAmounts(NamedTuple):
@@ -436,6 +441,10 @@ def _build_statements(
         for line, label in labels.items()
         if label in PENDING_LABELS or (label in BALANCE_LABELS and line in edge_lines)
     }
+    if mapping.is_plain:  # Some banks continue a row's text on a line of its own.
+        own_titles = (mapping.column["date"], *mapping.amount_titles)
+        bare_lines = (row.line_number for row in all_rows if not any(map(row.cell, own_titles)))
+        unbooked_labels = dict.fromkeys(bare_lines, "") | unbooked_labels
     rows = all_rows
     if unbooked_labels or (mapping.decisions.skipped and not is_paypal):
         rows = CompressedList(
@@ -459,7 +468,10 @@ def _build_statements(
     detected_title = _detect_currency_column(rows, mapping, account_currency.currency)
     batches, rows_by_currency = _group_into_batches(rows, mapping, account_currency, detected_title)
     counts = {f"in {other_currency}": count for other_currency, count in rows_by_currency.items()}
-    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked_labels.values()).items()}
+    counts |= {
+        f"marked {word!r}" if word else "without a date and an amount": count
+        for word, count in Counter(unbooked_labels.values()).items()
+    }
     counts["held, pending or without effect on the balance"] = (len(all_rows) - len(rows)) * is_paypal
     titles = mapping.amount_titles
     if mapping.name not in BUILT_IN_MAPPINGS and (
@@ -689,6 +701,8 @@ def _read_table(
     if (own_header := choose_header(headers)) is None:
         raise MatchingError(message)
     proposal = propose_mapping(own_header)
+    if own_header.number < 0:
+        message = "the file has no header: describe its columns by their numbers with --mapping FILE"
     if not proposal.is_certain or len(mappings) == 1:
         raise MatchingError(
             message, ["# Check these lines, complete them, and save them as the mapping:", *proposal.lines]
@@ -774,12 +788,22 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
     ]
     kept_titles = {*(item.lower() for item in needed_titles), *(item.next_title for item in detectors)}
     labels = BALANCE_LABELS | PENDING_LABELS | TOTAL_LABELS if mapping.is_plain else frozenset()
-    rows = CompressedList(TableReader(text, header, titles, TableRules(), kept_titles).read_rows(labels=labels))
+    rows = CompressedList(
+        TableReader(text, header, titles, TableRules(allows_footer=True), kept_titles).read_rows(labels=labels)
+    )
+    while mapping.is_plain and rows and _is_footer(rows[-1], mapping):
+        rows.pop()
     for detector in detectors:
         for row in rows:
             detector.observe(row)
         detector.require_no_split_amount()
     return rows
+
+
+def _is_footer(row: CsvRow, mapping: ColumnMapping) -> bool:
+    """Return whether a row has a text in place of its date, and no amount."""
+    day = row.cell(mapping.column["date"])
+    return not (day[:1].isdecimal() or looks_like_date(day) or any(map(row.cell, mapping.amount_titles)))
 
 
 def _check_columns(
@@ -839,6 +863,7 @@ def _check_columns(
         currency_title=currency_title if mapping.has_detected_currency else None,
         names=mapping.names,
         heading=mapping.heading,
+        is_only_compared=True,
     )
     require_understood_columns(table)
 
@@ -1009,7 +1034,26 @@ def _detect_formats(
     is_signed = (
         title and "batch" not in mapping.column and all(_parse_amount_cell(row, title, formats) <= 0 for row in rows)
     )
-    return formats._replace(debit_sign=-1) if is_signed else formats
+    return formats._replace(debit_sign=-1 if is_signed else 1, credit_sign=_find_credit_sign(rows, mapping, formats))
+
+
+def _find_credit_sign(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> int:
+    """Return -1 if money that arrives is negative under `credit`, as on some card statements. Raises
+    `MatchingError`."""
+    if mapping.negative_credits or not (mapping.is_plain and {"credit", "debit"} <= mapping.column.keys()):
+        return -1 if mapping.negative_credits == "in" else 1
+    title, lines = mapping.column["credit"], list[int]()
+    for row in rows:
+        if (amount := _parse_amount_cell(row, title, formats)) > 0:
+            return 1
+        lines += [row.line_number] * (amount < 0)
+    if len(lines) == 1:
+        raise MatchingError(
+            f"line {lines[0]} has the only amount under {title!r}, and it is negative, so its money could move either "
+            "way: write one of these lines under [columns] in --mapping",
+            ['negative_credits = "in"  # if the bank writes all credits with a minus', 'negative_credits = "out"'],
+        )
+    return -1 if lines else 1
 
 
 def _build_batch_lines(
@@ -1077,7 +1121,7 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
             f"line {row.line_number} has an amount only under {filled_titles[0]}, but needs both gross and net: fill "
             "in the missing cell"
         )
-    net = units("net") + units("credit") - units("debit") * formats.debit_sign
+    net = units("net") + units("credit") * formats.credit_sign - units("debit") * formats.debit_sign
     if "gross" in mapping.column and not mapping.column.keys().isdisjoint(("net", "credit")):
         return _RowAmounts(units("gross"), units("gross") - net)
     fee = sum(_parse_amount_cell(row, title, formats) for title in mapping.columns.get("fees", ()))

@@ -39,7 +39,8 @@ _UNSET_WORDS: Final = _FALSE_WORDS | {"", "-", *map(str.lower, NULL_WORDS)}
 _PLACEHOLDER_DATES: Final = ("0000-00-00", "0001-01-01", "1900-01-01", "1970-01-01", "9999-12-31")
 ANY_SET_CELL: Final = "\0"
 """The member of a mapping's list of cells that stands for every cell for which `is_set` holds."""
-_DECIMAL: Final = re.compile(r"[-+(]?[0-9][0-9.,'’ ]*[.,][0-9]+[-)]?")
+_DECIMAL: Final = re.compile(r"[-+(]?≈?[0-9][0-9.,'’ ]*[.,][0-9]+[-)]?")
+_AMOUNT: Final = re.compile(r"[^0-9]{0,6}[0-9][0-9.,'’\s]*[^0-9]{0,6}")
 
 
 class CellKind(IntEnum):
@@ -82,6 +83,11 @@ def is_listed(cell: str, listed_cells: Collection[str]) -> bool:
     return cell.lower() in listed_cells or (ANY_SET_CELL in listed_cells and is_set(cell))
 
 
+def looks_like_amount(cell: str) -> bool:
+    """Return whether a cell is a number, which may have a sign, a side or a currency."""
+    return bool(_AMOUNT.fullmatch(cell[:64])) and (cell.isdecimal() or not looks_like_date(cell))
+
+
 def classify_cell(cell: str) -> CellKind:
     """Return the form of a cell."""
     if not (cell := cell.strip()):
@@ -91,3 +97,8 @@ def classify_cell(cell: str) -> CellKind:
     if cell.removeprefix("-").isdecimal():
         return CellKind.INTEGER
     return CellKind.DECIMAL if _DECIMAL.fullmatch(cell[:64]) else CellKind.TEXT
+
+
+def count_figures(row: list[str]) -> int:
+    """Return the number of a row's amounts, plus two per date. Titles and sentences have none."""
+    return sum(looks_like_amount(cell) + 2 * (classify_cell(cell) is CellKind.DATE) for cell in row)

@@ -6,7 +6,8 @@ the other way. The words for that cannot be listed, so the import, `match` and a
 1. Count the values of each column that gives no id, time, account, side or amount.
 2. Pass the columns that only describe rows. Either the title is known as descriptive, or every row has a date, an id,
    an amount or free text. A value that is a known status, refund, side or currency remains in doubt.
-3. In every other column, pass the values that `vocabulary` knows as harmless, or that the mapping decides.
+3. In every other column, pass the values that `vocabulary` knows as harmless, or that the mapping decides. A payroll
+   treats notes in this way too, whereas `match` passes each column that cannot divide the rows into kinds.
 4. If values remain, read the amounts. Pass the values that the signs or a running balance prove harmless, and a text
    that is the same in all rows if the amounts show their own unit and direction.
 5. Refuse the file with the remaining values, their counts and sums, and the lines of the mapping that decide them.
@@ -20,7 +21,7 @@ refused until the mapping lists `RJCT` in `skip` or in `keep`.
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
-from itertools import islice, repeat
+from itertools import filterfalse, islice, repeat
 from typing import Final, NamedTuple
 
 from operations.files import vocabulary as known
@@ -28,12 +29,11 @@ from operations.files.cell_kinds import ANY_SET_CELL, NULL_WORDS, CellKind, clas
 from operations.files.column_profiles import (
     CATEGORIES_MAX,
     STATUSES_MAX,
+    WORDLESS_ID,
     BalanceEvidence,
     ColumnProfile,
     RowBlock,
     ValueTally,
-    sample_wordings,
-    tally_values,
 )
 from operations.files.csv_tables import quote_toml
 from operations.files.currencies import find_title_currency, is_currency, names_currency
@@ -50,6 +50,12 @@ SIGN_ROWS_MIN: Final = 8
 _DECIMALS: Final = re.compile(r"[.,](?:[0-9]{2,}|[1-9])")
 _THOUSANDS: Final = re.compile(r"(?:\bin |[(\[]|[^\d\s]['’]|\s['’])[$€£]?['’]?000s?\b")
 _UNIT_WORDS: Final = known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS
+_CODE: Final = re.compile(r"\S*[0-9]\S*|[A-Z]{1,3}")
+_DETAILS: Final = re.compile(r"[0-9]|(?: .+){2}")
+_KINDS_MAX: Final = 4
+"""A bank's statement has at most this many statuses."""
+_NAME_TITLE: Final = re.compile(r"(?:name|naam|namn|navn|nimi|neve|naz[ew][va]|houder|iban|rachunek|referen\w+)\b")
+_TYPE_TITLE: Final = re.compile(r"\bt[iy]p|(?:typ|soort|art|laji|slag)\b|^[ck]ode?$|rodzaj|druh|вид|тип|[ck]ategor")
 _EMPTY_CELLS: Final = NULL_WORDS | {"", "-"}
 
 
@@ -110,6 +116,8 @@ class CheckedTable(NamedTuple):
     """The titles as the file writes them, if that differs."""
     heading: Sequence[str] = ()
     """The lines above the header."""
+    is_only_compared: bool = False
+    """Whether the rows move no customer's money, so that only a column that divides them into kinds is in doubt."""
 
 
 class _Subject(Enum):
@@ -152,41 +160,34 @@ def require_understood_columns(table: CheckedTable) -> None:
 
 def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
     """Yield each column of amounts whose title names another currency, or whose title or heading may name a unit."""
-    for amount in table.amount_titles:
-        title, name, minor_line = amount
+    for title, name, minor_line in table.amount_titles:
         if table.decisions.is_kept(title):
             continue
         keep_line, currency = format_rule("keep", title), find_title_currency(name)
-        others = {code for code in (_list_currencies(table) if currency else ()) if not names_currency(currency, code)}
-        if others:
-            yield _Finding(
-                f"the column {name!r} is in {currency}, but the accounts are in {', '.join(sorted(others))}",
-                [_describe_total(table, name), f"{keep_line}  # only if its title names the wrong currency"],
-            )
+        codes = table.currencies if currency else ()
+        if codes and table.read_currencies:
+            codes = {code for block in table.read_blocks() for code in table.read_currencies(block)}
+        if others := {code for code in codes if code and not names_currency(currency, code)}:
+            reason = f"the column {name!r} is in {currency}, but the accounts are in {', '.join(sorted(others))}"
+            yield _Finding(reason, [_describe_total(table, name), f"{keep_line}  # only if its title is wrong"])
         if reason := _find_multiple(name, table.heading):
             advice = "# No mapping multiplies amounts. Write the full amounts into the file, and remove that unit."
             yield _Finding(reason, [_describe_total(table, name), advice, f"{keep_line}  # only if they are in full"])
             continue
         words = {word for word in split_words(name) if not is_currency(word)}
         has_unit = not known.MINOR_TITLE_WORDS.isdisjoint(words.union(*map(split_words, table.heading)))
-        if (
-            minor_line
-            and table.scale
-            and (has_unit or not (words <= known.MAJOR_TITLE_WORDS or _has_evident_unit(table, amount)))
-        ):
-            choices = [
-                f"{minor_line}  # if they are in minor units, such as cents",
-                f"{keep_line}  # if they are in major units",
-            ]
-            yield _Finding(
-                f"the amounts under {name!r} may not be in major units", [_describe_total(table, name), *choices]
-            )
+        is_major = not has_unit and (words <= known.MAJOR_TITLE_WORDS or _has_evident_unit(table))
+        if minor_line and table.scale and not is_major:
+            minor, major = "if they are in minor units, such as cents", "if they are in major units"
+            details = [_describe_total(table, name), f"{minor_line}  # {minor}", f"{keep_line}  # {major}"]
+            yield _Finding(f"the amounts under {name!r} may not be in major units", details)
 
 
-def _has_evident_unit(table: CheckedTable, amount: AmountTitle) -> bool:
+def _has_evident_unit(table: CheckedTable) -> bool:
     """Return whether the mapping or the decimals of the amounts rule out that minor units are read as major units."""
-    cells = (cell for block in table.read_blocks() for cell in block.columns[amount.title])
-    return not (amount.minor_line and table.scale) or any(map(_DECIMALS.search, cells))
+    titles = [amount.title for amount in table.amount_titles if amount.minor_line and table.scale]
+    cells = (cell for block in table.read_blocks() for title in titles for cell in block.columns[title])
+    return not titles or any(map(_DECIMALS.search, cells))
 
 
 def _find_multiple(name: str, heading: Iterable[str]) -> str:
@@ -204,12 +205,6 @@ def _find_multiple(name: str, heading: Iterable[str]) -> str:
     return ""
 
 
-def _list_currencies(table: CheckedTable) -> Collection[str]:
-    if len(table.currencies) == 1 or table.read_currencies is None:
-        return table.currencies
-    return {code for block in table.read_blocks() for code in table.read_currencies(block)} - {""}
-
-
 def _describe_total(table: CheckedTable, name: str) -> str:
     rows = total = 0
     for block in table.read_blocks():
@@ -220,10 +215,9 @@ def _describe_total(table: CheckedTable, name: str) -> str:
 def _names_exception(name: str) -> bool:
     """Return whether a title names exceptional rows, as `is_test`, `amount_refunded` and `_etl_deleted` do."""
     *qualifiers, last_word = split_words(name) or [""]
-    if last_word in known.EXCEPTION_WORDS and last_word.endswith("ed") and known.NEGATIONS.isdisjoint(qualifiers):
-        return True
+    is_event = last_word in known.EXCEPTION_WORDS and last_word.endswith("ed")
     fillers = known.STATUS_FILLERS | known.TITLE_FILLERS | known.WORDING_TITLE_WORDS | {"amount", "reason", "mode"}
-    return consists_of(name, known.EXCEPTION_WORDS, fillers)
+    return (is_event and {"not", "no"}.isdisjoint(qualifiers)) or consists_of(name, known.EXCEPTION_WORDS, fillers)
 
 
 class _ColumnCheck:
@@ -233,8 +227,6 @@ class _ColumnCheck:
         self._table = table
         self._profiles = {title: ColumnProfile() for title in table.titles}
         self._tallies: dict[str, dict[str, ValueTally]] = {}
-        self._late_statuses = {title: dict[str, None]() for title in table.titles}
-        """The statuses in a payroll's columns that have more distinct values than their profiles count."""
         self._positives = self._negatives = 0
 
     def run(self) -> Iterator[_Finding]:
@@ -248,13 +240,12 @@ class _ColumnCheck:
         for title, doubt in doubts.items():
             if values := self._drop_proven(title, doubt, balances):
                 remaining = doubt._replace(values=values)
-                has_unit = any(consists_of(value, _UNIT_WORDS) for value in values)
                 # A column with one value may give the unit or currency of all amounts, including the balances.
-                is_about_rows = (
-                    doubt.subject is not _Subject.CURRENCY and not has_unit and len(self._tallies[title]) > 1
+                has_unit = len(self._tallies[title]) == 1 or any(consists_of(value, _UNIT_WORDS) for value in values)
+                is_about_rows = doubt.subject is not _Subject.CURRENCY and not has_unit
+                yield _Finding(
+                    self._describe_first(title, remaining), [*self._explain(title, remaining)], is_about_rows
                 )
-                reason = self._describe_first(title, remaining)
-                yield _Finding(reason, list(self._explain(title, remaining)), is_about_rows)
 
     def _check_unsigned_amounts(self, titles: Collection[str]) -> Iterator[_Finding]:
         """Yield a running balance that shows withdrawals in a statement whose amounts are all positive."""
@@ -268,14 +259,11 @@ class _ColumnCheck:
                 evidence.add(block, amounts, self._list_accounts(block))
         for title, evidence in balances.items():
             if count := evidence.count_reversed_rows():
-                yield _Finding(
-                    f"no amount is negative, but {self._get_name(title)!r} falls by the amount in {count} of the rows",
-                    [
-                        "# Export the amounts with their signs, or write one of these lines:",
-                        'side = "?"  # the title of a column that says debit or credit',
-                        f"{format_rule('keep', title)}  # if all amounts arrive in the account",
-                    ],
+                reason = (
+                    f"no amount is negative, but {self._get_name(title)!r} falls by the amount in {count} of the rows"
                 )
+                side = 'side = "?"  # the title of a column that says debit or credit, unless you export the signs'
+                yield _Finding(reason, [side, f"{format_rule('keep', title)}  # if all amounts arrive in the account"])
 
     def _list_balance_titles(self) -> list[str]:
         """Return the columns that may be a running balance, the likeliest first."""
@@ -292,24 +280,11 @@ class _ColumnCheck:
         profiles = dict(self._profiles)
         for block in self._table.read_blocks():
             for title, profile in list(profiles.items()):
-                profile.add(cells := block.columns[title])
-                if profile.is_complete:
-                    continue
-                if self._table.kind is RowKind.PAYROLL:
-                    self._late_statuses[title] |= dict.fromkeys(self._list_stated_statuses(title, cells))
-                elif self._is_descriptive(title):
+                profile.add(block.columns[title])
+                if not profile.is_complete and self._table.kind is not RowKind.PAYROLL and self._is_descriptive(title):
                     del profiles[title]  # So many values are no statuses, sides or currencies.
             if not profiles:
                 return
-
-    def _list_stated_statuses(self, title: str, values: Sequence[str]) -> list[str]:
-        """Return the free texts that state a status. A text that is stored on the payment can only forbid paying."""
-        kind, is_text = self._table.kind, title in self._table.text_titles
-        if is_text and kind is not RowKind.PAYROLL:
-            return []
-        is_status = known.denies_status if is_text else known.states_status
-        wordings = {wording for wording, value in sample_wordings(values).items() if is_status(value, kind)}
-        return [value for value in values if not wordings.isdisjoint(sample_wordings([value]))] if wordings else []
 
     def _get_name(self, title: str) -> str:
         return self._table.names.get(title, title)
@@ -345,8 +320,8 @@ class _ColumnCheck:
         filled = [value for value in profile.counts if value not in _EMPTY_CELLS]
         harmless = known.HARMLESS_STATUSES[table.kind]
         if not filled:
-            subject, values = _Subject.OTHER, []
-        elif self._has_currencies(title, filled):
+            return _Doubt(_Subject.OTHER, [])
+        if self._has_currencies(title, filled):
             is_known = len(table.currencies) == 1
             values = [value for value in filled if not (is_known and names_currency(value, *table.currencies))]
             subject, values = _Subject.CURRENCY, [] if self._has_original_currencies(title) else values
@@ -359,70 +334,61 @@ class _ColumnCheck:
             subject = _Subject.STATUS
         else:
             subject, values = _Subject.OTHER, self._list_unknown_values(title, filled)
-            values += [note for note in self._late_statuses[title] if note not in values]
         return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
 
     def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
         if title == self._table.currency_title:
             return True
         is_descriptive = self._is_descriptive(title)
-        codes = [
-            value
-            for value in filled
-            if (is_currency(value) and not (is_descriptive and value.istitle())) or value in self._table.currencies
-        ]
+        symbols = {value for value in filled if is_currency(value) and not (is_descriptive and value.istitle())}
+        codes = symbols | set(filled).intersection(self._table.currencies)
         return 2 * len(codes) >= len(filled) + is_descriptive
 
     def _has_original_currencies(self, title: str) -> bool:
         """Return whether a column of currencies belongs to other amounts than the booked ones."""
         table = self._table
-        originals = {
-            other: profile.has_amounts
-            for other, profile in self._profiles.items()
-            if not known.ORIGINAL_TITLE_WORDS.isdisjoint(split_words(self._get_name(other)))
-        }
+        words = {other: set(split_words(self._get_name(other))) for other in self._profiles}
+        originals = [other for other in words if words[other] & known.ORIGINAL_TITLE_WORDS]
         is_stated = table.states_currency or any(find_title_currency(amount.name) for amount in table.amount_titles)
         if title in originals or not is_stated or title == table.currency_title:
             return title in originals
         # `Local currency` belongs to `Local amount`, unless that is the booked amount.
-        own_words = set(split_words(self._get_name(title))) - {"currency", "ccy", "code"}
-        partners = (other for other, profile in self._profiles.items() if profile.has_amounts)
-        has_partner = any(set(split_words(self._get_name(other))) == own_words | {"amount"} for other in partners)
+        own_words = words[title] - {"currency", "ccy", "code"}
+        amount_titles = {other for other, profile in self._profiles.items() if profile.has_amounts}
+        has_partner = any(words[other] == own_words | {"amount"} for other in amount_titles)
         is_booked = any(own_words.issubset(split_words(amount.name)) for amount in table.amount_titles)
-        return (has_partner and not is_booked) or (bool(originals) and all(originals.values()))
+        return (has_partner and not is_booked) or (bool(originals) and amount_titles.issuperset(originals))
 
     def _has_statuses(self, title: str) -> bool:
         values = self._profiles[title].counts
         if self._has_status_title(title):
             return True
         if self._is_descriptive(title):
-            settled_rows = sum(
-                count
-                for value, count in values.items()
-                if consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS)
-            )
+            settled = (value for value in values if consists_of(value, known.SETTLED_WORDS, known.STATUS_FILLERS))
             is_categorical = len(values) <= STATUSES_MAX and "" not in values
-            return is_categorical and STATUSES_MAX * settled_rows >= values.total()
+            return is_categorical and STATUSES_MAX * sum(values[value] for value in settled) >= values.total()
         statuses = frozenset[str]().union(*known.HARMLESS_STATUSES.values())
         return any(consists_of(value, statuses, ("umsatz",)) for value in values)
 
     def _list_unknown_values(self, title: str, filled: Sequence[str]) -> list[str]:
         """Return the doubtful values of a column that holds neither statuses nor currencies."""
         profile, table = self._profiles[title], self._table
+        is_payroll, is_full = table.kind is RowKind.PAYROLL, table.is_only_compared or all(map(is_set, profile.counts))
         sides = [value for value in profile.counts if find_sign(value) and (value != "-" or "+" in profile.counts)]
         if self._is_descriptive(title):
             is_text = title in table.text_titles
             has_sides = len(sides) == len(profile.counts) and (len(sides) > 1 or not is_text)
             has_sides |= len(sides) == 1 and len(filled) == len(profile.counts) == 2 and not is_text
             if not (has_sides or (profile.is_flag and not (is_text and table.kind is RowKind.ACCOUNTS))):
-                return self._list_meaningful_values(title, filled, sides)
+                return (is_payroll and self._list_notes(title, filled)) or self._list_meaningful_values(title, sides)
         elif _names_exception(self._get_name(title)):
             return list(filter(is_set, profile.counts))
         elif self._cannot_single_out_rows(title):
             return []
-        elif profile.is_free_text and not self._has_event_title(title):
-            return self._list_stated_statuses(title, filled)
-        if table.kind is RowKind.PAYROLL:
+        elif profile.is_free_text and is_full and not self._has_event_title(title):
+            statuses = [text for text in filled if known.states_status(text, table.kind)]
+            return profile.list_non_names() if is_payroll else statuses
+        if is_payroll:
             harmless = known.PAY_WORDS
         elif table.direction is Direction.SIGN:
             harmless = known.CHANNEL_WORDS if len(filled) > 1 else known.PAYMENT_WORDS
@@ -433,45 +399,49 @@ class _ColumnCheck:
             # A letter is no side in a column that is not understood, and an empty cell may be its "no".
             signed = sides if table.direction in (Direction.SIGN, Direction.FIXED) else ()
             return [value for value in profile.counts if not consists_of(value, harmless) or value in signed]
-        has_one_side = len(set(map(find_sign, sides))) == 1
-        return (
-            sides
-            if table.direction is Direction.SIGN or (table.direction is Direction.FIXED and not has_one_side)
-            else []
-        )
+        has_both_sides = is_payroll and len(set(map(find_sign, sides))) > 1
+        return sides if table.direction is Direction.SIGN or has_both_sides else []
 
-    def _list_meaningful_values(self, title: str, filled: Sequence[str], sides: Collection[str]) -> list[str]:
+    def _list_notes(self, title: str, filled: Sequence[str]) -> list[str]:
+        """Return the texts of a payroll's descriptive column that could say why a line must not be paid."""
+        profile, words = self._profiles[title], split_words(self._get_name(title))
+        (usual, count), is_text = profile.wordings.most_common(1)[0], title in self._table.text_titles
+        has_usual_text = is_text and 2 * count > profile.counts.total()
+        has_ids = _NAME_TITLE.search(" ".join(words)) or (profile.has_names and not profile.has_words)
+        is_sparse = len(filled) < len(profile.counts) and not has_ids
+        is_note = not is_text and not known.NOTE_TITLE_WORDS.isdisjoint(words)
+        harmless = known.PAY_WORDS | known.HARMLESS_STATUSES[RowKind.PAYROLL]
+        kinds = harmless | known.CHANNEL_WORDS | known.REFUND_WORDS
+        is_kind = known.KIND_TITLE_WORDS.intersection(words) and any(map(kinds.intersection, map(split_words, filled)))
+        if not (is_note or has_usual_text or is_sparse or is_kind):
+            return []
+        harmless |= {*split_words(usual) * has_usual_text}
+        notes = (value for value in filled if split_words(value) and not (is_text and _CODE.fullmatch(value)))
+        return [note for note in notes if not consists_of(note, harmless)]
+
+    def _list_meaningful_values(self, title: str, sides: Collection[str]) -> list[str]:
         """Return the values of a descriptive column that are known to say more than a description does."""
-        table = self._table
+        table, values = self._table, self._profiles[title].counts
         if known.KIND_TITLE_WORDS.isdisjoint(split_words(self._get_name(title))):
-            return self._list_stated_statuses(title, filled)
+            return [text for text in values if title not in table.text_titles and known.states_status(text, table.kind)]
 
         def is_meaningful(value: str) -> bool:
-            if table.kind is RowKind.PAYROLL and not known.CASH_WORDS.isdisjoint(split_words(value)):
-                return True
-            if known.mentions_status(value, table.kind):
-                return True
             currencies = [word for word in value.split() if word.isupper() and is_currency(word)]
-            if not all(names_currency(word, code) for word in currencies for code in table.currencies):
+            is_foreign = not all(names_currency(word, code) for word in currencies for code in table.currencies)
+            if is_foreign or known.mentions_status(value, table.kind):
                 return True
-            if value in sides and table.direction is Direction.FIXED:
-                return not consists_of(value, known.PAY_WORDS)
             if value in sides:
                 return table.direction is Direction.SIGN
-            has_refund = any(
-                consists_of(tag, known.REFUND_WORDS, known.PAYMENT_WORDS) for tag in re.split("[,;|]", value)
-            )
+            tags = re.split("[,;|]", value)
+            has_refund = any(consists_of(tag, known.REFUND_WORDS, known.PAYMENT_WORDS) for tag in tags)
             return has_refund and table.direction is not Direction.SIDE
 
-        return list(filter(is_meaningful, filled))
+        return list(filter(is_meaningful, values))
 
     def _has_event_title(self, title: str) -> bool:
         """Return whether a title names an event that may have happened to all rows, as `Paid on` does in a payroll."""
-        words = set(split_words(self._get_name(title)))
-        is_paid = self._table.kind is RowKind.PAYROLL and not words.isdisjoint(
-            known.HARMLESS_STATUSES[RowKind.PAYMENTS]
-        )
-        return is_paid or not words.isdisjoint(known.EXCEPTION_WORDS)
+        paid_words = known.HARMLESS_STATUSES[RowKind.PAYMENTS] if self._table.kind is RowKind.PAYROLL else ()
+        return not known.EXCEPTION_WORDS.union(paid_words).isdisjoint(split_words(self._get_name(title)))
 
     def _cannot_single_out_rows(self, title: str) -> bool:
         """Return whether a column with an unknown title treats all rows alike."""
@@ -487,10 +457,7 @@ class _ColumnCheck:
         """Tally the rows of the doubtful columns, and return the evidence of each possible running balance."""
         table = self._table
         balances = [BalanceEvidence(title, list(doubts), table.parse_amount) for title in self._list_balance_titles()]
-        self._tallies = {
-            title: {value: ValueTally() for value in (*self._profiles[title].counts, *doubt.values)}
-            for title, doubt in doubts.items()
-        }
+        self._tallies = {title: {value: ValueTally() for value in self._profiles[title].counts} for title in doubts}
         for block in table.read_blocks():
             amounts = table.read_amounts(block)
             self._positives += sum(amount > 0 for amount in amounts)
@@ -498,7 +465,9 @@ class _ColumnCheck:
             for title, doubt in doubts.items():
                 read_currencies = table.read_currencies if doubt.subject is _Subject.CURRENCY else None
                 currencies = read_currencies(block) if read_currencies else [""] * len(amounts)
-                tally_values(self._tallies[title], block.lines, block.columns[title], amounts, currencies)
+                for row in zip(block.lines, block.columns[title], amounts, currencies, strict=True):
+                    if tally := self._tallies[title].get(row[1]):
+                        tally.add(*row)
             for evidence in balances:
                 evidence.add(block, amounts, self._list_accounts(block))
         return balances
@@ -520,25 +489,60 @@ class _ColumnCheck:
         if doubt.subject is _Subject.STATUS:
             return values
         is_signed = table.direction is Direction.SIGN
+        if table.is_only_compared and not self._divides_rows(title) and (len(tallies) > 1 or _has_evident_unit(table)):
+            return [
+                text for text in values if known.states_status(text, table.kind) and not WORDLESS_ID.fullmatch(text)
+            ]
         return [] if self._is_file_label(title) or (is_signed and self._is_proven_by_signs(title, values)) else values
+
+    def _divides_rows(self, title: str) -> bool:
+        """Return whether a column of a bank's statement could give a status, a side or a unit."""
+        profile, name = self._profiles[title], " ".join(split_words(self._get_name(title)))
+        wordings, is_type = profile.wordings, bool(_TYPE_TITLE.search(name))
+        is_boolean = all(is_true(value) or is_false(value) or not value for value in profile.counts)
+        has_dates = profile.has_dates and not any(map(is_epoch_time, profile.counts))
+        if has_dates or is_boolean or self._has_known_meaning(title):
+            return not (self._has_direction() and all(map(str.isdecimal, profile.counts)) and len(profile.counts) == 1)
+        if _NAME_TITLE.search(name) or (profile.has_names and not is_type and len(profile.counts) > 1):
+            return False
+        kinds = sum(consists_of(value, known.PAYMENT_WORDS | known.REFUND_WORDS) for value in wordings)
+        is_explained = is_type or 2 * kinds > len(wordings) or profile.has_amounts or profile.has_names
+        is_explained |= not known.DESCRIPTIVE_TITLE_WORDS.isdisjoint(name.split())
+        # A status repeats, and a mark in only some rows is a word or two.
+        is_explained |= len(wordings) == profile.row_count > 2
+        is_explained |= "" in wordings and all(map(_DETAILS.search, filter(None, profile.counts)))
+        return not self._has_direction() or (1 < len(wordings) <= _KINDS_MAX and not is_explained)
+
+    def _has_known_meaning(self, title: str) -> bool:
+        """Return whether the mapping, the title or one of a few values speaks of a status, a side or a unit."""
+        table, profile, words = self._table, self._profiles[title], split_words(self._get_name(title))
+        values = [*filterfalse(WORDLESS_ID.fullmatch, profile.counts)] if len(profile.wordings) <= STATUSES_MAX else []
+        words += (word for value in values for word in split_words(value))
+        sides = filter(find_sign, () if table.direction is Direction.SIDE else values)
+        return (
+            title in (*table.decisions.skipped, *table.decisions.kept)
+            or self._has_event_title(title)
+            or not (known.MEASURE_WORDS | _UNIT_WORDS - {"k"} | known.BALANCE_TITLE_WORDS).isdisjoint(words)
+            or any(known.mentions_status(value, table.kind) or is_true(value) > value.isdecimal() for value in values)
+            or not all(self._is_explained_by_sign(side, self._tallies[title][side]) for side in sides)
+            or (len(values) == 1 and bool(find_title_currency(*values) or known.REFUND_WORDS.intersection(words)))
+        )
+
+    def _has_direction(self) -> bool:
+        """Return whether the amounts or their sides show which way each row's money moves."""
+        has_signs = self._negatives and (self._positives or self._table.is_only_compared)
+        return self._table.direction is not Direction.SIGN or bool(has_signs)
 
     def _is_file_label(self, title: str) -> bool:
         """Return whether a column has one text, such as a company's name, that gives no side, unit or known status."""
-        table, name = self._table, self._get_name(title)
-        # A list in the mapping shows that the column has other values too.
-        if not self._profiles[title].is_label or title in table.decisions.skipped or title in table.decisions.kept:
+        profile, name = self._profiles[title], self._get_name(title)
+        words = split_words(f"{name} {(value := next(iter(profile.counts)))}")
+        is_text = sum(map(str.isalpha, value)) > 1 and is_set(value) and not any(map(find_sign, words))
+        if not (is_text and profile.counts[value] == profile.row_count > 2) or self._has_known_meaning(title):
             return False
-        (value,) = self._profiles[title].counts
-        words = {*split_words(name), *split_words(value)}
-        meanings = (known.MEASURE_WORDS, _UNIT_WORDS, known.REFUND_WORDS, known.KIND_TITLE_WORDS & {*split_words(name)})
-        if any(map(words.intersection, meanings)) or any(map(find_sign, (value, *words))) or find_title_currency(value):
-            return False
-        if known.mentions_status(value, table.kind) or self._has_event_title(title):
-            return False
-        if table.kind is RowKind.PAYROLL and not words.isdisjoint(known.CASH_WORDS):
-            return False
-        has_direction = table.direction is not Direction.SIGN or bool(self._positives and self._negatives)
-        return has_direction and all(_has_evident_unit(table, amount) for amount in table.amount_titles)
+        is_cash = self._table.kind is RowKind.PAYROLL and (known.CHANNEL_WORDS - known.PAY_WORDS).intersection(words)
+        is_kind = is_cash or known.KIND_TITLE_WORDS.intersection(split_words(name))
+        return not is_kind and self._has_direction() and _has_evident_unit(self._table)
 
     def _is_proven_by_signs(self, title: str, values: Sequence[str]) -> bool:
         """Return whether the doubtful values of a column say nothing that the signs of the amounts do not say."""
@@ -582,6 +586,13 @@ class _ColumnCheck:
         """Yield a column's values as TOML comments, and then the lines that can decide them."""
         table, tallies, undecided = self._table, self._tallies[title], set(doubt.values)
         yield f"# The column {self._get_name(title)!r} could change {doubt.subject.value}:"
+        profile, is_payroll = self._profiles[title], table.kind is RowKind.PAYROLL
+        has_names = doubt.values[CATEGORIES_MAX:] or (
+            not is_payroll and (profile.has_names or doubt.values[STATUSES_MAX:])
+        )
+        if doubt.subject is _Subject.OTHER and has_names and not (profile.has_dates or self._has_event_title(title)):
+            yield f"{format_rule('keep', title)}  # if it only describes the rows; otherwise list values in `skip`"
+            return
         shown = sorted(tallies, key=lambda value: (value not in undecided, -tallies[value].rows))[:CATEGORIES_MAX]
         width = max(len(repr(value[:VALUE_CHARACTERS_MAX])) for value in shown)
         for value, tally in ((value, tallies[value]) for value in shown):
@@ -594,7 +605,7 @@ class _ColumnCheck:
         yield from self._list_choices(title, doubt)
 
     def _list_choices(self, title: str, doubt: _Doubt) -> Iterator[str]:
-        table, counts = self._table, self._profiles[title].counts
+        table, counts, name = self._table, self._profiles[title].counts, self._get_name(title)
         values = list(islice(doubt.values, CATEGORIES_MAX))
 
         def format_list(rule: str, cells: Iterable[str]) -> str:
@@ -607,31 +618,22 @@ class _ColumnCheck:
             yield f"status = {{ column = {quote_toml(title)}, values = {{ {states} }} }}"
         profile, unset = self._profiles[title], [value for value in counts if not is_set(value)]
         # A list of dates or ids fits no later file. An unknown flag gets lists, because `true` may mean good.
-        has_events = any(map(is_set, values)) and (
-            profile.has_dates
-            or _names_exception(self._get_name(title))
-            or (unset and (len(counts) > CATEGORIES_MAX or profile.has_amounts))
-        )
+        is_sparse = unset and (len(counts) > CATEGORIES_MAX or profile.has_amounts)
+        has_events = any(map(is_set, values)) and (profile.has_dates or is_sparse or _names_exception(name))
         if doubt.subject is _Subject.OTHER and has_events:
             yield f"{format_rule('skip', title)}  # to leave out the rows in which the column is set"
             yield f"{format_rule('keep', title)}  # or this line, to book all rows"
             if unset:
                 yield f"# To leave out the other rows, write the second line and {format_list('skip', unset)}"
             return
+        condition = "amounts are in the account's currency" if doubt.subject is _Subject.CURRENCY else "rows count"
         yield f"{format_list('skip', values)}  # list only the values whose rows must be left out"
-        if doubt.subject is _Subject.CURRENCY:
-            yield f"{format_list('keep', values)}  # list only the values whose amounts are in the account's currency"
-            return
-        yield f"{format_list('keep', values)}  # list only the values whose rows count as they are"
+        yield f"{format_list('keep', values)}  # list only the values whose {condition} as they are"
         if doubt.subject is _Subject.OTHER:
             yield f"# If the column only describes the rows, write {format_rule('keep', title)}"
         can_turn = table.direction in (Direction.SIGN, Direction.ACCOUNTS) and table.kind is not RowKind.ACCOUNTS
         if any(consists_of(value, known.MINOR_TITLE_WORDS) for value in values):
-            yield from (
-                f"{amount.minor_line}  # needed too, for minor units"
-                for amount in table.amount_titles
-                if amount.minor_line
-            )
+            yield from (f"{line}  # needed too, for minor units" for *_, line in table.amount_titles if line)
         elif doubt.subject is _Subject.OTHER and can_turn and len(counts) <= STATUSES_MAX and "" not in counts:
             # Between two accounts, a word such as `deposit` does not say whether they are listed in the right order.
             sides = {-1: "debit", 0: "?", 1: "credit"} if table.direction is Direction.SIGN else {}

@@ -19,11 +19,12 @@ CATEGORIES_MAX: Final = 24
 STATUSES_MAX: Final = 8
 """More distinct values than this are no statuses if they hardly repeat."""
 _NUMBERED_ID: Final = re.compile(r"(?=(?:\D*\d){3}).{6,}|\d{1,2}:\d\d.*|\d{5}")
-_WORDLESS_ID: Final = re.compile(
+WORDLESS_ID: Final = re.compile(
     r"\S+@\S+|[A-Z]{2}\d\d[A-Z\d ]{11,38}|[\da-fA-F-]{16,}"
     r"|(?:[a-z]{2,4}_)?(?=(?:[a-zA-Z]*\d+[a-zA-Z]){2})[a-zA-Z\d]{8,}"
 )
 """Matches an email address, an IBAN or a random token, whose letters spell no word about the row."""
+_NAME: Final = re.compile(r"(?!(?:.* )?[a-zß-öø-ÿа-я](?:\S{3}|\S*$))\S+ .+|(?=(?:\D*\d){6})[^a-z]*")
 _PREFIX_LETTERS_MAX: Final = 3
 _WITHOUT_DIGITS: Final = str.maketrans("", "", "0123456789")
 _CONTRADICTION_WEIGHT: Final = 20
@@ -37,11 +38,6 @@ class RowBlock(NamedTuple):
 
     lines: Sequence[int]
     columns: Mapping[str, Sequence[str]]
-
-
-def sample_wordings(values: Iterable[str]) -> dict[str, str]:
-    """Return one value for each wording, which is a value without its digits."""
-    return {value.translate(_WITHOUT_DIGITS): value for value in values}
 
 
 class ColumnProfile:
@@ -65,11 +61,10 @@ class ColumnProfile:
 
     def _list_new_wordings(self, values: Collection[str]) -> list[str]:
         """Return one value for each wording that has not occurred since the column became incomplete."""
-        if len(self._wordings) >= VALUES_MAX:
+        wordings = "\0".join(values).translate(_WITHOUT_DIGITS).split("\0")
+        if len(self._wordings) >= VALUES_MAX or self._wordings.issuperset(wordings):
             return []
-        if self._wordings.issuperset("\0".join(values).translate(_WITHOUT_DIGITS).split("\0")):
-            return []
-        examples = sample_wordings(values)
+        examples = {value.translate(_WITHOUT_DIGITS): value for value in values}
         new_values = [value for wording, value in examples.items() if wording not in self._wordings]
         self._wordings.update(examples)
         return new_values
@@ -86,13 +81,6 @@ class ColumnProfile:
         return CellKind.DECIMAL in kinds and not kinds & {CellKind.TEXT, CellKind.DATE}
 
     @property
-    def is_label(self) -> bool:
-        """Whether several rows all have the same text, which is neither a number nor a yes or no."""
-        value = next(iter(self.counts), "")
-        is_constant = self.counts[value] == self.row_count >= _SAMPLE_ROWS_MIN
-        return is_constant and sum(map(str.isalpha, value)) > 1 and is_set(value) and not is_true(value)
-
-    @property
     def is_flag(self) -> bool:
         """Whether the column says yes in some rows, and no or nothing in the others."""
         set_values = list(filter(is_set, self.counts))
@@ -101,36 +89,53 @@ class ColumnProfile:
     @property
     def has_dates(self) -> bool:
         """Whether all cells that are set are dates, or times since 1970 that fall between 2001 and 2033."""
-        return all(
-            classify_cell(value) is CellKind.DATE or (value.startswith("1") and value[9:] and is_epoch_time(value))
-            for value in filter(is_set, self.counts)
-        )
+        others = (value for value in self.counts if is_set(value) and classify_cell(value) is not CellKind.DATE)
+        return all(value.startswith("1") and value[9:] and is_epoch_time(value) for value in others)
 
     @property
     def has_words(self) -> bool:
         """Whether the cells have other letters than those of random ids, or than one short prefix for all rows."""
-        values = (value for value in self.counts if is_set(value) and not _WORDLESS_ID.fullmatch(value))
+        values = (value for value in self.counts if is_set(value) and not WORDLESS_ID.fullmatch(value))
         letters = {"".join(filter(str.isalpha, value)) for value in values}
         return len(letters) > 1 or any(len(prefix) > _PREFIX_LETTERS_MAX for prefix in letters)
 
     @property
     def is_free_text(self) -> bool:
-        """Whether every row has a text, and neither the first nor the last words divide the rows into a few classes.
+        """Whether neither the first nor the last words of the filled cells divide the rows into a few classes.
 
         `Approved auth 8100` and `Declined ref 8101` are no free text, however many numbers there are.
         """
-        if not all(map(is_set, self.counts)):
-            return False
-        first_words, last_words, rows = Counter[str](), Counter[str](), self.counts.total()
-        for value, count in self.counts.items():
+        first_words, last_words = Counter[str](), Counter[str]()
+        for value, count in ((value, count) for value, count in self.counts.items() if is_set(value)):
             words = split_words(value) or [""]
             first_words[words[0]] += count
             last_words[words[-1]] += count
+        rows = first_words.total()
         return all(
             (len(words) > CATEGORIES_MAX or (len(words) > STATUSES_MAX and 4 * len(words) >= 3 * rows))
             and 4 * max(words.values()) <= rows
             for words in (first_words, last_words)
         )
+
+    def list_non_names(self) -> list[str]:
+        """Return the set values other than ids, numbers, and names of several words that do not start in lower case."""
+        pattern = _NAME if self.has_words else re.compile(".{3,}")
+        values = filter(is_set, self.counts)
+        return [value for value in values if not (pattern.fullmatch(value) or WORDLESS_ID.fullmatch(value))]
+
+    @property
+    def has_names(self) -> bool:
+        """Whether most values are names or ids."""
+        has_figures = self.has_dates or self.has_amounts
+        return not has_figures and 2 * len(self.list_non_names()) < sum(map(is_set, self.counts))
+
+    @property
+    def wordings(self) -> Counter[str]:
+        """The number of rows per value without its digits. Short codes and empty cells count as they are."""
+        wordings = Counter[str]()
+        for value, count in self.counts.items():
+            wordings[value.translate(_WITHOUT_DIGITS) if value[3:] else value] += count
+        return wordings
 
     @property
     def is_data(self) -> bool:
@@ -149,7 +154,7 @@ class ColumnProfile:
             return True
         if len(values) < self.row_count:
             return all(sum(map(str.isdigit, value)) >= 8 for value in values)
-        if all(_NUMBERED_ID.fullmatch(value) or _WORDLESS_ID.fullmatch(value) for value in values):
+        if all(_NUMBERED_ID.fullmatch(value) or WORDLESS_ID.fullmatch(value) for value in values):
             return True
         numbers = sorted(int(value) for value in values if value.isdecimal() and len(value) < 10)
         return len(numbers) == len(values) >= _SAMPLE_ROWS_MIN and numbers[-1] - numbers[0] == len(numbers) - 1
@@ -167,24 +172,14 @@ class ValueTally:
     foreign_rows: int = 0
     """The number of rows whose account is not in the currency that the value names."""
 
-
-def tally_values(
-    tallies: Mapping[str, ValueTally],
-    lines: Sequence[int],
-    cells: Iterable[str],
-    amounts: Sequence[int],
-    currencies: Sequence[str],
-) -> None:
-    """Add rows to the tallies of their cells. A cell without a tally is not counted."""
-    for line, cell, amount, currency in zip(lines, cells, amounts, currencies, strict=True):
-        if (tally := tallies.get(cell)) is None:
-            continue
-        tally.first_line = tally.first_line or line
-        tally.rows += 1
-        tally.total += amount
-        tally.positives += amount > 0
-        tally.negatives += amount < 0
-        tally.foreign_rows += bool(currency) and not names_currency(cell, currency)
+    def add(self, line: int, cell: str, amount: int, currency: str) -> None:
+        """Count a row. `currency` is that of its account, or empty."""
+        self.first_line = self.first_line or line
+        self.rows += 1
+        self.total += amount
+        self.positives += amount > 0
+        self.negatives += amount < 0
+        self.foreign_rows += bool(currency) and not names_currency(cell, currency)
 
 
 class BalanceEvidence:

@@ -29,6 +29,7 @@ class CompressedList[T: tuple[Any, ...]](Sequence[T]):
 
     def pop(self) -> T:
         """Remove and return the last item of the list."""
+        self._tail = self._tail or self._decompress(self._chunks.pop())
         return self._tail.pop()
 
     def _decompress(self, chunk: bytes) -> list[T]:

@@ -6,11 +6,12 @@ import json
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
-from operations.files.amounts import CURRENCIES
-from operations.files.decoding import FileText, get_first_chunk, split_into_lines
+from operations.files.cell_kinds import count_figures
+from operations.files.currencies import CURRENCIES
+from operations.files.decoding import FileText, split_into_chunks, split_into_lines
 from operations.files.errors import MatchingError
 from postingengine.texts import fitted
 
@@ -25,9 +26,7 @@ WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 HEADING_CURRENCY: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
 """Matches a currency named in the text above the header row."""
 MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX = 1 << 16, 1 << 11
-"""Size limits for a CSV column mapping file and for each of its lines, because TOML parsing is quadratic in the nesting
-depth of keys.
-"""
+"""Size limits for a mapping and for each of its lines, because TOML parsing is quadratic in the depth of keys."""
 SIGN_BY_SIDE: Final = dict.fromkeys(("c", "cr", "crdt", "credit", "crédit", "h", "haben", "bij", "in", "+"), 1)
 SIGN_BY_SIDE.update({"deposit": 1, "withdrawal": -1})
 SIGN_BY_SIDE.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "s", "soll", "af", "out", "-"), -1))
@@ -54,7 +53,7 @@ class CsvDialect(NamedTuple):
     nulls: tuple[str, ...] = ()
     """The texts that mean an empty cell. If there is any, even an empty one, no other text is ambiguous."""
     sheet: str | None = None
-    """The sheet of a workbook. None means its only visible sheet with contents."""
+    """The sheet of a workbook. None means its only visible sheet with amounts."""
 
 
 DETECTED_DIALECT: Final = CsvDialect()
@@ -65,7 +64,7 @@ class HeaderRow(NamedTuple):
 
     separator: str
     number: int
-    """The row's index in the file, starting at 0."""
+    """The row's index in the file, starting at 0. A file without a header has -1, and titles such as `column 1`."""
     cells: list[str]
     sample_rows: list[list[str]]
     """The first non-empty rows below the header."""
@@ -88,10 +87,7 @@ class CsvRow(NamedTuple):
     length: int
     """The number of cells in the original row, including empty cells beyond the last title."""
     label: str = ""
-    """The marker word, such as "total", that one of this row's cells holds, or empty if there is none.
-
-    The caller of `TableReader.read_rows` chooses the words to search for.
-    """
+    """The one of the `labels` of `TableReader.read_rows` that a cell holds, such as "total", or empty."""
 
     def cell(self, title: str) -> str:
         """Return the row's cell in the column with this title, or an empty string if there is no such column."""
@@ -100,28 +96,31 @@ class CsvRow(NamedTuple):
 
 
 def list_header_candidates(text: FileText, dialect: CsvDialect) -> Iterator[HeaderRow]:
-    """Yield each of the CSV file's first rows as a possible header row, once per possible separator.
-
-    Raise `MatchingError` for invalid CSV.
-    """
-    head = list(islice(io.StringIO(get_first_chunk(text), newline=""), HEADER_ROWS_MAX))
-    for separator in SEPARATORS:
-        splitter = RowSplitter(head, separator, dialect, is_strict=False)
-        rows = [list(map(str.strip, row)) for row in splitter.read(HEADER_ROWS_MAX)[1]]
+    """Yield each of a file's first rows as a possible header, once per separator. Raises `MatchingError`."""
+    head = "".join(islice(_split_lines(split_into_chunks(text)), HEADER_ROWS_MAX))
+    splitters = {separator: RowSplitter(head, separator, dialect, is_strict=False) for separator in SEPARATORS}
+    tables = {key: [[*map(str.strip, row)] for row in item.read(HEADER_ROWS_MAX)[1]] for key, item in splitters.items()}
+    # A comma is the last choice among equals, because it may be a decimal separator.
+    separator = max(reversed(SEPARATORS), key=lambda key: sum(map(count_figures, tables[key])))
+    if (rows := list(filter(any, tables[separator]))) and all(row[1:] and count_figures(row) for row in rows[:5]):
+        titles = [f"column {number + 1}" for number in range(max(map(len, rows)))]
+        yield HeaderRow(separator, -1, titles, rows, dialect)
+    for separator, rows in tables.items():
         for index, row in enumerate(rows):
             yield HeaderRow(separator, index, row, list(filter(any, rows[index + 1 :])), dialect)
 
 
+def _split_lines(chunks: Iterable[str]) -> Iterator[str]:
+    return chain.from_iterable(io.StringIO(chunk, newline="") for chunk in chunks)
+
+
 def read_heading(text: FileText, header: HeaderRow) -> list[str]:
     """Return the lines above the header row."""
-    return [line.strip(f'{header.separator}" \r\n') for line in islice(split_into_lines(text), header.number)]
+    return [line.strip(f'{header.separator}" \r\n') for line in islice(split_into_lines(text), max(header.number, 0))]
 
 
 def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> bool:
-    """Return whether the text above the header row names this currency.
-
-    Raise `MatchingError` if it names only others.
-    """
+    """Return whether the text above the header names this currency. Raises `MatchingError` if it names only others."""
     named_currencies = CURRENCIES.intersection(HEADING_CURRENCY.findall("\n".join(read_heading(text, header))))
     if named_currencies and currency.upper() not in named_currencies:
         raise MatchingError(
@@ -134,8 +133,16 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
 class RowSplitter:
     """Splits lines of CSV text into rows of cells."""
 
-    def __init__(self, lines: Iterable[str], separator: str, dialect: CsvDialect, *, is_strict: bool = True) -> None:
+    def __init__(self, text: FileText, separator: str, dialect: CsvDialect, *, is_strict: bool = True) -> None:
         quoting: Final = csv.QUOTE_NONE if dialect.quotes == "text" else csv.QUOTE_MINIMAL
+        mark = re.escape(separator)
+        # Some banks write a tab after a closing quote, so that a spreadsheet keeps the cell as text.
+        padded = re.compile(rf'((?<![^{mark}\r\n]) *"(?:[^"]|"")*+")(?:(?!{mark})[ \t])*')
+        blanks = re.compile(rf'"(?!{mark})[ \t]+(?![^{mark}\r\n])')
+        chunks = split_into_chunks(text)
+        if quoting != csv.QUOTE_NONE:
+            chunks = (padded.sub(r"\1", chunk) if blanks.search(chunk) else chunk for chunk in chunks)
+        lines = _split_lines(chunks)
         self._reader = csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict)
 
     def read(self, rows_max: int) -> tuple[Sequence[int], list[list[str]]]:
@@ -158,24 +165,17 @@ class RowSplitter:
 
 
 class SplitAmountDetector:
-    """Detects amounts that were split at an unquoted comma, as when `1,234.50` is read as the amount 1 and a
-    reference.
-    """
+    """Detects amounts that were split at an unquoted comma, as when `1,234.50` is read as 1 and a reference."""
 
     def __init__(self, titles: Sequence[str], amount: str, *, has_numbers: bool = False) -> None:
-        """Prepare to check the CSV column whose title is `amount`, which must not be the last column.
-
-        `has_numbers` says whether the next column is known to hold numbers.
-        """
+        """Prepare to check the column `amount`. `has_numbers` says that the next column is known to hold numbers."""
         self._amount = amount
         self.next_title, self._shortest = titles[titles.index(amount) + 1], len(titles)
         self._longest: CsvRow | None = None
         self._with_cents: CsvRow | None = None
-        """The first row whose amount may have been split at a comma and whose next cell looks like the cents."""
+        """The first row whose next cell looks like the cents of its amount."""
         self._has_numbers = has_numbers
-        """Whether the column after the amount column holds a number that cannot be the second half of a split
-        amount.
-        """
+        """Whether the next column holds a number that cannot be the second half of a split amount."""
 
     def observe(self, row: CsvRow) -> None:
         """Check one CSV row for an amount that may have been split at a comma, and remember the evidence."""

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Final
 
 DATE_ORDERS: Final = ("dmy", "mdy", "ymd")
+_FIRST_FIELDS: Final = {"dmy": "day", "mdy": "month", "ymd": "year"}
 EPOCH: Final = "epoch"
 """The value of `--dates` that reads every number as seconds or milliseconds since 1970."""
 DATE_CACHE_SIZE: Final = 1000
@@ -31,11 +32,8 @@ _EPOCH_TIME: Final = re.compile(r"(?:[0-9]{9,10}|[0-9]{13})(?:[.,][0-9]+)?")
 _NUMBER: Final = re.compile(r"[0-9]{1,13}(?:[.,][0-9]+)?")
 _MILLISECONDS_MIN: Final = 10**11
 """The smallest number that counts as milliseconds. It means 1973, and would mean the year 5138 in seconds."""
-_COMPACT_TIME: Final = re.compile(
-    r"(?:[0-9]{2}{day}{hour}[0-5][0-9]|(?:19|20)[0-9]{2}{day}{hour})".replace(
-        "{day}", "(?:0[1-9]|1[0-2])(?:0[1-9]|[12][0-9]|3[01])"
-    ).replace("{hour}", "(?:[01][0-9]|2[0-3])")
-)
+_DAY_AND_HOUR: Final = "(?:0[1-9]|1[0-2])(?:0[1-9]|[12][0-9]|3[01])(?:[01][0-9]|2[0-3])"
+_COMPACT_TIME: Final = re.compile(rf"[0-9]{{2}}{_DAY_AND_HOUR}[0-5][0-9]|(?:19|20)[0-9]{{2}}{_DAY_AND_HOUR}")
 """Matches the ten digits of yymmddHHMM or yyyymmddHH."""
 _MONTH_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _FIRST_SHORT_YEAR: Final = 1969
@@ -45,10 +43,7 @@ _FUTURE_MAX: Final = timedelta(days=366)
 
 @lru_cache(DATE_CACHE_SIZE)
 def parse_day(text: str, order: str = "dmy") -> date:
-    """Parse a date, or the date part of a timestamp.
-
-    Raise `ValueError` with a message for the user if it is invalid.
-    """
+    """Parse a date, or the date part of a timestamp. Raises `ValueError` with a message for the user."""
     return (_parse_epoch_time(text, order) or datetime.combine(_split_day(text, order)[0], time.min)).date()
 
 
@@ -183,16 +178,12 @@ def detect_date_order(cells: Iterable[tuple[int, str]], *, is_recent: bool = Fal
             for other in fitting:
                 if readings[order] != readings[other] and (order, other) not in examples:
                     examples[order, other] = (
-                        f"line {line}: {text!r} could begin with the {_name_first_field(order)} or the "
-                        f"{_name_first_field(other)}: pass --dates {order} for {readings[order]}, or --dates {other} "
+                        f"line {line}: {text!r} could begin with the {_FIRST_FIELDS[order]} or the "
+                        f"{_FIRST_FIELDS[other]}: pass --dates {order} for {readings[order]}, or --dates {other} "
                         f"for {readings[other]}"
                     )
-    if (
-        is_recent
-        and orders[1:]
-        and orders[-1] == "ymd"
-        and distances["ymd"] >= min(map(distances.__getitem__, orders[:-1]))
-    ):
+    may_start_with_year = is_recent and orders[1:] and orders[-1] == "ymd"
+    if may_start_with_year and distances["ymd"] >= min(map(distances.__getitem__, orders[:-1])):
         orders.pop()
     if example := next((examples[orders[0], other] for other in orders if (orders[0], other) in examples), None):
         raise ValueError(example)
@@ -208,7 +199,3 @@ def _list_readings(text: str, today: date, *, is_recent: bool) -> dict[str, date
     if len(readings) > 1 and readings.get("ymd", today) > today + _FUTURE_MAX:
         del readings["ymd"]
     return readings
-
-
-def _name_first_field(order: str) -> str:
-    return {"d": "day", "m": "month", "y": "year"}[order[0]]

@@ -1,26 +1,29 @@
-"""Recognizes well-known file formats, so that the error for an unsupported file can name its format.
+"""Recognizes well-known file formats, to choose a reader and to name the format of a refused file."""
 
-Callers use this only after their own reader has refused the file. A wrong guess can therefore change an error message,
-but can never reject a readable file.
-"""
-
-import json
 import re
 from collections.abc import Collection
+from pathlib import PurePath
 from typing import Final
 
-from operations.files.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START
-from operations.files.workbooks import is_workbook
+from operations.files.errors import MatchingError
 
+BINARY_FORMAT_MESSAGES: Final = {
+    b"PK\x03\x04": "an Excel workbook of another type than .xlsx, or a ZIP archive: save it as .xlsx, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as .xlsx without a password, or as CSV",
+    b"%PDF": "a PDF: ask for camt.053, MT940 or CSV",
+    b"\x1f\x8b": "compressed with gzip: unpack it",
+}
+CAMT, MT940, BAI2, CSV = "camt.053", "MT940", "BAI2", "CSV"
+MT940_START: Final = re.compile(r"\{[14]:|:[0-9]{2}[A-Z]?:|:940:")
+_EXTENSIONS: Final = {CAMT: ".xml .camt", MT940: ".sta .940 .mt940", BAI2: ".bai .bai2", CSV: ".csv .tsv"}
+"""The file extensions that imply each format. Other extensions, such as .txt, allow any format."""
 START_BYTES: Final = 1 << 14
 """The number of bytes at the start of a file that are examined to recognize its format."""
 _CONTAINERS: Final = {magic: message.partition(":")[0] for magic, message in BINARY_FORMAT_MESSAGES.items()}
 _BINARY: Final = _CONTAINERS | {b"PAR1": "Parquet", b"SQLite format 3": "SQLite", b"7z\xbc\xaf": "a 7-Zip archive"}
-_ISO_20022: Final = re.compile(
-    r"""xmlns[^=<>]{0,40}=\s*["'][^"']*?\b(?!head)([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}"""
-)
+_ISO_20022: Final = re.compile(r"""xmlns[^=<>]{0,40}=\s*["'][^"']*?\b(?!head)([a-z]{4}\.\d{3})\.\d{3}\.\d{2}""")
 _SWIFT_HEADER: Final = re.compile(r"\{1:[^}]*\}\s*\{2:[IO]([0-9]{3})")
-_SWIFT_FIELDS: Final = {"34F": "MT942", "28D": "MT101", "23B": "MT103"}
+_SWIFT_FIELDS: Final = {"60F": MT940, "60M": MT940, "34F": "MT942", "28D": "MT101", "23B": "MT103"}
 _ELEMENT: Final = r"<(?:\w+:)?"
 _XML: Final = {
     "OFX": r"<\?OFX\b|<OFX>",
@@ -34,10 +37,7 @@ _XML: Final = {
     "an Excel XML workbook": r"urn:schemas-microsoft-com:office:spreadsheet",
     "HTML": r"(?i)<!doctype html|<html\b",
 }
-"""Regular expressions that identify XML-based formats, keyed by format name.
-
-Each may match anywhere in the start of the file.
-"""
+"""The patterns of XML formats, which may match anywhere in the start of a file."""
 _TEXT: Final = {
     "OFX": r"OFXHEADER\s*:",
     "QIF": r"(?i)!(?:Type:|Account\s*[\r\n]|Option:)",
@@ -59,11 +59,27 @@ _TEXT: Final = {
 """Regular expressions that identify text formats by the first characters of a file, keyed by format name."""
 
 
+def is_workbook(start: bytes) -> bool:
+    """Return whether a file starts as a ZIP archive with the parts of an .xlsx workbook."""
+    return start.startswith(b"PK\x03\x04") and re.search(rb"xl/(?:workbook|worksheets/\w+)\.xml", start) is not None
+
+
+def detect_format(name: str, start: str) -> str:
+    """Return the format of a statement's text. Raises `MatchingError` if the file's name implies another format."""
+    text, suffix = start.lstrip().lstrip("\x01\x02").lstrip(), PurePath(name).suffix.lower()
+    is_mt940 = MT940_START.match(text) or "\n:61:" in start or "\n:60F:" in start
+    actual = CAMT if text.startswith("<") else BAI2 if text.startswith("01,") else MT940 if is_mt940 else CSV
+    if (implied := next((key for key, endings in _EXTENSIONS.items() if suffix in endings.split()), actual)) != actual:
+        advice = "rename it, or use the right file"
+        raise MatchingError(f"the file's name implies {implied}, but its content is {actual}: {advice}")
+    return actual
+
+
 def detect_format_name(start: bytes) -> str | None:
     """Return the name of the format of a file that starts with these bytes, or None for tables and unknown ones."""
     if name := next((name for magic, name in _BINARY.items() if start.startswith(magic)), None):
         return None if is_workbook(start) else name
-    text = start[:START_BYTES].decode(json.detect_encoding(start), "replace").lstrip("\x01\x02 \t\r\n")
+    text = start[:START_BYTES].decode("utf-8-sig", "replace").lstrip("\x01\x02 \t\r\n")
     if text.startswith("<"):
         if namespace := _ISO_20022.search(text):
             return namespace[1]
@@ -71,16 +87,9 @@ def detect_format_name(start: bytes) -> str | None:
     if header := _SWIFT_HEADER.match(text):
         return f"MT{header[1]}"
     if MT940_START.match(text):
-        return _detect_swift_type(text)
+        types = (name for field, name in _SWIFT_FIELDS.items() if f"\n:{field}:" in f"\n{text}")
+        return next(types, MT940)
     return next((name for name, pattern in _TEXT.items() if re.match(pattern, text)), None)
-
-
-def _detect_swift_type(text: str) -> str:
-    """Return the type of a SWIFT message that has no header, judged by its fields."""
-    fields = set(re.findall(r"^:([0-9]{2}[A-Z]?):", text, re.MULTILINE))
-    if fields & {"60F", "60M"}:
-        return MT940
-    return next((name for field, name in _SWIFT_FIELDS.items() if field in fields), MT940)
 
 
 def explain_wrong_format(

@@ -1,12 +1,13 @@
 """Reads input files and pipes completely, and refuses them as soon as they exceed a size or time limit."""
 
+import gzip
+import io
 import os
 import select
-import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from stat import S_ISREG
-from typing import Final
+from typing import IO, Final, cast
 
 FILE_BYTES_MAX: Final = 1 << 30
 """Size limit for an input file, in bytes. Its parsed contents may need as much memory again."""
@@ -22,14 +23,19 @@ class InputFileError(Exception):
 
 
 class InputFile:
-    """A snapshot of a file's bytes, held as compressed chunks that can be iterated any number of times."""
+    """A snapshot of a file's bytes, held compressed, that can be read any number of times."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = [zlib.compress(chunk, 1) for chunk in chunks]
+        self._packed = b"".join(gzip.compress(chunk, 1) for chunk in chunks)
+
+    def open(self) -> IO[bytes]:
+        """Start a pass over the bytes."""
+        return cast("IO[bytes]", gzip.open(io.BytesIO(self._packed)))
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the decompressed chunks."""
-        return map(zlib.decompress, self._chunks)
+        """Yield the bytes in chunks."""
+        with self.open() as file:
+            yield from iter(lambda: file.read(CHUNK_BYTES), b"")
 
     @property
     def first_chunk(self) -> bytes:
@@ -83,10 +89,7 @@ def _require_size(size: int, bytes_max: int) -> None:
 
 
 def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: int = LINE_BYTES_MAX) -> None:
-    """Raise `InputFileError` if a line exceeds `bytes_max`.
-
-    With `>` as `end`, the limit applies to XML texts and attributes.
-    """
+    """Raise `InputFileError` if a line exceeds `bytes_max`. With `>` as `end`, the limit applies to XML texts."""
     partial_line, line = b"", 1
     for chunk in chunks:
         data, start = partial_line + chunk, 0

@@ -4,7 +4,7 @@ A proposal is the text of a mapping file. A reader that finds it certain parses 
 saved file gives the same result. The check of columns runs in either case.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import pairwise, permutations
@@ -85,17 +85,11 @@ def choose_header(candidates: Iterable[HeaderRow]) -> HeaderRow | None:
     def rank(header: HeaderRow) -> tuple[int, int, int]:
         titles = list(filter(None, header.cells))
         is_as_wide = len(header.sample_rows[0]) == len(header.cells)
-        return (
-            sum(_simplify_title(title) in _ROLE_BY_TITLE for title in titles),
-            len(titles) * is_as_wide,
-            -header.number,
-        )
+        known_count = sum(_simplify_title(title) in _ROLE_BY_TITLE for title in titles)
+        return known_count, len(titles) * is_as_wide, -header.number
 
-    headers = (
-        header
-        for header in candidates
-        if header.sample_rows and {CellKind.TEXT} == set(map(classify_cell, filter(None, header.cells)))
-    )
+    filled = (header for header in candidates if header.sample_rows)
+    headers = (header for header in filled if {CellKind.TEXT} == set(map(classify_cell, filter(None, header.cells))))
     return max(headers, key=rank, default=None)
 
 
@@ -126,11 +120,9 @@ class Proposal:
 
     def find(self, *roles: Role) -> list[str]:
         """Return the unused titles of the first role that has any."""
-        titles = (
-            [title for title in self.list_unused() if _ROLE_BY_TITLE.get(_simplify_title(title)) is role]
-            for role in roles
-        )
-        return next(filter(None, titles), [])
+        role_by_title = {title: _ROLE_BY_TITLE.get(_simplify_title(title)) for title in self.list_unused()}
+        first_role = next((role for role in roles if role in role_by_title.values()), None)
+        return [title for title, role in role_by_title.items() if role and role is first_role]
 
     def list_unused(self) -> list[str]:
         """Return the titles that no field has taken."""
@@ -162,12 +154,7 @@ class Proposal:
 
     def add_date(self, field: str) -> None:
         """Map the booking date, which a file's only column of dates gives under any title."""
-        dates = [
-            title
-            for title in self.list_unused()
-            if self._samples[title]
-            and all(classify_cell(cell) is CellKind.DATE or is_epoch_time(cell) for cell in self._samples[title])
-        ]
+        dates = self._select(lambda cell: classify_cell(cell) is CellKind.DATE or is_epoch_time(cell))
         titled = (self.find(role) for role in (Role.BOOKING_DATE, Role.DATE, Role.VALUE_DATE))
         titles = next(filter(None, ([title for title in titles if title in dates] or titles for titles in titled)), [])
         self.add(field, titles or [title for title in dates if not self._samples[title][0].isdecimal()], dates)
@@ -206,13 +193,11 @@ class Proposal:
 
     def list_texts(self) -> list[str]:
         """Return the unused columns of words in which most rows differ."""
-        return [
-            title
-            for title in self.list_unused()
-            if 2 * len(set(cells := self._samples[title])) > len(cells)
-            and all(classify_cell(cell) is CellKind.TEXT and not is_currency(cell) for cell in cells)
-            and cells
-        ]
+        titles = self._select(lambda cell: classify_cell(cell) is CellKind.TEXT and not is_currency(cell))
+        return [title for title in titles if 2 * len(set(self._samples[title])) > len(self._samples[title])]
+
+    def _select(self, fits: Callable[[str], bool]) -> list[str]:
+        return [title for title in self.list_unused() if self._samples[title] and all(map(fits, self._samples[title]))]
 
     def _parse_numbers(self, title: str) -> list[int]:
         cells = self._samples.get(title, [])

@@ -5,17 +5,17 @@ This module adds the checks that a valid CSV file can still fail: rows hidden in
 second header, a truncated last row, and markers for null.
 """
 
-import io
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import chain, compress, zip_longest
+from itertools import compress, zip_longest
 from typing import Final, NamedTuple
 
+from operations.files import cell_kinds
 from operations.files.cell_kinds import NULL_MARKER, NULL_WORDS, SUBTOTAL_LABEL, TOTAL_LABELS, CellKind, classify_cell
 from operations.files.csv_tables import LINE_END, CsvDialect, CsvRow, HeaderRow, RowSplitter, normalize_whitespace
-from operations.files.decoding import FileText, get_last_character, split_into_chunks
+from operations.files.decoding import FileText, get_last_character
 from operations.files.errors import MatchingError
 
 CHUNK_ROWS: Final = 2048
@@ -41,6 +41,8 @@ class TableRules(NamedTuple):
     """Whether a row may have more empty cells at its end than the header and the first row."""
     allows_fragments: bool = True
     """Whether a short row is accepted although it would exactly complete the previous row."""
+    allows_footer: bool = False
+    """Whether the last lines are left out if they have a sentence, but neither a date nor an amount."""
     text_titles: Collection[str] = ()
     """The columns in which a word such as NULL is refused as ambiguous, because their texts are stored permanently."""
 
@@ -85,12 +87,8 @@ class TableReader:
         self._text, self._header, self._rules, self._width = text, header, rules, len(titles)
         self._indexes = {title: index for index, title in enumerate(titles) if only is None or title in only}
         self._header_cells = [cell.lower() for cell in header.cells]
-        self._spellings = {
-            mark + spell(cell)
-            for cell in filter(None, header.cells)
-            for spell in (str, str.lower, str.upper, str.title)
-            for mark in ("", _BOM)
-        }
+        spellings = {spell(cell) for cell in header.cells if cell for spell in (str, str.lower, str.upper, str.title)}
+        self._spellings = spellings | {_BOM + title for title in spellings}
         self._previous_width = self._width
         self.skipped = SkippedLines()
         self.line_count = 0
@@ -101,12 +99,13 @@ class TableReader:
 
         Single rows are examined only in a chunk that has an irregular row, which keeps large files fast.
         """
-        text_lines = chain.from_iterable(io.StringIO(part, newline="") for part in split_into_chunks(self._text))
-        splitter, last_width = RowSplitter(text_lines, self._header.separator, self._header.dialect), self._width
+        splitter, last_width = RowSplitter(self._text, self._header.separator, self._header.dialect), self._width
         self._skip_heading(zip(*splitter.read(self._header.number + 1), strict=True))
         while (chunk := splitter.read(CHUNK_ROWS))[1]:
             lines, rows = chunk
-            last_width, columns = len(rows[-1]), None
+            if len(rows) < CHUNK_ROWS and self._rules.allows_footer and not (rows := self._drop_footer(lines, rows)):
+                break
+            lines, last_width, columns = lines[: len(rows)], len(rows[-1]), None
             if lines[-1] - self.line_count == len(rows) and set(map(len, rows)) == {self._width}:
                 columns = self._select_columns(rows)
             if columns is None or self._may_have_other_lines(rows, columns):
@@ -120,8 +119,10 @@ class TableReader:
                 columns[title] = clear_nulls(cells, lines, title, self._header.dialect, is_text=is_text)
             if lines:
                 yield RowChunk(lines, columns, rows)
-        is_complete = self._rules.allows_short_last_row or get_last_character(self._text) in ("\n", "\r")
-        if last_width < self._width and not is_complete:
+        self.line_count = max((self.line_count, *self.skipped.get("footer", ())))
+        may_be_short = self._rules.allows_short_last_row or "footer" in self.skipped
+        usual_width = min(self._width, max(map(len, self._header.sample_rows[:-1]), default=self._width))
+        if last_width < usual_width and not may_be_short and get_last_character(self._text) not in ("\n", "\r"):
             raise MatchingError(
                 f"line {self.line_count} ends within a row: the file is truncated, so download it again"
             )
@@ -130,16 +131,23 @@ class TableReader:
         self, tidy: Callable[[str], str] = normalize_whitespace, labels: frozenset[str] = frozenset()
     ) -> Iterator[CsvRow]:
         """Yield the rows of `read_chunks` one by one. `labels` holds lower-case words to search for in all cells."""
-        index_by_title, tidy = (
-            {title: index for index, title in enumerate(self._indexes)},
-            lru_cache(CELL_CACHE_SIZE)(tidy),
-        )
+        index_by_title = {title: index for index, title in enumerate(self._indexes)}
+        tidy = lru_cache(CELL_CACHE_SIZE)(tidy)
         for lines, columns, rows in self.read_chunks():
             selections = zip(*(map(tidy, column) for column in columns.values()), strict=True)
             for line, selected, cells in zip(lines, selections, rows, strict=True):
                 found_labels = labels.intersection(cell.strip(" :").lower() for cell in cells) if labels else labels
                 label = min(found_labels - TOTAL_LABELS or found_labels) if found_labels else ""
                 yield CsvRow(line, selected, index_by_title, len(cells), label)
+
+    def _drop_footer(self, lines: Sequence[int], rows: list[list[str]]) -> list[list[str]]:
+        end = len(rows)
+        while end and not cell_kinds.count_figures(list(map(str.strip, rows[end - 1]))):
+            end -= 1
+        start = next((index for index in range(end, len(rows)) if "".join(rows[index]).count(" ") > 1), len(rows))
+        if rows[start:]:
+            self.skipped["footer"].extend(range(lines[start - 1] + 1 if start else self.line_count + 1, lines[-1] + 1))
+        return rows[:start]
 
     def _select_columns(self, rows: Sequence[list[str]]) -> dict[str, list[str]]:
         columns = list(zip_longest(*rows, fillvalue=""))
@@ -167,13 +175,8 @@ class TableReader:
             kinds = {kind for kind, _ in pairs}
             is_distinctive = kinds & {CellKind.DATE, CellKind.DECIMAL} or (CellKind.INTEGER in kinds and pairs[2:])
             is_alike = 2 * len(pairs) > sum(map(bool, row_kinds)) and all(kind is other for kind, other in pairs)
-            if (
-                not is_header
-                and is_distinctive
-                and is_alike
-                and pairs[1:]
-                and not any(map(SUBTOTAL_LABEL.match, cells))
-            ):
+            has_label = any(map(SUBTOTAL_LABEL.match, cells))
+            if is_distinctive and is_alike and pairs[1:] and not (is_header or has_label):
                 raise MatchingError(
                     f"line {line} could be a heading or a row, because it precedes the header but has the form of the "
                     "rows: move it below the header, or remove it"
@@ -192,7 +195,8 @@ class TableReader:
         if not self._spellings.isdisjoint(map(str.strip, cells)) and self._is_repeated_header(line, cells):
             self.skipped["header"].append(line)
             return False
-        if len(cells) > self._width and (any(cells[self._width :]) or self._has_unusual_padding(cells)):
+        is_padded = len(cells) > max(map(len, (self._header.cells, *self._header.sample_rows[:1])))
+        if len(cells) > self._width and (any(cells[self._width :]) or (is_padded and not self._rules.allows_padding)):
             message = f"line {line} has more cells than the header: put quotes around text that contains the separator"
             if report is None:
                 raise MatchingError(message)
@@ -204,10 +208,6 @@ class TableReader:
                 "the previous line: give a row all its separators, remove a footer, or quote a cell with a line break"
             )
         return True
-
-    def _has_unusual_padding(self, cells: list[str]) -> bool:
-        widths = map(len, (self._header.cells, *self._header.sample_rows[:1]))
-        return not self._rules.allows_padding and len(cells) > max(widths)
 
     def _is_repeated_header(self, line: int, cells: list[str]) -> bool:
         titles = [cell.strip().lstrip(_BOM).strip('"').lower() for cell in cells]

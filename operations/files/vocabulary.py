@@ -9,7 +9,6 @@ import re
 import unicodedata
 from collections.abc import Collection
 from enum import Enum
-from itertools import pairwise
 from typing import Final
 
 from operations.files.csv_tables import SIGN_BY_SIDE
@@ -56,19 +55,16 @@ class RowKind(Enum):
 
 
 SETTLED_WORDS: Final = _parse_words("""
-posted booked settled cleared complete completed success successful succeeded executed applied processed
-committed reconciled gebucht verbucht ausgeführt abgeschlossen erfolgreich exécuté effectué terminé comptabilisé
-eseguito eseguita contabilizzato completato realizado realizada completado contabilizado concluído voltooid geboekt
-uitgevoerd bokförd
+posted booked settled cleared complete completed success successful succeeded executed applied processed committed
+reconciled gebucht verbucht ausgeführt abgeschlossen erfolgreich exécuté effectué terminé comptabilisé eseguito eseguita
+contabilizzato completato realizado realizada completado contabilizado concluído voltooid geboekt uitgevoerd bokförd
 """)
 """The statuses that only a payment that has moved its money can have."""
 _VALID_WORDS: Final = "ok okay active live livemode valid normal aktiv actif activo attivo"
-_PAY_VERBS: Final = "pay zahlen auszahlen überweisen payer pagar pagare betalen uitbetalen"
+_APPROVALS: Final = "pay zahlen auszahlen überweisen payer pagar pagare betalen uitbetalen freigegeben genehmigt"
 HARMLESS_STATUSES: Final = {
     RowKind.PAYMENTS: SETTLED_WORDS | _parse_words(f"{_VALID_WORDS} book done paid final captured confirmed bezahlt"),
-    RowKind.PAYROLL: _parse_words(
-        f"{_VALID_WORDS} {_PAY_VERBS} approved ready payable due freigegeben genehmigt validé"
-    ),
+    RowKind.PAYROLL: _parse_words(f"{_VALID_WORDS} {_APPROVALS} approved ready payable due validé"),
     RowKind.HOLDS: _parse_words(f"{_VALID_WORDS} open pending held hold reserved authorized authorised offen"),
     RowKind.ACCOUNTS: _parse_words(f"{_VALID_WORDS} open enabled verified offen ouvert"),
 }
@@ -78,38 +74,41 @@ STATUS_FILLERS: Final = _parse_words(
 """The words that may accompany a harmless status, as in `Payment completed` or the title `is_active`."""
 STATUS_TITLE_WORDS: Final = _parse_words("status state statut état estado stato stan stav sts result outcome stage")
 
-DESCRIPTIVE_TITLE_WORDS: Final = _parse_words("""
-note notes memo comment comments remark remarks description desc descr details detail narrative narration text message
-purpose subject particulars title info information reference references ref invoice order receipt cheque check mandate
-symbol slip document doc voucher batch file sequence seq line row index position uuid guid key hash trace correlation
-request session idempotency external device terminal app browser ip card brand mcc branch office store shop site
-location region district area country city town street address zip postal postcode zone timezone department dept
-division team cost center centre project campaign product plan tier segment sku item quantity qty name firstname
-lastname surname nickname payee payer beneficiary recipient sender receiver counterparty party partner merchant vendor
-supplier customer client member owner holder user username employee emp staff personnel worker manager agent teller
-cashier clerk operator author contact email mail phone mobile tel company employer organization organisation org entity
-tenant bank iban bic swift sort routing account acct job role grade gender birth dob language locale nationality marital
-created creation updated modified entered imported exported inserted opened hire hired date datetime time timestamp day
-week month quarter year period frequency value balance bal amount gross net fee fees tax vat rate fx exchange hours days
-salary wage bonus overtime deductions pension insurance url who notiz bemerkung kommentar beschreibung verwendungszweck
-buchungstext referenz kundenreferenz mandatsreferenz gläubiger beleg belegnummer filiale abteilung kostenstelle vorname
-nachname empfänger auftraggeber begünstigter zahlungspflichtiger zahlungsempfänger mitarbeiter personalnummer kunde
-konto kontonummer auftragskonto blz datum buchungstag buchungsdatum wertstellung valuta valutadatum uhrzeit monat saldo
-kontostand betrag brutto netto steuer gebühr libellé commentaire agence nom prénom compte solde montant valeur concepto
-descripción nota notas referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo
-descrição omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis poznámka zpráva zůstatek
-glaeubiger beguenstigter empfaenger zahlungsempfaenger sammlerreferenz started initiated settlement discount afdeling
-vestiging opmerking opmerkingen functie medewerker kostenplaats kenmerk rentedatum boekdatum standort niederlassung
-funktion eintritt département établissement poste salarié departamento empleado puesto reparto filial sede dział oddział
-uwagi avdelning avdeling beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum
-bokföringsdag land pays país paese kraj ort stadt ville ciudad città produkt produit producto prodotto projekt
-projet proyecto händler commerçant comercio kommentti ni nino ssn social security national passport
+NOTE_TITLE_WORDS: Final = _parse_words("""
+note notes memo comment comments remark remarks info information notiz bemerkung kommentar commentaire nota notas
+poznámka opmerking opmerkingen uwagi kommentti text message details
+""")
+DESCRIPTIVE_TITLE_WORDS: Final = NOTE_TITLE_WORDS | _parse_words("""
+description desc descr detail narrative narration purpose subject particulars title reference references ref invoice
+order receipt cheque check mandate symbol slip document doc voucher batch file sequence seq line row index position uuid
+guid key hash trace correlation request session idempotency external device terminal app browser ip card brand mcc
+branch office store shop site location region district area country city town street address zip postal postcode zone
+timezone department dept division team cost center centre project campaign product plan tier segment sku item quantity
+qty name firstname lastname surname nickname payee payer beneficiary recipient sender receiver counterparty party
+partner merchant vendor supplier customer client member owner holder user username employee emp staff personnel worker
+manager agent teller cashier clerk operator author contact email mail phone mobile tel company employer organization
+organisation org entity tenant bank iban bic swift sort routing account acct job role grade gender birth dob language
+locale nationality marital created creation updated modified entered imported exported inserted opened hire hired date
+datetime time timestamp day week month quarter year period frequency value balance bal amount gross net fee fees tax vat
+rate fx exchange hours days salary wage bonus overtime deductions pension insurance url who beschreibung
+verwendungszweck buchungstext referenz kundenreferenz mandatsreferenz gläubiger beleg belegnummer filiale abteilung
+kostenstelle vorname nachname empfänger auftraggeber begünstigter zahlungspflichtiger zahlungsempfänger mitarbeiter
+personalnummer kunde konto kontonummer auftragskonto blz datum buchungstag buchungsdatum wertstellung valuta valutadatum
+uhrzeit monat saldo kontostand betrag brutto netto steuer gebühr libellé agence nom prénom compte solde montant valeur
+concepto descripción referencia nombre cuenta fecha hora importe sucursal causale descrizione nome conto data importo
+descrição omschrijving mededelingen naam rekening tegenrekening bedrag opis tytuł popis zpráva zůstatek glaeubiger
+beguenstigter empfaenger zahlungsempfaenger sammlerreferenz started initiated settlement discount afdeling vestiging
+functie medewerker kostenplaats kenmerk rentedatum boekdatum standort niederlassung funktion eintritt département
+établissement poste salarié departamento empleado puesto reparto filial sede dział oddział avdelning avdeling
+beskrivning beskrivelse meddelande referens valutadag transaktionsdag transaktionsdatum bokföringsdag land pays país
+paese kraj ort stadt ville ciudad città produkt produit producto prodotto projekt projet proyecto händler commerçant
+comercio ni nino ssn social security national passport resource tracking image
 """)
 """The words of titles whose columns only describe a row."""
 TITLE_FILLERS: Final = _parse_words("""
 id ids no nr num number code type at on by of in to from for the and de du utc local payment transaction txn tx trans
-transfer entry our your their other internal original orig foreign end per total posting booking effective due start
-first last middle full pay running counter sub sous paiement pago pagamento di
+transfer entry journal related our your their other internal original orig foreign end per total posting booking
+effective due start first last middle full pay running counter sub sous paiement pago pagamento di
 """)
 """The words that may accompany a descriptive word in a title. Single letters may too."""
 ID_TITLE_WORDS: Final = _parse_words("id no nr num number payment transaction txn tx trans transfer entry")
@@ -135,12 +134,10 @@ closed storniert storno gelöscht gesperrt abgelehnt fehlgeschlagen annulé annu
 rechazado annullato rifiutato geannuleerd geweigerd
 """)
 """The words for exceptional rows. Under such a title, "no" is known as the harmless answer."""
-_UNSETTLED_WORDS: Final = _parse_words("""
+_UNSETTLED_WORDS: Final = (EXCEPTION_WORDS - {"refund", "reversal"}) | _parse_words("""
 pending queued inflight scheduled draft expired unpaid hold held reserved auth authorization authorisation authorized
 authorised vorgemerkt ausstehend entwurf attente pendiente
 """)
-NEGATIONS: Final = _parse_words("no not don dont never nicht pas niet non")
-_CLAUSE_FILLERS: Final = STATUS_FILLERS | _parse_words("do t be yet already please bereits ne en umsatz")
 MEASURE_WORDS: Final = _parse_words("""
 currency ccy cur curr währung waehrung devise moneda divisa moeda munt waluta měna unit units einheit unité unidad scale
 denomination dollar dollars pound pounds sterling franc francs shilling shillings peso pesos rupee rupees yen yuan
@@ -153,16 +150,13 @@ ORIGINAL_TITLE_WORDS: Final = _parse_words(
 """The words that mark a currency as that of a purchase abroad, and not that of the booked amount."""
 BALANCE_TITLE_WORDS: Final = _parse_words("balance bal saldo solde kontostand zůstatek guthaben")
 
-MAJOR_TITLE_WORDS: Final = (
-    TITLE_FILLERS
-    | BALANCE_TITLE_WORDS
-    | _parse_words("""
+_MONEY_WORDS: Final = _parse_words("""
 amount amt sum value net gross price money paid pay payout salary wage credit credits debit debits cr dr out deposit
-deposits withdrawal withdrawals inflow outflow fee fees commission tax overdraft limit closing final posted signed
-major betrag umsatz summe soll haben netto brutto auszahlungsbetrag montant à payer importe monto importo valor
-montante bedrag kwota belopp beløb beløp částka
+deposits withdrawal withdrawals inflow outflow fee fees commission tax overdraft limit closing final posted signed major
+betrag umsatz summe soll haben netto brutto auszahlungsbetrag montant à payer importe monto importo valor montante
+bedrag kwota belopp beløb beløp částka
 """)
-)
+MAJOR_TITLE_WORDS: Final = TITLE_FILLERS | BALANCE_TITLE_WORDS | _MONEY_WORDS
 """The words of titles under which whole numbers are known to be major units."""
 MINOR_TITLE_WORDS: Final = _parse_words(
     "cent cents minor pence pennies centimes centavos rappen öre øre paise kobo subunits"
@@ -179,16 +173,10 @@ _TRANSFER_CHANNEL_WORDS: Final = _parse_words("""
 web online internet app mobile ios android api branch phone partner shop store wire ach sepa swift bacs chaps fps pix
 upi bank bankieren
 """)
-CASH_WORDS: Final = _parse_words("cash cheque check bar barzahlung scheck espèces efectivo contanti contant")
-"""The means of payment by which a payroll's line would be paid a second time."""
-CHANNEL_WORDS: Final = (
-    _TRANSFER_CHANNEL_WORDS
-    | CASH_WORDS
-    | _parse_words("""
-pos atm teller counter ussd sms kiosk ecommerce card visa mastercard amex paypal contactless stripe adyen
-ideal geldautomaat
+CHANNEL_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
+cash cheque check bar barzahlung scheck espèces efectivo contanti contant pos atm teller counter ussd sms kiosk
+ecommerce card visa mastercard amex paypal contactless stripe adyen ideal geldautomaat
 """)
-)
 """The values that say only how a payment was made."""
 PAYMENT_WORDS: Final = CHANNEL_WORDS | _parse_words("""
 payment transfer purchase sale fee fees charge interest salary payroll wage rent tax dividend commission deposit
@@ -207,44 +195,21 @@ REFUND_WORDS: Final = _parse_words(
 )
 """The values that name money that moves against the usual direction."""
 PAY_WORDS: Final = _TRANSFER_CHANNEL_WORDS | _parse_words("""
-salary wage wages bonus overtime commission expenses allowance pension regular monthly weekly hourly employee
-contractor full part time permanent payment transfer direct deposit gehalt lohn salaire überweisung virement
+salary wage wages bonus overtime commission expenses allowance pension regular monthly weekly hourly employee contractor
+full part time permanent payment transfer direct deposit gehalt lohn salaire überweisung virement for january february
+march april may june july august september october november december faster payments
 """)
 """The values that name a kind of pay that is made by transfer. Pay in cash or by cheque would be made twice."""
-_DOUBTFUL_STATUSES: Final = {
-    kind: (EXCEPTION_WORDS | _UNSETTLED_WORDS) - REFUND_WORDS - harmless for kind, harmless in HARMLESS_STATUSES.items()
-}
-_DOUBTFUL_STATUSES[RowKind.PAYROLL] = _DOUBTFUL_STATUSES[RowKind.PAYROLL] - {"unpaid"} | {"paid", "bezahlt", "stop"}
-_PROHIBITION: Final = re.compile(r"(?i)\b(?:do not|don['’]?t|no payment)\b")
-_CLAUSE_END: Final = re.compile(r"(?i)[,;:.!()\[\]/|]|\s(?:[-–—]+|until|because|by)\s")
 
 
 def mentions_status(text: str, kind: RowKind) -> bool:
-    """Return whether any word of a text is a known status that is not harmless, as in `declined_card`."""
-    return not _DOUBTFUL_STATUSES[kind].isdisjoint(split_words(text)) or denies_status(text, kind)
+    """Return whether a text has a status of rows that moved no money, as `declined_card` and `not settled` do."""
+    words = set(split_words(text))
+    is_denied = not words.isdisjoint(("not", "nicht", "non", "niet")) and not words.isdisjoint(SETTLED_WORDS)
+    return is_denied or not _UNSETTLED_WORDS.isdisjoint(words - HARMLESS_STATUSES[kind])
 
 
 def states_status(text: str, kind: RowKind) -> bool:
-    """Return whether a clause of a text is only a known status that is not harmless, or denies a harmless status.
-
-    `On hold until May` and `Do not pay` state a status, whereas `Test engineer` does not.
-    """
-    clauses = _split_clauses(text)
-    return any(words and _DOUBTFUL_STATUSES[kind].issuperset(words) for words in clauses) or denies_status(text, kind)
-
-
-def denies_status(text: str, kind: RowKind) -> bool:
-    """Return whether a negation precedes a harmless status, as in `Do not pay this month` and `Not yet approved`.
-
-    In a payroll, any prohibition counts, because the payments are still to be made.
-    """
-    if kind is RowKind.PAYROLL and _PROHIBITION.search(text):
-        return True
-    statuses = HARMLESS_STATUSES[kind] | {"paid"}
-    pairs = (pair for words in _split_clauses(text) for pair in pairwise(words))
-    return any(first in NEGATIONS and second in statuses for first, second in pairs)
-
-
-def _split_clauses(text: str) -> list[list[str]]:
-    clauses = _CLAUSE_END.split(text[:200])
-    return [[word for word in split_words(clause) if word not in _CLAUSE_FILLERS] for clause in clauses]
+    """Return whether a clause is only such a status. `On hold - ask Bo` has one, whereas `Test engineer` has none."""
+    clauses, statuses = re.split(r"[,;:.!()/|]|\s[-–]\s", text[:200]), _UNSETTLED_WORDS - HARMLESS_STATUSES[kind]
+    return any(consists_of(clause, statuses, STATUS_FILLERS) for clause in clauses)

@@ -5,7 +5,7 @@ and credits Ann 80 and taxes 20 becomes two linked transfers from wages: 80 to A
 """
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
@@ -70,7 +70,8 @@ class EntryConverter:
         require_unformatted_ids(chunk)
         if not all(chunk.read("account")) or not all(chunk.read("entry")):
             require_no_total(chunk)
-        if not all(entries := chunk.read("entry")):
+        entries = chunk.read("entry")
+        if any(time and not entry for entry, time in zip(entries, chunk.read("booked_at"), strict=True)):
             raise ValueError("the entry is empty: repeat the entry's id in each of its lines")
         accounts = self._directory.find_accounts(chunk.read("account"))
         self._directory.require_ledgers(chunk.read("ledger"), accounts, "account")
@@ -141,6 +142,14 @@ class EntryConverter:
                 f'{field} = {{ value = "" }}'
             )
         return " / ".join(cells)
+
+
+def continue_entries(lines: Iterable[EntryLine]) -> Iterator[EntryLine]:
+    """Add each line that has neither an entry nor a date to the previous entry, as GnuCash and many reports mean it."""
+    entry = ""
+    for line in lines:
+        yield line if line.entry else line._replace(entry=entry)
+        entry = line.entry or entry
 
 
 def _pair_lines(all_lines: Sequence[EntryLine], ledger: Ledger) -> Iterator[Leg]:

@@ -108,6 +108,9 @@ class Layout(NamedTuple):
     decisions: Decisions = Decisions()
     negative_amounts: str = ""
     """"swap" or "absolute" for a negative amount in a row that names its sides, or empty for the kind's default."""
+    sheet: str = ""
+    """The sheet to read if a file is a workbook."""
+    encoding: str = ""
 
     @property
     def titles(self) -> set[str]:
@@ -189,6 +192,7 @@ def parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
     negative_amounts = table.pop("negative_amounts", "")
     if negative_amounts not in ("", "swap", "absolute"):
         raise ValueError(f'negative_amounts must be "swap" or "absolute"; got {negative_amounts!r}')
+    sheet, encoding = (msgspec.convert(table.pop(key, ""), str) for key in ("sheet", "encoding"))
     metadata = msgspec.convert(table.pop("metadata", {}), dict[str, str | Source])
     if unknown_fields := table.keys() - FIELDS[kind]:
         raise ValueError(f"[{kind}] has no field {min(unknown_fields)!r}, only {', '.join(FIELDS[kind])}")
@@ -202,4 +206,6 @@ def parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
         {field: Source(source) if isinstance(source, str) else source for field, source in sources.items()},
         decisions,
         str(negative_amounts),
+        sheet,
+        encoding,
     )

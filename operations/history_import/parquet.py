@@ -63,6 +63,14 @@ class ParquetReader:
         _, columns = next(self.read_chunks(self.names, self.names), (None, [[]] * len(self.names)))
         return {name: cells[:HEADER_ROWS_MAX] for name, cells in zip(self.names, columns, strict=True)}
 
+    def read_records(self) -> Iterator[list[dict[str, Any]]]:
+        """Yield consecutive rows with their typed values."""
+        try:
+            with self._parquet.ParquetFile(self._path, **_READ_OPTIONS) as file:
+                yield from (batch.to_pylist() for batch in file.iter_batches(CHUNK_ROWS, use_threads=False))
+        except (self._arrow.ArrowException, OSError) as error:
+            raise MatchingError(f"the file is damaged ({error}): export it again") from error
+
     def read_chunks(
         self, names: Sequence[str], ignored_names: Collection[str] = ()
     ) -> Iterator[tuple[range, list[list[str]]]]:

@@ -19,10 +19,11 @@ from operations.files.errors import MatchingError, list_details
 from operations.files.input_files import InputFileError
 from operations.files.table_reader import CHUNK_ROWS
 from operations.history_import.column_check import check_columns
-from operations.history_import.entries import EntryConverter
+from operations.history_import.entries import EntryConverter, continue_entries
 from operations.history_import.footers import FooterFilter
 from operations.history_import.mapping import FileKind, Layout
 from operations.history_import.problems import Problems, format_location
+from operations.history_import.relay_export import RelayExport
 from operations.history_import.report import RowSources, SourceFile
 from operations.history_import.rows import AccountDirectory, Accounts, EncodedRows, RowEncoder
 from operations.history_import.tables import Chunk, FileFormats, Table
@@ -123,6 +124,7 @@ class FileReader:
         self.sources, self.latest_ns = RowSources(), 0
         """`latest_ns` is the latest time of all transfers so far."""
         self._unmapped_tables, self._mapped_kinds = list[Table](), set[FileKind]()
+        self._exports = {kind: RelayExport(paths, kind) for kind, paths in files.paths.items()}
 
     def read_rows(self, kind: FileKind) -> Iterator[tuple[int, Layout, EncodedRows]]:
         """Yield the good rows of all files of one kind, each part with the number of its first row and its layout."""
@@ -175,7 +177,11 @@ class FileReader:
             self._problems.add(str(path), f"{error} (the rest of this file was not checked)", list_details(error))
 
     def _open(self, path: Path, kind: FileKind) -> tuple[SourceFile, Table, RowEncoder, Iterator[Chunk]]:
-        file, table = self.sources.add_file(path, kind), Table(path, self._files.layouts[kind], self._files.formats)
+        file, export = self.sources.add_file(path, kind), self._exports[kind].open(path)
+        table = Table(path, self._files.layouts[kind], self._files.formats, export)
+        if export:
+            # Each group numbers its own events, so only their times order the transfers of several groups.
+            self._files = self._files._replace(sorts=True, order="oldest-first")
         if table.proposed_lines:
             self._report(f"{path}: reading the file with this mapping, which you can save for --mapping:")
             for line in table.proposed_lines:
@@ -187,7 +193,8 @@ class FileReader:
         else:
             self._mapped_kinds.add(kind)
         try:
-            check_columns(table, self._files.formats, self._directory)
+            if export is None:
+                check_columns(table, self._files.formats, self._directory)
         except UnprovenRowsError as error:
             if kind not in (FileKind.TRANSFERS, FileKind.ENTRIES) or not self._files.paths.get(FileKind.BALANCES):
                 raise
@@ -203,7 +210,7 @@ class FileReader:
             lines for _, lines in self._parse_chunks(file.path, chunks, converter.parse_lines)
         )
         first_lines, rows, expected_problems = list[int](), list[tuple[str, ...]](), len(self._problems)
-        for _, group in groupby(parsed_lines, attrgetter("entry")):
+        for _, group in groupby(continue_entries(parsed_lines), attrgetter("entry")):
             lines = list(group)
             try:
                 legs = converter.build_rows(lines)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import compress, islice
 from operator import not_
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import IO, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from operations.files.csv_tables import (
@@ -20,12 +20,14 @@ from operations.files.csv_tables import (
 )
 from operations.files.decoding import decode_file
 from operations.files.errors import MatchingError
-from operations.files.input_files import CHUNK_BYTES, InputFile, require_short_lines
+from operations.files.input_files import InputFile, require_short_lines
 from operations.files.proposals import choose_header
 from operations.files.table_reader import SkippedLines, TableReader, TableRules, clear_nulls
+from operations.history_import.known_exports import apply_known_export
 from operations.history_import.mapping import LINE_TITLE, Column, FileKind, Layout, normalize_title, parse_layout
 from operations.history_import.parquet import ParquetReader, is_parquet
 from operations.history_import.proposals import propose_layout
+from operations.history_import.relay_export import ExportReader
 
 SPLIT_AMOUNT_SAMPLE_ROWS: Final = 1000
 """After this many rows, an amount with an unquoted comma is recognized only by the length of its row."""
@@ -49,10 +51,8 @@ class _FileOnDisk(InputFile):
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def __iter__(self) -> Iterator[bytes]:
-        with self._path.open("rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
+    def open(self) -> IO[bytes]:
+        return self._path.open("rb")
 
 
 class Chunk(NamedTuple):
@@ -108,17 +108,20 @@ def _list_titles(names: Sequence[str]) -> list[str]:
 class Table:
     """One input file with its mapping. Its methods raise `MatchingError` or `InputFileError` if it is malformed."""
 
-    def __init__(self, path: Path, layout: Layout, formats: FileFormats) -> None:
-        self.path, self._dialect = path, formats.dialect
+    def __init__(self, path: Path, layout: Layout, formats: FileFormats, export: ExportReader | None = None) -> None:
+        """Open a file. `export` reads it if `relay parquet` wrote it, and then replaces the mapping."""
+        self.path, self._dialect = path, CsvDialect(nulls=("",)) if export else formats.dialect
+        layout = export.layout if export else layout
         self._header = HeaderRow(",", 0, [], [])
-        self._parquet = ParquetReader(path) if is_parquet(path) else None
-        names = self._parquet.names if self._parquet else self._open_csv(layout, formats.encoding)
+        self._parquet = export or (ParquetReader(path) if is_parquet(path) else None)
+        names = self._parquet.names if self._parquet else self._open_csv(layout, layout.encoding or formats.encoding)
         titles = _list_titles(names)
         self.layout, self.proposed_lines = layout.complete(titles), list[str]()
         """`proposed_lines` is the mapping with which the file is read, if the user's mapping omits required fields."""
         if self.layout.find_missing(titles):
             names = self._apply_proposal(layout, names)
             titles = _list_titles(names)
+        self.layout = apply_known_export(self.layout, layout.sources, titles)
         plain_titles = list(map(normalize_title, names))
         if repeated := [title for title in self.layout.titles if plain_titles.count(title) > 1]:
             raise MatchingError(f"the file has several columns {min(repeated)!r}: rename all but one")
@@ -224,7 +227,8 @@ class Table:
             return len(completed.find_missing(titles)), header.number, -len(completed.sources)
 
         data = _FileOnDisk(self.path)
-        self._text = decode_file(data, encoding, self._dialect.sheet)
+        wanted_sheets = {kind.value: kind is layout.kind for kind in FileKind}
+        self._text = decode_file(data, encoding, layout.sheet or self._dialect.sheet, wanted_sheets)
         require_short_lines(data, data.line_end)
         candidates = list_header_candidates(self._text, self._dialect)
         self._header = min(candidates, key=rank, default=self._header)
@@ -241,6 +245,7 @@ class Table:
             allows_padding=False,
             # Any text is a valid account, whereas a part of another row fails to parse.
             allows_fragments=self.layout.kind is not FileKind.ACCOUNTS,
+            allows_footer=self.layout.kind in (FileKind.TRANSFERS, FileKind.ENTRIES),
         )
         if self._header.separator == "," and amount_title and amount_title != titles[-1]:
             is_text_next = titles[titles.index(amount_title) + 1] == self._find_title("description")

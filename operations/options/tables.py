@@ -15,4 +15,4 @@ null_option = click.option(
     multiple=True,
     help="Text that means an empty cell, such as NULL, or '' if such words are text. May be repeated.",
 )
-sheet_option = click.option("--sheet", help="The sheet to read, if an .xlsx workbook has several with contents.")
+sheet_option = click.option("--sheet", help="The sheet to read, if an .xlsx workbook has several with amounts.")

@@ -174,7 +174,7 @@ def test_ledger_in_any_dialect_is_imported_exactly_after_at_most_the_named_optio
     while True:
         dialect = CsvDialect(given.get("quotes"), given.get("null", ()))
         formats = FileFormats(*map(given.get, ("encoding", "decimal", "dates")), zone, dialect)
-        files = {"accounts": "\n".join(("id", *NAMES)).encode("utf-8-sig"), "transfers": data}
+        files = {"accounts": "\n".join(("id", *NAMES)).encode(given.get("encoding", "utf-8-sig")), "transfers": data}
         files["mapping"] = given.get("mapping", "")
         try:
             import_books(tmp_path / "data", formats=formats, order=given.get("order"), **files)

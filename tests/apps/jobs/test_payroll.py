@@ -99,7 +99,7 @@ def test_payee_named_total_is_not_mistaken_for_a_total_row() -> None:
         ("account,amount,status\nname:a,5,ok\nname:b,6,On hold\n", "line 3 has 'On hold' under 'status'"),
         ("account,amount,comment\nname:a,5,\nname:b,6,Do not pay\n", "line 3 has 'Do not pay' under 'comment'"),
         pytest.param(
-            "account,amount,comment\n" + "".join(f"name:{n},5,Note {n}\n" for n in range(5000)) + "name:b,6,on hold\n",
+            "account,amount,comment\n" + "".join(f"name:{n},5,Bonus {n}\n" for n in range(5000)) + "name:b,6,on hold\n",
             "line 5002 has 'on hold' under 'comment'",
             id="note-after-many-others",
         ),

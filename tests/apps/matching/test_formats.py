@@ -36,7 +36,7 @@ def payroll_in(path: Path) -> Payroll:
     return read_payroll_file(path, None, lambda text: read_payroll(text, EUR, parse_id))
 
 
-@pytest.mark.parametrize(("file_name", "encoding"), [("a.txt", "cp1252"), ("a.csv", "utf-8-sig"), ("a.xml", "utf-16")])
+@pytest.mark.parametrize(("file_name", "encoding"), [("a.txt", "cp1252"), ("a.csv", "utf-8-sig"), ("a.xml", "utf-8")])
 @pytest.mark.parametrize(("name", "text"), UNSUPPORTED, ids=[name for name, _ in UNSUPPORTED])
 def test_reconciliation_and_payroll_errors_name_an_unsupported_file_format(
     tmp_path: Path, name: str, text: str, file_name: str, encoding: str

@@ -50,19 +50,18 @@ def test_booking_date_falls_back_to_value_settlement_then_statement_date(tmp_pat
 def test_xml_is_decoded_with_its_declared_encoding(tmp_path: Path) -> None:
     content = CAMT.replace("UTF-8", "GBK").replace("rent", "租金")
     assert read(tmp_path, content.encode("gbk"))[0].lines[0].text == "租金 for January"
-    with pytest.raises(MatchingError, match="not in its declared encoding"):
+    with pytest.raises(MatchingError, match="unknown encoding: unheard-of"):
         read(tmp_path, CAMT.replace("UTF-8", "unheard-of"))
 
 
 def test_xml_saved_in_an_encoding_other_than_the_declared_one_can_be_read(tmp_path: Path) -> None:
     told = CAMT.replace("rent", "Café")
     (plain,) = read(tmp_path, told)
-    for saved in (told.encode("utf-16"), told.replace("UTF-8", "utf-16").encode()):
-        assert read(tmp_path, saved) == [plain]
-    with pytest.raises(MatchingError, match="line 5 is not UTF-8: name its code page"):
-        read(tmp_path, told.encode("cp1252"))
-    assert read(tmp_path, told.encode("cp1252"), told=ReadOptions("cp1252")) == [plain]
-    assert read(tmp_path, told, told=ReadOptions("cp1252")) == [plain], "it is what it says"
+    for declared, actual in (("UTF-8", "utf-16"), ("utf-16", "utf-8"), ("UTF-8", "cp1252")):
+        saved = told.replace("UTF-8", declared).encode(actual)
+        with pytest.raises(MatchingError, match="name the file's encoding"):
+            read(tmp_path, saved)
+        assert read(tmp_path, saved, told=ReadOptions(actual)) == [plain]
 
 
 @pytest.mark.parametrize("content", [CAMT, MT940, BAI2, ADYEN], ids=["camt.053", "MT940", "BAI2", "CSV"])
@@ -171,7 +170,7 @@ def as_spreadsheet(text: str) -> bytes:
 
 
 def test_adyen_report_resaved_by_a_spreadsheet_parses_identically(tmp_path: Path) -> None:
-    (plain,), (saved,) = read(tmp_path, ADYEN), read(tmp_path, as_spreadsheet(ADYEN))
+    (plain,), (saved,) = read(tmp_path, ADYEN), read(tmp_path, as_spreadsheet(ADYEN), told=ReadOptions("utf-16"))
     dashes = ADYEN.replace(",,", ", - ,")  # zeros of who keeps accounts
     assert [one.amount for one in read(tmp_path, dashes)[0].lines] == [one.amount for one in plain.lines]
     assert [(one.day, one.amount, one.kind) for one in saved.lines] == [
@@ -327,8 +326,10 @@ def test_parsed_lines_of_a_long_file_are_stored_compactly(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32", "utf-32-le"])
 @pytest.mark.parametrize("content", [MT940, BAI2, ADYEN], ids=["MT940", "BAI2", "CSV"])
-def test_unicode_file_is_read_like_utf_8_without_an_option(tmp_path: Path, content: str, encoding: str) -> None:
-    assert read(tmp_path, content.encode(encoding)) == read(tmp_path, content.encode())
+def test_unicode_file_is_read_like_utf_8_only_with_its_encoding(tmp_path: Path, content: str, encoding: str) -> None:
+    with pytest.raises(MatchingError):
+        read(tmp_path, content.encode(encoding))
+    assert read(tmp_path, content.encode(encoding), told=ReadOptions(encoding)) == read(tmp_path, content.encode())
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -339,12 +340,11 @@ def test_parsing_does_not_depend_on_chunk_boundaries(
     data = (
         content.replace("AN", "€𝄞").replace("€𝄞>", "AN>").replace("rent", "€𝄞").replace("\n", "\r\n").encode(encoding)
     )
-    whole = read(tmp_path, data)
+    whole = read(tmp_path, data, told=ReadOptions(encoding))
     monkeypatch.setattr("operations.files.decoding.CHUNK_CHARACTERS", 1)
-    monkeypatch.setattr("operations.files.csv_tables.get_first_chunk", lambda _: content)
     for size in range(41, 45):
         monkeypatch.setattr("operations.files.input_files.CHUNK_BYTES", size)
-        assert read(tmp_path, data) == whole
+        assert read(tmp_path, data, told=ReadOptions(encoding)) == whole
 
 
 @pytest.mark.quick_cases(1)
@@ -720,7 +720,7 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.csv", ADYEN[:-30], "line 7"),
         ("a.csv", ADYEN.replace("2027-01-04", "04/01/2027"), "could begin with the day or the month"),
         ("a.csv", ADYEN_TITLES + "\n1,2,,Settled,,EUR,,1.234,,,,,7,2027-01-04\n", "'1.234' could have decimals or th"),
-        ("a.csv", ADYEN.replace("ideal", "café").encode("cp1252"), "line 4 is not UTF-8: name its code page"),
+        ("a.csv", ADYEN.replace("ideal", "café").encode("cp1252"), "caf.*are not utf-8: name the file's encoding"),
         ("a.csv", b"PK\x03\x04rest", "the file is an Excel workbook"),
         ("a.csv", "a,b\n1,2\n", "the file's columns do not match adyen, paypal, stripe"),
         (

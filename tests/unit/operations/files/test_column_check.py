@@ -123,7 +123,6 @@ def test_printed_lines_decide_the_unknown_values(tmp_path: Path, read: Reader, t
         ("processor_code", ["00", "05"]),
         ("tarkkuus", ["100", "100"]),
         ("Laji", ["Pets", "Garden"]),
-        ("Syy", ["", *SENTENCES]),
         ("Selite", [*SENTENCES, "Cancelled"]),
         ("Selite", [*SENTENCES, *["Hyvä"] * 20]),
         ("Selite", [f"{('Hyvä', 'Huono')[index % 2]} {text}" for index, text in enumerate(SENTENCES)]),
@@ -169,9 +168,66 @@ def test_harmless_columns_need_no_decision(tmp_path: Path, read: Reader) -> None
         "Paino": ("12", "0.75", "12"),
         "Payee": ("Ann Berg", "Bo Lund", "Oy Kala ja Liha"),
     }
+    for title in ("Notes", "Channel", "Category", "Pay method", "Sous-catégorie") if read is read_payments else ():
+        assert f"under {title!r}" in refuse(read, tmp_path, build_file(title, columns.pop(title)))
     text = build_file(";".join(columns), list(map(";".join, zip(*columns.values(), strict=True))))
     assert read(tmp_path, text) == [100, 200, 300]
-    assert len(read(tmp_path, build_file("Selite", SENTENCES))) == len(SENTENCES)
+    texts = [f"{text[:4].title()} {text[-3:].title()}" for text in SENTENCES] if read is read_payments else SENTENCES
+    assert len(read(tmp_path, build_file("Selite", texts))) == len(texts)
+
+
+def test_free_text_in_only_some_rows_stops_only_where_money_moves(tmp_path: Path) -> None:
+    text = build_file("Syy", ["", *SENTENCES])
+    assert len(read_statement(tmp_path, text)) == 13
+    assert "under 'Syy'" in refuse(read_payments, tmp_path, text)
+    output = refuse(read_history, tmp_path, text)
+    assert len(read_history(tmp_path, text, find_line(output, "keep.syy = true"))) == 13
+    assert sum(sentence in output for sentence in SENTENCES) <= 1
+
+
+@pytest.mark.parametrize("title", ["note", "Bemerkung", "description", "Department", "Huom"])
+@pytest.mark.parametrize("note", ["Paid in cash", "Left the company", "bar ausgezahlt", "DO NOT PAY", "x"])
+def test_payroll_stops_at_any_note_that_only_some_lines_have(tmp_path: Path, title: str, note: str) -> None:
+    text = build_file(title, ["", note, ""])
+    assert repr(note) in refuse(read_payments, tmp_path, text)
+    assert read_payments(tmp_path, text, f'skip.{title} = ["{note}"]') == [100, 300]
+
+
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [
+        ("Tegenrekeninghouder", ["Bakker BV", "Voorbeeldbank", "J. Visser", "Bakker BV"]),
+        ("Saaja", ["Huber KG", "", "", "Hausverwaltung Berg"]),
+        ("Ellenszámla", ["HU42117730161111101800000000", "", "", ""]),
+        ("Vastatili", ["NL11TEST0000000001", "", "NL11TEST0000000002", ""]),
+        ("Viite", ["", "RF18 5390 0754", "", "1232"]),
+        ("Rodzaj operacji", ["przelew", "karta", "karta", "przelew"]),
+        ("Получатель", ["Иван Петров", "", "ООО Ромашка", ""]),
+    ],
+)
+def test_statement_needs_no_decision_for_names_references_and_types(tmp_path: Path, title: str, cells) -> None:
+    assert read_statement(tmp_path, build_file(title, cells, ["1.00", "-2.00", "-3.00", "-4.00"])) == [
+        100,
+        -200,
+        -300,
+        -400,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [
+        ("Állapot", ["könyvelt", "könyvelt", "függő", "könyvelt"]),
+        ("Merkintä", ["", "", "varaus", ""]),
+        ("Kirjattu", ["2024-03-14", "2024-03-14", "", "2024-03-15"]),
+        ("Rodzaj operacji", ["przelew", "karta", "saldo", "przelew"]),
+        ("Typ", ["Karte", "Karte", "Karte vorgemerkt", "Karte"]),
+        ("", ["20", "20", "20", "86"]),
+    ],
+)
+def test_signed_statement_stops_at_pending_and_balance_rows(tmp_path: Path, title: str, cells) -> None:
+    text = build_file(title, cells, ["1.00", "-2.00", "-3.00", "-4.00"])
+    assert "not known as harmless" in refuse(read_statement, tmp_path, text)
 
 
 @ALL_READERS
@@ -187,7 +243,7 @@ def test_text_that_is_the_same_in_all_rows_passes_unless_it_may_give_a_side_unit
         ("Yhtiö", "Card refund"),
         ("Yhtiö", "true"),
         ("Moneda", "Ksh"),
-        ("type", "palautus"),
+        *[("type", "palautus")] * (read is not read_statement),
         ("status", "luonnos"),
         ("Order cancelled by", "Kala Oy"),
     ):
@@ -246,7 +302,6 @@ def test_final_balances_prove_that_every_row_counts(tmp_path: Path) -> None:
         ("Notes", ["New starter", "Do not process"]),
         ("Notes", ["New starter", "No payment this month"]),
         ("Notas", ["Nuevo", "No pagar"]),
-        ("description", ["Test", "DO NOT PAY"]),
         ("Notes", ["New starter", "Not approved, ask HR"]),
     ],
 )
@@ -296,7 +351,7 @@ def test_payroll_stops_at_a_note_after_more_wordings_than_a_profile_counts(
 ) -> None:
     monkeypatch.setattr("operations.files.column_profiles.VALUES_MAX", 4)
     # The first block of rows fills the counts, the second fills the wordings, and the third has the note.
-    notes = [f"{sentence} {number}" for number in range(400) for sentence in SENTENCES]
+    notes = [f"{'Bonus' if number % 9 else 'Salary'} {number}" for number in range(4800)]
     assert "'Do not pay'" in refuse(read_payments, tmp_path, build_file(title, [*notes, "Do not pay"]))
 
 

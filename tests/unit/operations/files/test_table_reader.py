@@ -135,3 +135,44 @@ def test_statement_and_payroll_stop_at_a_total_with_a_date_and_an_account(tmp_pa
     assert read_statement(tmp_path, text, CsvDialect(), 'skip.description = ["Total"]') == ["a", "b"]
     assert len(read_statement(tmp_path, text, CsvDialect(), "check_totals = false")) == 3
     assert len(read_payroll(text, EURO, parse_id, unchecked_titles=["description"]).lines) == 3
+
+
+def read_amounts(folder: Path, text: str, fields: str) -> list[int]:
+    (folder / "map").write_text(f"[columns]\n{fields}")
+    (statement,) = read_settlement(text, [read_mapping(folder / "map")], EURO, FormatHints())
+    return [line.amount for line in statement.lines]
+
+
+@pytest.mark.parametrize(
+    "text", ["14.12.2026;Rent;-4,50\n15.12.2026;Sale;3,00\n", "2026-12-14,Rent,-4.50\n2026-12-15,Sale,3\n"]
+)
+def test_columns_of_a_file_without_a_header_have_numbers(tmp_path: Path, text: str) -> None:
+    assert read_amounts(tmp_path, text, 'date = "column 1"\ntext = "column 2"\nnet = "column 3"') == [-450, 300]
+    with pytest.raises(MatchingError, match="has no header") as raised:
+        read_amounts(tmp_path, text, 'date = "Date"\nnet = "Amount"')
+    assert 'date = "column 1"' in raised.value.details
+
+
+@pytest.mark.parametrize("read", [read_history, read_statement])
+@pytest.mark.parametrize(
+    "footer", ["This file needs no signature.", "\t\t\t\t\t\nMade by a computer\t\t\t\t\t\n\nThanks\n"]
+)
+def test_footer_is_left_out_only_below_the_last_row(tmp_path: Path, read, footer: str) -> None:
+    assert read(tmp_path, HEADER + build_rows("a", "b") + footer, CsvDialect()) == ["a", "b"]
+    with pytest.raises(MatchingError, match="line 3"):
+        read_amounts(tmp_path, "d,a\n2026-12-14,1.00\nNot booked so far,\n2026-12-15,2.00\n", 'date = "d"\nnet = "a"')
+
+
+@ALL_READERS
+def test_blanks_after_a_closing_quote_are_ignored(tmp_path: Path, read) -> None:
+    text = (HEADER + build_rows('"a ""b"" , c"<', '"d" ')).replace("\t", ",").replace("<", "\t")
+    assert read(tmp_path, text, CsvDialect()) == ['a "b" , c', "d"]
+
+
+def test_credits_that_are_all_negative_are_money_in(tmp_path: Path) -> None:
+    fields, text = 'date = "d"\ndebit = "out"\ncredit = "in"\n', "d,out,in\n2026-12-14,45.10,\n2026-12-15,,-3.00\n"
+    assert read_amounts(tmp_path, f"{text}2026-12-16,,-2.00\n", fields) == [-4510, 300, 200]
+    assert read_amounts(tmp_path, f"{text}2026-12-16,,2.00\n", fields) == [-4510, -300, 200]
+    with pytest.raises(MatchingError, match="line 3 has the only amount") as raised:
+        read_amounts(tmp_path, text, fields)
+    assert [read_amounts(tmp_path, text, fields + line)[1] for line in raised.value.details] == [300, -300]

@@ -154,7 +154,7 @@ skip = { state = ["void"] }
     "files",
     [
         {"transfers": build_parquet()},
-        {"transfers": SPREADSHEET.encode("utf-16")},
+        {"transfers": SPREADSHEET.encode("utf-16"), "mapping": 'transfers.encoding = "utf-16"'},
         {"transfers": STATEMENT, "mapping": MAPPING},
     ],
 )
