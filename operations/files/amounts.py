@@ -1,7 +1,4 @@
-"""Parses money amounts in imported files into minor units.
-
-Amounts are never rounded, and an ambiguous amount is refused.
-"""
+"""Parses the amounts in files into minor units. An amount is never rounded, and an ambiguous amount is refused."""
 
 import re
 from collections.abc import Iterable
@@ -20,7 +17,7 @@ _ZERO_CELLS: Final = frozenset({"", "-", "−"})
 """CSV cell values that mean an amount of zero. Accounting formats in spreadsheets show zero as a dash."""
 SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
 """Matches the scientific notation to which a spreadsheet shortens a long number."""
-_EXPONENT: Final = re.compile(r"(?P<digits>[0-9]+(?:[.,][0-9]+)?)(?P<letter>[eE])(?P<power>[-+]?[0-9]{1,3})")
+_EXPONENT: Final = re.compile(r"[0-9]+(?:[.,][0-9]+)?(?P<letter>[eE])(?P<power>[-+]?[0-9]{1,3})")
 _PRINTF_DIGITS: Final = 6
 """The number of digits to which `%g`, awk and MySQL round a floating-point number."""
 ROUNDED_MARK: Final = "≈"
@@ -78,11 +75,9 @@ def _parse_exponent(match: re.Match[str], scale: int) -> int:
 
 def parse_signed_units(text: str, scale: int, decimal: str) -> int:
     """Parse an amount with a sign or brackets and thousands separators. An empty cell is 0."""
-    bare = _IGNORED_CHARACTERS.sub("", text)
-    if bare in _ZERO_CELLS:
+    if (bare := _IGNORED_CHARACTERS.sub("", text)) in _ZERO_CELLS:
         return 0
-    negative = _NEGATIVE.fullmatch(bare)
-    if negative:
+    if negative := _NEGATIVE.fullmatch(bare):
         bare = next(capture for capture in negative.groups() if capture is not None)
     if bare.startswith(ROUNDED_MARK) and len((bare := bare[1:]).partition(".")[2]) < scale:
         raise ValueError(f"the cell shows {bare}, which is rounded: give it a format with {scale} decimals")
@@ -106,19 +101,14 @@ class AmountParser:
         self.decimal = decimal or self._detect_separator(cells)
 
     def parse(self, text: str) -> int:
-        """Parse a cell into minor units. Raise `ValueError` if it is not a valid amount."""
-        return parse_signed_units(self._strip_currency(text), self._scale, self.decimal)
-
-    def _strip_currency(self, text: str) -> str:
-        """Return the amount without its currency code. Raise `ValueError` if the currency is not the account's."""
-        if _PLAIN_SIGNED.fullmatch(text) or not _CURRENCY.fullmatch(self._currency):
-            return text
-        for mark in _CURRENCY_MARK.findall(text):
+        """Parse a cell into minor units. Raises `ValueError` unless it is an amount in the account's currency."""
+        has_marks = not _PLAIN_SIGNED.fullmatch(text) and _CURRENCY.fullmatch(self._currency)
+        for mark in _CURRENCY_MARK.findall(text) if has_marks else ():
             if is_currency(mark) or _CURRENCY.fullmatch(mark):
                 if not names_currency(mark, self._currency):
                     raise ValueError(f"{text!r} is in {mark}, but the account is in {self._currency}")
                 text = text.replace(mark, "?" if re.search(rf"\d\s*{re.escape(mark)}\s*\d", text) else "")
-        return text
+        return parse_signed_units(text, self._scale, self.decimal)
 
     def _detect_separator(self, cells: Iterable[tuple[int, str]]) -> str:
         """Return the file's decimal separator. Raises `ValueError` if the amounts are ambiguous or use both."""
@@ -148,13 +138,10 @@ class AmountParser:
         return mark
 
 
-DEFAULT_DECIMALS: Final = 2
-_DECIMALS_BY_CURRENCY: Final = {code: n for n, codes in CURRENCIES_BY_DECIMALS.items() for code in codes.split()}
-
-
 def get_currency_decimals(commodity: str, default: int = 0) -> int:
     """Return the decimal places of a currency, or `default` if the commodity does not look like a currency code."""
-    return _DECIMALS_BY_CURRENCY.get(commodity, DEFAULT_DECIMALS) if _CURRENCY.fullmatch(commodity) else default
+    unusual = (digits for digits, codes in CURRENCIES_BY_DECIMALS.items() if commodity in codes.split())
+    return next(unusual, 2) if _CURRENCY.fullmatch(commodity) else default
 
 
 class AccountCurrency(NamedTuple):

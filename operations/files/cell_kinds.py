@@ -16,9 +16,7 @@ NULL_WORDS: Final = frozenset(
 _TOTAL_WORDS: Final = (
     "total|totale|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計"
 )
-TOTAL_LABEL: Final = re.compile(
-    rf"(?:grand )?(?:{_TOTAL_WORDS})(?: général| general| geral| generale)? ?:?", re.IGNORECASE
-)
+TOTAL_LABEL: Final = re.compile(rf"(?:grand )?(?:{_TOTAL_WORDS})(?: général| generale?| geral)? ?:?", re.IGNORECASE)
 TOTAL_LABELS: Final = frozenset(
     {*_TOTAL_WORDS.split("|"), "totals", "grand total", "total général", "total general", "subtotal", "zwischensumme"}
 )

@@ -52,6 +52,7 @@ _THOUSANDS: Final = re.compile(r"(?:\bin |[(\[]|[^\d\s]['’]|\s['’])[$€£]?
 _UNIT_WORDS: Final = known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS
 _CODE: Final = re.compile(r"\S*[0-9]\S*|[A-Z]{1,3}")
 _DETAILS: Final = re.compile(r"[0-9]|(?: .+){2}")
+_FIGURES: Final = (CellKind.DATE, CellKind.DECIMAL)
 _KINDS_MAX: Final = 4
 """A bank's statement has at most this many statuses."""
 _NAME_TITLE: Final = re.compile(r"(?:name|naam|namn|navn|nimi|neve|naz[ew][va]|houder|iban|rachunek|referen\w+)\b")
@@ -152,10 +153,9 @@ def require_understood_columns(table: CheckedTable) -> None:
     """Raise `MatchingError` unless the table passes the check. Its details show the values, and the deciding lines."""
     if findings := [*_check_amount_titles(table), *_ColumnCheck(table).run()]:
         others = f" ({len(findings)} columns need a decision)" * bool(findings[1:])
-        raise (UnprovenRowsError if all(finding.is_about_rows for finding in findings) else MatchingError)(
-            f"{findings[0].reason}{others}: decide with the lines below, under [{table.section}] in --mapping",
-            (line for finding in findings for line in finding.details),
-        )
+        message = f"{findings[0].reason}{others}: decide with the lines below, under [{table.section}] in --mapping"
+        kind = UnprovenRowsError if all(finding.is_about_rows for finding in findings) else MatchingError
+        raise kind(message, (line for finding in findings for line in finding.details))
 
 
 def _check_amount_titles(table: CheckedTable) -> Iterator[_Finding]:
@@ -327,8 +327,9 @@ class _ColumnCheck:
             subject, values = _Subject.CURRENCY, [] if self._has_original_currencies(title) else values
         elif not self._is_descriptive(title) and consists_of(self._get_name(title), harmless, known.STATUS_FILLERS):
             # A flag such as `is_active`, or a time such as `settled_at`, must be set in every row.
-            values = [value for value in profile.counts if not (_is_set_flag(value) or consists_of(value, harmless))]
-            subject = _Subject.STATUS
+            figures = {value for value in filled if classify_cell(value) in _FIGURES or is_epoch_time(value)}
+            others = (value for value in profile.counts if not (is_true(value) or (value in figures and is_set(value))))
+            subject, values = _Subject.STATUS, [value for value in others if not consists_of(value, harmless)]
         elif self._has_statuses(title):
             values = [value for value in profile.counts if not consists_of(value, harmless, known.STATUS_FILLERS)]
             subject = _Subject.STATUS
@@ -337,12 +338,10 @@ class _ColumnCheck:
         return _Doubt(subject, [value for value in values if not table.decisions.is_kept(title, value)])
 
     def _has_currencies(self, title: str, filled: Sequence[str]) -> bool:
-        if title == self._table.currency_title:
-            return True
         is_descriptive = self._is_descriptive(title)
         symbols = {value for value in filled if is_currency(value) and not (is_descriptive and value.istitle())}
         codes = symbols | set(filled).intersection(self._table.currencies)
-        return 2 * len(codes) >= len(filled) + is_descriptive
+        return title == self._table.currency_title or 2 * len(codes) >= len(filled) + is_descriptive
 
     def _has_original_currencies(self, title: str) -> bool:
         """Return whether a column of currencies belongs to other amounts than the booked ones."""
@@ -388,14 +387,10 @@ class _ColumnCheck:
         elif profile.is_free_text and is_full and not self._has_event_title(title):
             statuses = [text for text in filled if known.states_status(text, table.kind)]
             return profile.list_non_names() if is_payroll else statuses
-        if is_payroll:
-            harmless = known.PAY_WORDS
-        elif table.direction is Direction.SIGN:
-            harmless = known.CHANNEL_WORDS if len(filled) > 1 else known.PAYMENT_WORDS
-        else:
-            harmless = known.PAYMENT_WORDS | (known.REFUND_WORDS if table.direction is Direction.SIDE else set())
-        unknown = [value for value in filled if value not in sides and not consists_of(value, harmless)]
-        if unknown:
+        harmless = known.PAYMENT_WORDS | (known.REFUND_WORDS if table.direction is Direction.SIDE else set())
+        if is_payroll or (table.direction is Direction.SIGN and len(filled) > 1):
+            harmless = known.PAY_WORDS if is_payroll else known.CHANNEL_WORDS
+        if any(value not in sides and not consists_of(value, harmless) for value in filled):
             # A letter is no side in a column that is not understood, and an empty cell may be its "no".
             signed = sides if table.direction in (Direction.SIGN, Direction.FIXED) else ()
             return [value for value in profile.counts if not consists_of(value, harmless) or value in signed]
@@ -642,9 +637,3 @@ class _ColumnCheck:
             yield '# If the column gives the direction, write this instead, with "debit" or "credit" for each "?":'
             yield from table.side_lines
             yield f"side = {{ column = {quote_toml(title)}, values = {{ {', '.join(pairs)} }} }}"
-
-
-def _is_set_flag(value: str) -> bool:
-    """Return whether a value is true, a time, or an amount other than zero."""
-    is_data = classify_cell(value) in (CellKind.DATE, CellKind.DECIMAL) or is_epoch_time(value)
-    return is_true(value) or (is_data and is_set(value))

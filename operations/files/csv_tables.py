@@ -5,13 +5,13 @@ import io
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
 from operations.files.cell_kinds import count_figures
 from operations.files.currencies import CURRENCIES
-from operations.files.decoding import FileText, split_into_chunks, split_into_lines
+from operations.files.decoding import FileText, get_first_chunk, split_into_chunks, split_into_lines
 from operations.files.errors import MatchingError
 from postingengine.texts import fitted
 
@@ -79,7 +79,6 @@ class CsvRow(NamedTuple):
     """A data row of a CSV file."""
 
     line_number: int
-    """The row's line number in the file."""
     cells: tuple[str, ...]
     """The cells of the selected columns."""
     index_by_title: Mapping[str, int]
@@ -97,7 +96,7 @@ class CsvRow(NamedTuple):
 
 def list_header_candidates(text: FileText, dialect: CsvDialect) -> Iterator[HeaderRow]:
     """Yield each of a file's first rows as a possible header, once per separator. Raises `MatchingError`."""
-    head = "".join(islice(_split_lines(split_into_chunks(text)), HEADER_ROWS_MAX))
+    head = "".join(islice(io.StringIO(get_first_chunk(text), newline=""), HEADER_ROWS_MAX))
     splitters = {separator: RowSplitter(head, separator, dialect, is_strict=False) for separator in SEPARATORS}
     tables = {key: [[*map(str.strip, row)] for row in item.read(HEADER_ROWS_MAX)[1]] for key, item in splitters.items()}
     # A comma is the last choice among equals, because it may be a decimal separator.
@@ -110,10 +109,6 @@ def list_header_candidates(text: FileText, dialect: CsvDialect) -> Iterator[Head
             yield HeaderRow(separator, index, row, list(filter(any, rows[index + 1 :])), dialect)
 
 
-def _split_lines(chunks: Iterable[str]) -> Iterator[str]:
-    return chain.from_iterable(io.StringIO(chunk, newline="") for chunk in chunks)
-
-
 def read_heading(text: FileText, header: HeaderRow) -> list[str]:
     """Return the lines above the header row."""
     return [line.strip(f'{header.separator}" \r\n') for line in islice(split_into_lines(text), max(header.number, 0))]
@@ -123,10 +118,8 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
     """Return whether the text above the header names this currency. Raises `MatchingError` if it names only others."""
     named_currencies = CURRENCIES.intersection(HEADING_CURRENCY.findall("\n".join(read_heading(text, header))))
     if named_currencies and currency.upper() not in named_currencies:
-        raise MatchingError(
-            f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}: "
-            "check the file and the account"
-        )
+        reason = f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}"
+        raise MatchingError(f"{reason}: check the file and the account")
     return bool(named_currencies)
 
 
@@ -142,7 +135,7 @@ class RowSplitter:
         chunks = split_into_chunks(text)
         if quoting != csv.QUOTE_NONE:
             chunks = (padded.sub(r"\1", chunk) if blanks.search(chunk) else chunk for chunk in chunks)
-        lines = _split_lines(chunks)
+        lines = chain.from_iterable(io.StringIO(chunk, newline="") for chunk in chunks)
         self._reader = csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict)
 
     def read(self, rows_max: int) -> tuple[Sequence[int], list[list[str]]]:
@@ -154,10 +147,8 @@ class RowSplitter:
             reason = str(error).replace("\t", "\\t")
             if "field limit" in reason:
                 reason = f"a cell has more than {csv.field_size_limit()} characters"
-            raise MatchingError(
-                f"line {self._reader.line_num}: {reason}: look for a stray or missing quote, or pass --quotes text if "
-                "quotes are ordinary characters"
-            ) from error
+            advice = "look for a stray or missing quote, or pass --quotes text if quotes are ordinary characters"
+            raise MatchingError(f"line {self._reader.line_num}: {reason}: {advice}") from error
         if len(lines := range(first_line, self._reader.line_num + 1)) == len(rows):
             return lines, rows
         line_counts = (len(LINE_END.findall(" ".join(cells))) + 1 for cells in rows)
@@ -169,8 +160,7 @@ class SplitAmountDetector:
 
     def __init__(self, titles: Sequence[str], amount: str, *, has_numbers: bool = False) -> None:
         """Prepare to check the column `amount`. `has_numbers` says that the next column is known to hold numbers."""
-        self._amount = amount
-        self.next_title, self._shortest = titles[titles.index(amount) + 1], len(titles)
+        self._amount, self.next_title, self._shortest = amount, titles[titles.index(amount) + 1], len(titles)
         self._longest: CsvRow | None = None
         self._with_cents: CsvRow | None = None
         """The first row whose next cell looks like the cents of its amount."""

@@ -5,15 +5,9 @@ import unicodedata
 from collections.abc import Collection
 from typing import Final
 
-_DOLLARS: Final = (
-    "USD ARS AUD BBD BMD BND BRL BSD BZD CAD CLP COP FJD GYD HKD JMD KYD LRD MXN NAD NZD SBD SGD SRD TTD TWD UYU XCD"
-)
-CURRENCIES_BY_SYMBOL: Final = {
-    "€": frozenset({"EUR"}),
-    "£": frozenset({"GBP", "EGP", "FKP", "GIP", "LBP", "SHP", "SYP"}),
-    "¥": frozenset({"JPY", "CNY"}),
-    "$": frozenset(_DOLLARS.split()),
-}
+_DOLLARS = "USD ARS AUD BBD BMD BND BRL BSD BZD CAD CLP COP FJD GYD HKD JMD KYD LRD MXN NAD NZD SBD SGD SRD TTD TWD UYU"
+_SHARED_SYMBOLS: Final = {"€": "EUR", "£": "GBP EGP FKP GIP LBP SHP SYP", "¥": "JPY CNY", "$": f"{_DOLLARS} XCD"}
+CURRENCIES_BY_SYMBOL: Final = {symbol: frozenset(codes.split()) for symbol, codes in _SHARED_SYMBOLS.items()}
 """The currencies that use each currency symbol."""
 CURRENCIES_BY_DECIMALS: Final = {
     0: "BIF CLP DJF GNF ISK JPY KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF",

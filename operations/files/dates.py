@@ -98,8 +98,7 @@ def require_no_compact_times(cells: Iterable[tuple[int, str]]) -> None:
 
 def looks_like_date(text: str) -> bool:
     """Return whether a text has the form of a date in any known spelling."""
-    bare = _normalize_dotted(text)
-    if bare.isdecimal():
+    if (bare := _normalize_dotted(text)).isdecimal():
         return len(bare) == len("yyyymmdd") and bare.startswith(("19", "20"))
     return any(form.fullmatch(bare) for form in (_YEAR_FIRST, _NUMERIC, _DAY_THEN_MONTH_NAME, _MONTH_FIRST))
 
@@ -137,16 +136,13 @@ def _split_day(text: str, order: str) -> tuple[date, str]:
 
 
 def _normalize_dotted(text: str) -> str:
-    dotted_match = _DOTTED.match(text := text.strip())
-    return ".".join(dotted_match.groups()) + text[dotted_match.end() :] if dotted_match else text
+    return ".".join(match.groups()) + text[match.end() :] if (match := _DOTTED.match(text := text.strip())) else text
 
 
 def _parse_month(name: str, text: str) -> int:
     if name[:3].lower() not in _MONTH_NAMES:
-        raise ValueError(
-            f"{text!r} has the month {name}: only numbers and English names are known, so export the file with "
-            "numeric dates"
-        )
+        advice = "only numbers and English names are known, so export the file with numeric dates"
+        raise ValueError(f"{text!r} has the month {name}: {advice}")
     return _MONTH_NAMES.index(name[:3].lower()) + 1
 
 
@@ -167,21 +163,16 @@ def detect_date_order(cells: Iterable[tuple[int, str]], *, is_recent: bool = Fal
         seen.add(day_text)
         readings = _list_readings(day_text, today, is_recent=is_recent)
         if not (fitting := [order for order in orders if order in readings]) and readings:
-            raise ValueError(
-                f"{narrowing} and {text!r} (line {line}) put the day and the month in different orders: use one date "
-                "format"
-            )
+            reason = f"{narrowing} and {text!r} (line {line}) put the day and the month in different orders"
+            raise ValueError(f"{reason}: use one date format")
         if readings and fitting != orders:
             orders, narrowing = fitting, f"{text!r} (line {line})"
         for order in fitting:
             distances[order] = max(distances[order], abs(readings[order] - today))
-            for other in fitting:
-                if readings[order] != readings[other] and (order, other) not in examples:
-                    examples[order, other] = (
-                        f"line {line}: {text!r} could begin with the {_FIRST_FIELDS[order]} or the "
-                        f"{_FIRST_FIELDS[other]}: pass --dates {order} for {readings[order]}, or --dates {other} "
-                        f"for {readings[other]}"
-                    )
+            for other in (other for other in fitting if readings[order] != readings[other]):
+                reason = f"could begin with the {_FIRST_FIELDS[order]} or the {_FIRST_FIELDS[other]}"
+                advice = f"pass --dates {order} for {readings[order]}, or --dates {other} for {readings[other]}"
+                examples.setdefault((order, other), f"line {line}: {text!r} {reason}: {advice}")
     may_start_with_year = is_recent and orders[1:] and orders[-1] == "ymd"
     if may_start_with_year and distances["ymd"] >= min(map(distances.__getitem__, orders[:-1])):
         orders.pop()

@@ -53,10 +53,8 @@ def pop_decisions(tables: Iterable[dict[str, Any]], normalize: Callable[[str], s
             for title, cells in listed.items():
                 values = [ANY_SET_CELL] * cells if isinstance(cells, bool) else cells
                 texts = map(str, values if isinstance(values, list) else [values])
-                known = cell_lists.get(normalize(title), frozenset())
-                cell_lists[normalize(title)] = known.union(
-                    "" if text == NULL_MARKER else text.lower() for text in texts
-                )
+                listed_cells = {"" if text == NULL_MARKER else text.lower() for text in texts}
+                cell_lists[normalize(title)] = cell_lists.get(normalize(title), frozenset()) | listed_cells
     for title, cells_to_skip in rules["skip"].items():
         if shared := cells_to_skip & rules["keep"].get(title, frozenset()) - {ANY_SET_CELL}:
             raise ValueError(f"{min(shared)!r} under {title!r} is in both `skip` and `keep`, but must be in only one")

@@ -3,6 +3,7 @@
 import io
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from operations.files.errors import MatchingError
@@ -12,7 +13,7 @@ from operations.files.workbooks import convert_workbook
 
 TRAILING_PADDING: Final = "\x1a\0"
 """Characters that old programs append after the last line."""
-CHUNK_CHARACTERS: Final = 1 << 16
+CHUNK_CHARACTERS, START_CHARACTERS = 1 << 16, 1 << 18
 
 
 class EncodedText(NamedTuple):
@@ -41,12 +42,10 @@ def decode_file(
 
 def split_into_chunks(text: FileText) -> Iterator[str]:
     """Yield a text in chunks that end at a line end. Raises `MatchingError` if the file has another encoding."""
+    if isinstance(text, str):
+        text = EncodedText(InputFile([text.encode()]), "utf-8")
     try:
-        with (
-            io.StringIO(text, newline="")
-            if isinstance(text, str)
-            else io.TextIOWrapper(text.data.open(), text.encoding, newline="")
-        ) as file:
+        with io.TextIOWrapper(text.data.open(), text.encoding, newline="") as file:
             while chunk := file.read(CHUNK_CHARACTERS) + file.readline(LINE_BYTES_MAX):
                 yield chunk.removeprefix("\ufeff").rstrip(TRAILING_PADDING)
     except LookupError as error:
@@ -59,8 +58,9 @@ def split_into_chunks(text: FileText) -> Iterator[str]:
 
 
 def get_first_chunk(text: FileText) -> str:
-    """Return the start of a text."""
-    return next(split_into_chunks(text), "")
+    """Return the first complete lines of a text, with at least `START_CHARACTERS` characters if it has as many."""
+    starts = accumulate(split_into_chunks(text))
+    return next((start for start in starts if start[START_CHARACTERS:]), None) or "".join(split_into_chunks(text))
 
 
 def get_last_character(text: FileText) -> str:

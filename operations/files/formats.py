@@ -87,20 +87,13 @@ def detect_format_name(start: bytes) -> str | None:
     if header := _SWIFT_HEADER.match(text):
         return f"MT{header[1]}"
     if MT940_START.match(text):
-        types = (name for field, name in _SWIFT_FIELDS.items() if f"\n:{field}:" in f"\n{text}")
-        return next(types, MT940)
+        return next((name for field, name in _SWIFT_FIELDS.items() if f"\n:{field}:" in f"\n{text}"), MT940)
     return next((name for name, pattern in _TEXT.items() if re.match(pattern, text)), None)
 
 
-def explain_wrong_format(
-    start: bytes, expected_formats: str, refusal: str = "", readable: Collection[str] = ()
-) -> str | None:
-    """Return the reason to refuse a file in a known format, or None if its format is unknown or is in `readable`.
-
-    `expected_formats` names the formats that the command reads, such as "CSV". `refusal` is the reader's own reason.
-    If it already names the format, the result is None too, because the reader's advice is more specific.
-    """
+def explain_wrong_format(start: bytes, expected: str, refusal: str = "", readable: Collection[str] = ()) -> str | None:
+    """Return why a file in a known format is refused, unless it is `readable` or the reader's `refusal` names it."""
     name = detect_format_name(start)
     if name is None or name in readable or refusal.startswith(f"the file is {name}"):
         return None
-    return f"the file is {name}, a format that this command does not read: export it as {expected_formats}"
+    return f"the file is {name}, a format that this command does not read: export it as {expected}"

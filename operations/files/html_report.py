@@ -6,8 +6,6 @@ from typing import Final
 
 from operations.files.plots import format_number
 
-# HTML helpers shared with the benchmark reports. Each page is self-contained and loads no external resources.
-
 STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 62rem; padding: 0 1rem; color: #1f2937; }
 svg { width: 100%; max-width: 800px; } svg text { font-size: 12px; fill: #374151; }

@@ -61,31 +61,17 @@ def read_input_file(path: Path, bytes_max: int = FILE_BYTES_MAX, timeout_s: floa
 
 
 def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]:
-    chunk, size, status = b"", 0, os.fstat(file)
-    if is_regular := S_ISREG(status.st_mode):
-        _require_size(status.st_size, bytes_max)
-    poller = select.poll()
+    size, status, poller = 0, os.fstat(file), select.poll()
     poller.register(file, select.POLLIN)
-    while True:
-        if not is_regular and not poller.poll(timeout_s * 1000):
-            raise InputFileError(
-                f"the file is a pipe that received no data for {timeout_s:g} s: check the program that writes to it"
-            )
-        bytes_read = os.read(file, CHUNK_BYTES - len(chunk))
-        chunk, size = chunk + bytes_read, size + len(bytes_read)
-        _require_size(size, bytes_max)
-        if not bytes_read or len(chunk) == CHUNK_BYTES:
-            yield chunk
-            chunk = b""
-        if not bytes_read:
+    while max(size, status.st_size) <= bytes_max:
+        if not S_ISREG(status.st_mode) and not poller.poll(timeout_s * 1000):
+            advice = "check the program that writes to it"
+            raise InputFileError(f"the file is a pipe that received no data for {timeout_s:g} s: {advice}")
+        if not (chunk := os.read(file, CHUNK_BYTES)):
             return
-
-
-def _require_size(size: int, bytes_max: int) -> None:
-    if size > bytes_max:
-        raise InputFileError(
-            f"the file exceeds the size limit of {_format_size(bytes_max)}: divide it into smaller files"
-        )
+        size += len(chunk)
+        yield chunk
+    raise InputFileError(f"the file exceeds the size limit of {_format_size(bytes_max)}: divide it into smaller files")
 
 
 def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: int = LINE_BYTES_MAX) -> None:
@@ -94,8 +80,7 @@ def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: 
     for chunk in chunks:
         data, start = partial_line + chunk, 0
         while len(data) - start > bytes_max:
-            last_line_end = data.rfind(end, start, start + bytes_max)
-            if last_line_end < 0:
+            if (last_line_end := data.rfind(end, start, start + bytes_max)) < 0:
                 line += data.count(b"\n", 0, start)
                 subject = "a text or attribute" if end == b">" else "a line"
                 raise InputFileError(f"line {line}: {subject} exceeds the size limit of {_format_size(bytes_max)}")

@@ -71,9 +71,8 @@ class Role(Enum):
 
 def _simplify_title(title: str) -> str:
     words = [word for word in split_words(title) if not is_currency(word)]
-    if words[-2:] in (["paid", "in"], ["money", "in"]):
-        return " ".join(words)
-    return " ".join(word for word in words if word not in _IGNORED_WORDS)
+    is_direction = words[-2:] in (["paid", "in"], ["money", "in"])
+    return " ".join(word for word in words if is_direction or word not in _IGNORED_WORDS)
 
 
 _ROLE_BY_TITLE: Final = {_simplify_title(title): role for role in Role for title in role.value.split(", ")}
@@ -200,9 +199,8 @@ class Proposal:
         return [title for title in self.list_unused() if self._samples[title] and all(map(fits, self._samples[title]))]
 
     def _parse_numbers(self, title: str) -> list[int]:
-        cells = self._samples.get(title, [])
         with suppress(ValueError):
-            parser = AmountParser(enumerate(cells), "", 8)
+            parser = AmountParser(enumerate(cells := self._samples.get(title, [])), "", 8)
             return [parser.parse(cell) for cell in cells]
         return []
 

@@ -1,4 +1,4 @@
-"""Writes an account's entries as CSV for spreadsheets."""
+"""Writes an account's entries as CSV for spreadsheets, which never evaluate the users' texts as formulas."""
 
 import csv
 import io
@@ -14,8 +14,6 @@ from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Ledger
-
-# Text supplied by users is escaped, so that a spreadsheet never evaluates it as a formula.
 
 COLUMNS: Final = (
     "booked (UTC)",
@@ -46,10 +44,8 @@ def render_entries_csv(entries: Sequence[Entry], ledger: Ledger, *, names_refund
         (*COLUMNS, *["metadata"] * has_metadata, *["value date"] * has_value_dates, *["refund of"] * names_refunds)
     )
     for entry in entries:
-        amount, is_debit = (
-            format_amount(amounts.unsigned(entry.amount), ledger.scale),
-            entry.side == EntrySide.ENTRY_SIDE_DEBIT,
-        )
+        amount = format_amount(amounts.unsigned(entry.amount), ledger.scale)
+        is_debit = entry.side == EntrySide.ENTRY_SIDE_DEBIT
         writer.writerow(
             (
                 format_timestamp(entry.timestamp),

@@ -89,8 +89,7 @@ class TableReader:
         self._header_cells = [cell.lower() for cell in header.cells]
         spellings = {spell(cell) for cell in header.cells if cell for spell in (str, str.lower, str.upper, str.title)}
         self._spellings = spellings | {_BOM + title for title in spellings}
-        self._previous_width = self._width
-        self.skipped = SkippedLines()
+        self._previous_width, self.skipped = self._width, SkippedLines()
         self.line_count = 0
         """The number of physical lines that were read so far."""
 
@@ -123,9 +122,8 @@ class TableReader:
         may_be_short = self._rules.allows_short_last_row or "footer" in self.skipped
         usual_width = min(self._width, max(map(len, self._header.sample_rows[:-1]), default=self._width))
         if last_width < usual_width and not may_be_short and get_last_character(self._text) not in ("\n", "\r"):
-            raise MatchingError(
-                f"line {self.line_count} ends within a row: the file is truncated, so download it again"
-            )
+            advice = "the file is truncated, so download it again"
+            raise MatchingError(f"line {self.line_count} ends within a row: {advice}")
 
     def read_rows(
         self, tidy: Callable[[str], str] = normalize_whitespace, labels: frozenset[str] = frozenset()
@@ -151,10 +149,8 @@ class TableReader:
 
     def _select_columns(self, rows: Sequence[list[str]]) -> dict[str, list[str]]:
         columns = list(zip_longest(*rows, fillvalue=""))
-        return {
-            title: list(map(str.strip, columns[index])) if index < len(columns) else [""] * len(rows)
-            for title, index in self._indexes.items()
-        }
+        columns += [("",) * len(rows)] * (self._width - len(columns))
+        return {title: list(map(str.strip, columns[index])) for title, index in self._indexes.items()}
 
     def _may_have_other_lines(self, rows: Sequence[list[str]], columns: Mapping[str, list[str]]) -> bool:
         """Return whether some of these complete rows could be blank, or another header."""
@@ -217,10 +213,8 @@ class TableReader:
             return False
         is_same = all(title in ("", other) for title, other in zip_longest(titles, self._header_cells, fillvalue=""))
         if not (is_same and self._rules.allows_repeated_header):
-            raise MatchingError(
-                f"line {line} is a second header{'' if is_same else ' with other columns'}: save each table as a file "
-                "of its own"
-            )
+            reason = f"line {line} is a second header{'' if is_same else ' with other columns'}"
+            raise MatchingError(f"{reason}: save each table as a file of its own")
         return True
 
     def _require_no_hidden_rows(self, first_line: int, last_line: int, cells: list[str]) -> None:
@@ -234,8 +228,7 @@ class TableReader:
         key_indexes = dates[:1] or numbers
 
         def is_alike(other: list[str], index: int) -> bool:
-            kind, other_kind = kinds[index], classify_cell(other[index])
-            return kind is other_kind or (kind.is_number and other_kind.is_number)
+            return (kind := classify_cell(other[index])) is kinds[index] or (kind.is_number and kinds[index].is_number)
 
         def resembles_row(other: list[str]) -> bool:
             if min(len(first), len(other)) < self._width:

@@ -37,10 +37,8 @@ def _parse_words(text: str) -> frozenset[str]:
     return frozenset(word for part in text.split() for word in split_words(part))
 
 
-_SIGN_BY_DIRECTION: Final = {
-    **dict.fromkeys(("income", "incoming", "inflow", "einnahme", "eingang"), 1),
-    **dict.fromkeys(("expense", "expenses", "outgoing", "outflow", "ausgabe", "ausgang"), -1),
-}
+_SIGN_BY_DIRECTION: Final = dict.fromkeys(("income", "incoming", "inflow", "einnahme", "eingang"), 1)
+_SIGN_BY_DIRECTION.update(dict.fromkeys(("expense", "expenses", "outgoing", "outflow", "ausgabe", "ausgang"), -1))
 
 
 class RowKind(Enum):

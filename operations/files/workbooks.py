@@ -238,7 +238,7 @@ class _Workbook:
         is_stale = has_formulas and (self._is_stale or any(item.get("fullCalcOnLoad") in _ON for item in self._root))
         waiting = sorted(self._list_areas(self._root, self.paths[name]), key=lambda area: -area.top)
         rows, areas, stored = dict[int, tuple[str, int]](), dict[_Area, str](), StoredCells()
-        number, has_amounts, problem = 0, False, ""
+        number, has_amounts, problem = 0, False, (0, 0, "")
         for row in self._stream(self.paths[name], "sheetData"):
             number = int(row.get("r", number + 1))
             cells, doubts = self._read_row(row, number, stored if is_stale else None)
@@ -253,18 +253,19 @@ class _Workbook:
             has_amount = any(map(looks_like_amount, cells.values()))
             has_amounts |= has_amount and len(cells) > 1
             doubts |= _apply_areas(areas, number, cells, has_amount=has_amount)
-            if doubts and not problem:
-                problem = f"{self._name_cell(min(doubts), number)} {doubts[min(doubts)]}: correct it, or delete its row"
+            if doubts and not any(problem):
+                problem = min(doubts), number, f"{doubts[min(doubts)]}: correct it, or delete its row"
             self._spend(_OBJECT_CHARACTERS + max(cells) + sum(len(text) + 1 for text in areas.values()))
             cells |= {index: '"' + text.replace('"', '""') + '"' for index, text in cells.items() if '"' in text}
             rows[number] = "\t".join([cells.get(index + 1, "") for index in range(max(cells))]), max(cells)
         width, height = max((count for _, count in rows.values()), default=0), max(rows, default=0)
         self._spend(2 * width * height)
         padded = (rows.pop(line + 1, ("", 1)) for line in range(height))
-        if not problem and (cell := find_stale_result(stored, self._spend)):
+        if not any(problem) and (cell := find_stale_result(stored, self._spend)):
             advice = "recalculate the workbook in a spreadsheet program, and save it with automatic calculation"
-            problem = f"{self._name_cell(*cell)} has a formula whose stored result may be outdated: {advice}"
-        return _Sheet([text + "\t" * (width - count) + "\n" for text, count in padded], has_amounts, problem)
+            problem = *cell, f"has a formula whose stored result may be outdated: {advice}"
+        message = problem[2] and f"the cell {self._utils.get_column_letter(problem[0])}{problem[1]} {problem[2]}"
+        return _Sheet([text + "\t" * (width - count) + "\n" for text, count in padded], has_amounts, message)
 
     def _read_row(self, row: Element, number: int, stored: StoredCells | None) -> tuple[dict[int, str], dict[int, str]]:
         """Return a row's filled cells and the doubts about them by column, and add their values to `stored`."""
@@ -285,9 +286,6 @@ class _Workbook:
         if cells and (row.get("hidden") in _ON or not float(row.get("ht", 1))):
             doubts[min(cells)] = f"is not shown, because line {number} is hidden or filtered out"
         return cells, doubts
-
-    def _name_cell(self, column: int, row: int) -> str:
-        return f"the cell {self._utils.get_column_letter(column)}{row}"
 
     def _read_cell(self, cell: Element) -> str:
         """Return the text that a cell shows, on one line. Raises `ValueError` with the doubt about the cell."""

@@ -26,6 +26,7 @@ PUBLIC_SUFFIX: Final = re.compile(r"\.(com|org|net|io|dev|cloud|corp|lan)\b", re
 # A name with dots that ends in a public suffix, or any address with a scheme. RFC 2606 reserves the `example` names.
 HOST_NAME: Final = re.compile(rf"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*{PUBLIC_SUFFIX.pattern}", re.I)
 NO_HOSTS: Final = re.compile(
+    r"xmlns:oor=\"http://openoffice\.org/2001/registry|\borg\.openoffice\.|"
     r"(topology|statefulset)?\.?kubernetes\.io/(zone|hostname|pod-name)|\b(one|line|row|payment)\.net\b"
     r"|pod-security\.kubernetes\.io/|networking\.k8s\.io/v1|http://schemas\.openid\.net/event/backchannel-logout"
     r"|https?://([^\s/\"']*@)?([\w.-]+\.example\b|127\.0\.0\.1\b|[{*])"
