@@ -18,6 +18,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, Literal
+from urllib.parse import urlsplit
 
 import msgspec
 import yaml
@@ -486,6 +487,22 @@ class PlainTextMode(Enum):
     """
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is a loopback address, which other machines cannot reach."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def is_protected_url(url: str) -> bool:
+    """Return whether a URL uses HTTPS, or plain HTTP within this machine. Raises ValueError if it is malformed."""
+    parts = urlsplit(url)
+    if not parts.hostname:
+        return False
+    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(parts.hostname))
+
+
 class SecurityConfig(_Section, frozen=True):
     """The `security` section, which turns on mutual TLS for every port. Without this section no port uses TLS."""
 
@@ -518,9 +535,17 @@ class SecurityConfig(_Section, frozen=True):
 
     Set it if your identity provider chooses the audience. Give each cluster its own audience.
     """
+    token_discovery_url: str | None = None
+    """The HTTPS address of the identity provider's discovery document, which ends in
+    `/.well-known/openid-configuration`.
+
+    Routers and the console then fetch the provider's keys, follow their rotation, and ignore `token-keys.json`.
+    """
 
     def __post_init__(self) -> None:
-        """Refuse an empty issuer or audience, which is usually a template variable that was never filled in."""
+        """Refuse an unprotected URL, and an empty issuer or audience, which is usually an unfilled template."""
+        if self.token_discovery_url is not None and not is_protected_url(self.token_discovery_url):
+            raise ValueError("token_discovery_url must start with https://, or the network could replace the keys")
         if self.token_issuer is not None and not self.token_issuer.strip():
             raise ValueError("token_issuer must not be empty: name the issuer of the tokens, or remove the key")
         if self.token_audience is not None and not self.token_audience.strip():

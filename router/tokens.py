@@ -1,4 +1,4 @@
-"""Authenticates callers that cannot use a certificate, by verifying signed JWTs against the public keys in a file.
+"""Authenticates callers that cannot use a certificate, by verifying signed JWTs against the issuer's public keys.
 
 A token names its caller (`sub`), its audience (`aud`) and its expiry (`exp`). The token issuer is trusted to name
 callers just as a certificate authority is, except that it cannot name nodes or routers.
@@ -7,31 +7,21 @@ The issuer (`iss`) must equal `security.token_issuer` in cluster.yml (RFC 8725, 
 another purpose than access is refused, because a provider signs logout tokens with the same key and claims.
 """
 
-import logging
 import time
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import jwt
-import msgspec
 
 from engine.access.callers import TokenClaims
 from engine.access.start_checks import TOKEN_ISSUER_MISSING
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason
+from engine.host.paths import exists
+from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason, unavailable
 from engine.rpc.tls.certificates import Security
+from router.token_keys import KEYS_FILE, KeyFile, KeySource, ProviderKeys
 
-logger = logging.getLogger(__name__)
-
-KEYS_FILE: Final = "token-keys.json"
-"""The name of the JWKS file in the certificate folder, in the format that identity providers publish."""
-ALGORITHMS: Final = frozenset(
-    {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
-)
-"""The accepted signature algorithms. Shared secrets are excluded, because any reader of the file could forge tokens."""
-RSA_ALGORITHMS: Final = tuple(name for name in sorted(ALGORITHMS) if name[:2] in ("RS", "PS"))
-"""The algorithms allowed for an RSA key that names none. Other key types imply their algorithm."""
 CLOCK_SKEW_S: Final = 10
 CACHED_TOKENS_MAX: Final = 4096
 """The maximum number of verified tokens to cache. Verifying a token takes about 0.1 ms."""
@@ -52,82 +42,22 @@ _ERROR_EXPLANATIONS: Final[dict[type[Exception], str]] = {
     jwt.MissingRequiredClaimError: "lacks one of `sub`, `aud` and `exp`",
     jwt.InvalidSignatureError: "was not signed by a key that this cluster knows",
 }
-
-
-class _KeySet(msgspec.Struct):
-    """A JSON Web Key Set."""
-
-    keys: list[dict[str, Any]]
-
-
-class _SigningKey(NamedTuple):
-    """A public key with one signature algorithm that it may be used for."""
-
-    id: str | None
-    public: jwt.Key
-    algorithm: str
+_KEYS_PENDING: Final = unavailable(
+    Reason.NOT_READY, "the token's key is unknown, and the identity provider has not yet sent its current keys: retry"
+)
 
 
 class TokenVerifier:
-    """Verifies bearer tokens for one cluster.
+    """Verifies bearer tokens for one cluster."""
 
-    Changes to the key file take effect within seconds, as for certificates.
-    """
-
-    def __init__(self, audience: str, folder: Path, issuer: str) -> None:
-        """Read the keys. Raises `EngineStopped(CONFIG_INVALID)`."""
-        self._issuer, self._audience, self._path = issuer, audience, folder / KEYS_FILE
-        self._cache: dict[str, TokenClaims] = {}
-        self._keys: list[_SigningKey] = []
-        self._file_contents: bytes | None = None
-        try:
-            problem = self._load_keys()
-        except ValueError as error:
-            raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
-        if problem:
-            raise EngineStopped(ExitCode.CONFIG_INVALID, problem)
-
-    def reload_keys(self) -> None:
-        """Load the key file if it has changed. An empty key set or a deleted file leaves no valid token.
-
-        Raises ValueError, and keeps the old keys, if the file is unreadable or is not a JWKS, as during a copy.
-        """
-        had_keys, problem = bool(self._keys), self._load_keys()
-        if had_keys and not self._keys:
-            logger.warning("every token is refused, because %s", problem or f"{self._path} lists no key")
-
-    def _load_keys(self) -> str:
-        """Adopt the file's keys, and return why none is usable unless the set is simply empty. Raises ValueError."""
-        try:
-            data = self._path.read_bytes()
-        except OSError as error:
-            problem = (
-                f"the token key file {self._path} cannot be read ({error.strerror}): check its path and permissions"
-            )
-            if not isinstance(error, FileNotFoundError):
-                raise ValueError(problem) from error
-            self._replace_keys([], None)
-            return problem
-        if data == self._file_contents:
-            return ""
-        try:
-            entries = msgspec.json.decode(data, type=_KeySet).keys
-        except (msgspec.DecodeError, ValueError) as error:
-            raise ValueError(
-                f"{self._path} is not a valid JWKS ({error}): replace the file with the JSON Web Key Set of your "
-                "token issuer"
-            ) from error
-        self._replace_keys([key for entry in entries for key in _parse_keys(entry)], data)
-        if entries and not self._keys:
-            return f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}"
-        return ""
-
-    def _replace_keys(self, keys: list[_SigningKey], file_contents: bytes | None) -> None:
-        self._keys, self._file_contents = keys, file_contents
-        self._cache.clear()
+    def __init__(self, audience: str, source: KeySource, issuer: str) -> None:
+        self._issuer, self._audience, self._source = issuer, audience, source
+        self._keys, self._cache = source.keys, dict[str, TokenClaims]()
 
     def verify(self, authorization: str) -> TokenClaims:
-        """Verify an `authorization` header and return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED)."""
+        """Verify an `authorization` header and return the caller's identity. Raises `CallFailed`."""
+        if self._keys is not self._source.keys:
+            self._keys, self._cache = self._source.keys, {}
         if authorization[: len(BEARER)].lower() != BEARER:
             raise CallFailed(
                 _invalid_token_fault("this port requires a token; send the metadata `authorization: Bearer TOKEN`")
@@ -145,6 +75,10 @@ class TokenVerifier:
         try:
             claims = self._decode_claims(token)
         except jwt.PyJWTError as error:
+            if isinstance(error, jwt.InvalidSignatureError) and (
+                self._source.search_missing_key() or self._keys is not self._source.keys
+            ):
+                raise CallFailed(_KEYS_PENDING) from error
             reason = next(
                 (reason for kind, reason in _ERROR_EXPLANATIONS.items() if isinstance(error, kind)),
                 f"cannot be read ({error})",
@@ -189,14 +123,23 @@ class TokenVerifier:
         raise last_error
 
 
+def has_token_keys(config: ClusterConfig) -> bool:
+    """Return whether the cluster has a source of keys for tokens."""
+    section = config.security
+    return isinstance(section, SecurityConfig) and bool(
+        section.token_discovery_url or exists(Path(section.folder) / KEYS_FILE)
+    )
+
+
 def load_tokens(config: ClusterConfig, security: Security) -> TokenVerifier:
     """Return the cluster's token verifier, which reloads its keys with the certificates; raises `EngineStopped`."""
     section = config.security
     if not isinstance(section, SecurityConfig) or section.token_issuer is None:
         raise EngineStopped(ExitCode.CONFIG_INVALID, TOKEN_ISSUER_MISSING)
-    tokens = TokenVerifier(section.token_audience or config.cluster_id, security.folder, section.token_issuer)
-    security.reload_callbacks.append(tokens.reload_keys)
-    return tokens
+    url = section.token_discovery_url
+    source: KeySource = KeyFile(security.folder) if url is None else ProviderKeys(url, section.token_issuer)
+    security.reload_callbacks.append(source.reload)
+    return TokenVerifier(section.token_audience or config.cluster_id, source, section.token_issuer)
 
 
 def _is_access_token(header: dict[str, Any], claims: dict[str, Any]) -> bool:
@@ -207,16 +150,6 @@ def _is_access_token(header: dict[str, Any], claims: dict[str, Any]) -> bool:
         and claims.get("typ") not in OTHER_KEYCLOAK_TYPES
         and not (isinstance(events, dict) and LOGOUT_EVENT in events)
     )
-
-
-def _parse_keys(entry: dict[str, Any]) -> list[_SigningKey]:
-    """Return a JWKS entry's key once per algorithm, or nothing if the key is invalid or of an unsupported type."""
-    try:
-        key = jwt.PyJWK.from_dict(entry)
-        names = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
-        return [_SigningKey(key.key_id, jwt.Key.load(key.key, name), name) for name in names if name in ALGORITHMS]
-    except jwt.PyJWTError, ValueError, TypeError, KeyError:
-        return []
 
 
 def _invalid_token_fault(message: str) -> Fault:

@@ -7,11 +7,10 @@ from typing import Final
 
 import click
 
-from engine.config import split_address
+from engine.config import is_loopback, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.allocator import ONE_HEAP, configure_allocator
 from engine.process.process import ProcessLifetime
-from engine.rpc.tls.certificates import is_loopback
 from operations.common.chart import load_chart
 from operations.common.extras import import_extra
 from operations.common.output import print_line

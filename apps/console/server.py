@@ -172,9 +172,9 @@ async def serve(
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
-            from router.tokens import KEYS_FILE, load_tokens  # noqa: PLC0415 - its libraries take 10 MB
+            from router.tokens import has_token_keys, load_tokens  # noqa: PLC0415 - its libraries take 10 MB
 
-            tokens = load_tokens(secure, security) if exists(security.folder / KEYS_FILE) else None
+            tokens = load_tokens(secure, security) if has_token_keys(secure) else None
             visitors = VisitorAuthenticator(secure.cluster_id, security, tokens)
             background += [visitors.reload_roles_forever(poller.reader), security.watch_files()]
             application = AuthenticationMiddleware(application, visitors)

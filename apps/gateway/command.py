@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from engine.config import split_address
+from engine.config import is_loopback, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.tls.certificates import is_loopback
 from operations.common.child_process import exit_with_parent
 from operations.common.cluster_file import load_folder_config
 from operations.common.connection import Server, check_routers

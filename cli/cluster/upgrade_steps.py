@@ -1,7 +1,6 @@
 """Names the steps that a cluster of the previous release needs before this release may run it."""
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from msgspec import UNSET
@@ -17,14 +16,14 @@ from engine.access.start_checks import (
 from engine.config import ClusterConfig, SecurityConfig
 from engine.core.roles import Policy
 from engine.exit_codes import EngineStopped
-from engine.host.paths import exists
 from engine.upgrade_gate.levels import FORMAT_LEVEL
 from operations.common.cluster_reader import ClusterReader
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReadSettingsRequest
-from router.tokens import KEYS_FILE
+from router.tokens import has_token_keys
 
 _OLD_UP_REJECTS_KEY: Final = (
-    "the running `posting-engine up` is of release 0.4.0, and cannot reload a file with `insecure` or `token_audience`"
+    "the running `posting-engine up` is of release 0.4.0, and cannot reload a file with `insecure`, `token_audience` "
+    "or `token_discovery_url`"
 )
 _OLD_UP_STEP: Final = (
     "to keep serving without an outage, run `posting-engine certs` and add the line `security: {plain: preferred}` "
@@ -52,7 +51,9 @@ def find_required_steps(config: ClusterConfig, policy: Policy | None, *, is_unde
     """Yield each change to cluster.yml without which a restarted process would refuse to start."""
     security = config.security if isinstance(config.security, SecurityConfig) else None
     is_open = security is None and find_network_address(config) is not None
-    has_new_key = config.insecure is not UNSET or (security is not None and security.token_audience is not None)
+    has_new_key = config.insecure is not UNSET or bool(
+        security and (security.token_audience or security.token_discovery_url)
+    )
     if is_under_old_up and has_new_key:
         yield f"{_OLD_UP_REJECTS_KEY}: remove that key, or stop `up` and start it again, which upgrades all processes"
     if is_under_old_up and is_open:
@@ -67,8 +68,7 @@ def list_advice(config: ClusterConfig, policy: Policy | None, description: Descr
     """Yield the steps that do not block the restart of routers and replicas."""
     if isinstance(config.security, SecurityConfig):
         has_token_port = any(router.tokens for router in config.routers)
-        has_keys = exists(Path(config.security.folder) / KEYS_FILE)
-        if has_keys and not has_token_port and config.security.token_issuer is None:
+        if has_token_keys(config) and not has_token_port and config.security.token_issuer is None:
             yield f"the console will not start, because {TOKEN_ISSUER_MISSING}"
         if policy in (Policy.OFF, Policy.TRIAL):
             yield (

@@ -11,13 +11,13 @@ from engine.config import (
     DESPITE_ROLES,
     ClusterConfig,
     SecurityConfig,
+    is_loopback,
     list_listening_addresses,
     requires_tls,
     split_address,
 )
 from engine.core.roles import Policy
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.tls.certificates import is_loopback
 
 PUBLISHED_CLUSTER_IDS: Final = frozenset({"6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90", "1a9709c0c0de4c1a8d3e5b7f2a6c4e10"})
 """The ids of the development clusters in this repository. The manual of earlier releases used the first id too."""

@@ -11,13 +11,14 @@ from engine.config import (
     ClusterConfig,
     ReplicaConfig,
     group_config,
+    is_loopback,
     is_wildcard_host,
     list_hosts,
     metrics_address,
     split_address,
 )
 from engine.replication.transport.transport import PeerAddress
-from engine.rpc.tls.certificates import Security, is_loopback
+from engine.rpc.tls.certificates import Security
 from engine.telemetry.requests import RequestMetrics, TransferCounters
 
 # Replica addresses come from cluster.yml until each replica announces its own.

@@ -27,7 +27,7 @@ from engine.config import ClusterConfig, parse_config, replica_config, requires_
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.groups.group_client import create_group_client
 from engine.rpc.tls.certificates import Security, node_name, router_name
-from router.tokens import TokenVerifier
+from router.token_keys import KeyFile
 from tests.support.manual.placeholders import fill_in
 from tests.support.paths import ROOT
 
@@ -330,4 +330,4 @@ def test_certificates_script_gives_each_pod_its_own_keys_and_none_the_authoritys
     }
     Security(config.cluster_id, tmp_path / "routers", router_name(0))
     Security(config.cluster_id, tmp_path / "group-0", node_name(0, replicas[0]))
-    TokenVerifier(config.cluster_id, tmp_path / "routers", config.security.token_issuer)
+    assert config.security.token_issuer and KeyFile(tmp_path / "routers").keys == []

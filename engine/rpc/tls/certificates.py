@@ -11,7 +11,6 @@ import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -304,14 +303,6 @@ def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
         f"anyone who can reach {address} or other ports may post, because the ports still accept plain text, which "
         "bypasses roles: remove `plain` from `security` after all callers use TLS"
     ]
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether `host` is a loopback address, which other machines cannot reach."""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def certificate_uris(certificate: Mapping[str, Any]) -> list[str]:

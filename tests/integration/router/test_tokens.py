@@ -25,7 +25,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.tls.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
-from router.tokens import KEYS_FILE, TokenVerifier
+from router.token_keys import KEYS_FILE, KeyFile
+from router.tokens import TokenVerifier
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import CLUSTER_ID, channel_to, write_cluster
 from tests.support.ports import free_address
@@ -38,9 +39,14 @@ WAIT_S = 60.0
 
 
 @pytest.fixture
-def tokens(tmp_path: Path) -> TokenVerifier:
+def keys(tmp_path: Path) -> KeyFile:
     write_keys(tmp_path)
-    return TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+    return KeyFile(tmp_path)
+
+
+@pytest.fixture
+def tokens(keys: KeyFile) -> TokenVerifier:
+    return TokenVerifier(CLUSTER_ID, keys, TOKEN_ISSUER)
 
 
 @pytest.mark.parametrize(
@@ -123,26 +129,26 @@ def test_token_never_grants_cluster_member_privileges(config: ClusterConfig, tok
 
 @pytest.mark.parametrize("contents", ['{"keys": []}', '{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', None])
 def test_removing_the_last_usable_key_refuses_even_a_cached_token(
-    tokens: TokenVerifier, tmp_path: Path, contents: str | None
+    tokens: TokenVerifier, keys: KeyFile, tmp_path: Path, contents: str | None
 ) -> None:
     header, path = f"Bearer {token()}", tmp_path / KEYS_FILE
     tokens.verify(header)
     path.unlink() if contents is None else path.write_text(contents)
-    tokens.reload_keys()
+    keys.reload()
     with pytest.raises(CallFailed, match="was not signed by a key"):
         tokens.verify(header)
     write_keys(tmp_path)
-    tokens.reload_keys()
+    keys.reload()
     assert tokens.verify(header).name == "pay.example"
 
 
 def test_router_starts_with_an_empty_key_set_but_not_with_only_unusable_keys(tmp_path: Path) -> None:
     (tmp_path / KEYS_FILE).write_text('{"keys": []}')
     with pytest.raises(CallFailed, match="was not signed by a key"):
-        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER).verify(f"Bearer {token()}")
+        TokenVerifier(CLUSTER_ID, KeyFile(tmp_path), TOKEN_ISSUER).verify(f"Bearer {token()}")
     write_keys(tmp_path, {"kty": "oct", "k": "c2VjcmV0"})
     with pytest.raises(EngineStopped, match="has no public key"):
-        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+        TokenVerifier(CLUSTER_ID, KeyFile(tmp_path), TOKEN_ISSUER)
 
 
 @pytest.mark.parametrize(
@@ -166,22 +172,24 @@ def test_only_access_tokens_are_accepted(
         assert tokens.verify(header).name == "pay.example"
 
 
-def test_signing_keys_can_be_rotated_and_invalid_key_files_are_rejected(tokens: TokenVerifier, tmp_path: Path) -> None:
+def test_signing_keys_can_be_rotated_and_invalid_key_files_are_rejected(
+    tokens: TokenVerifier, keys: KeyFile, tmp_path: Path
+) -> None:
     theirs = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(THEIRS.public_key())) | {"kid": "two"}
     before = f"Bearer {token()}"
     tokens.verify(before)
     write_keys(tmp_path, theirs)
-    tokens.reload_keys()
+    keys.reload()
     assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example"
     with pytest.raises(CallFailed, match="was not signed by a key"):
         tokens.verify(before)
     (tmp_path / KEYS_FILE).write_text('{"keys": [')
     with pytest.raises(ValueError, match="not a valid JWKS"):
-        tokens.reload_keys()
+        keys.reload()
     assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
     (tmp_path / KEYS_FILE).write_text("{")
     with pytest.raises(EngineStopped, match="is not a valid JWKS"):
-        TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+        TokenVerifier(CLUSTER_ID, KeyFile(tmp_path), TOKEN_ISSUER)
 
 
 def test_token_port_requires_a_tls_cluster(tmp_path: Path) -> None:
@@ -272,7 +280,7 @@ async def test_stream_ends_when_its_token_expires_and_posting_resumes_with_a_new
 def test_rsa_key_without_an_algorithm_verifies_both_rs_and_ps_tokens(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})
-    known = TokenVerifier(CLUSTER_ID, tmp_path, TOKEN_ISSUER)
+    known = TokenVerifier(CLUSTER_ID, KeyFile(tmp_path), TOKEN_ISSUER)
     claims = {"sub": "pay.example", "iss": TOKEN_ISSUER, "aud": CLUSTER_ID, "exp": time.time() + 3600}
     for algorithm in ("RS256", "PS384"):
         shown = jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm, headers={"kid": "azure"})

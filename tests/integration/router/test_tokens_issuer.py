@@ -15,7 +15,8 @@ from engine.rpc.faults import CallFailed
 from engine.rpc.tls.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, token_credentials
 from router.server import Router
-from router.tokens import KEYS_FILE, TokenVerifier, load_tokens
+from router.token_keys import KEYS_FILE, KeyFile
+from router.tokens import TokenVerifier, load_tokens
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import CLUSTER_ID, write_cluster
 from tests.support.ports import free_address
@@ -50,7 +51,7 @@ def token_cluster(folder: Path, issuer: str | None) -> ClusterConfig:
 )
 def test_only_the_exact_configured_issuer_is_accepted(tmp_path: Path, issuer: object) -> None:
     write_key_set(tmp_path, issuer=OTHER_ISSUER)
-    tokens = TokenVerifier(CLUSTER_ID, tmp_path, OUR_ISSUER)
+    tokens = TokenVerifier(CLUSTER_ID, KeyFile(tmp_path), OUR_ISSUER)
     assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
     with pytest.raises(CallFailed, match="`iss`"):
         tokens.verify(f"Bearer {signed_token(issuer)}")

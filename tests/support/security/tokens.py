@@ -8,7 +8,7 @@ from typing import Any
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from router.tokens import KEYS_FILE
+from router.token_keys import KEYS_FILE
 from tests.support.clusters.running_node import CLUSTER_ID
 from tests.support.security.secure_cluster import TOKEN_ISSUER
 

@@ -1,0 +1,164 @@
+"""Routers fetch the identity provider's keys, follow their rotation, and keep the last keys during an outage."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import jwt
+import msgspec
+import pytest
+
+from engine.config import SecurityConfig
+from engine.rpc.faults import UNAUTHENTICATED, UNAVAILABLE, CallFailed
+from postingengine import AsyncClient, token_credentials
+from router import token_keys
+from router.token_keys import ProviderKeys
+from router.tokens import TokenVerifier
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID
+from tests.support.ports import free_address
+from tests.support.security.secure_cluster import TOKEN_ISSUER, secured, shop
+from tests.support.security.tokens import OURS, THEIRS, token
+
+DISCOVERY_PATH = "/.well-known/openid-configuration"
+OLD_TOKEN, NEW_TOKEN = f"Bearer {token()}", f"Bearer {token(THEIRS, 'two')}"
+
+
+def key_set(**keys):
+    entries = [
+        json.loads(jwt.algorithms.ECAlgorithm.to_jwk(key.public_key())) | {"kid": id} for id, key in keys.items()
+    ]
+    return {"keys": entries}
+
+
+class Provider(HTTPServer):
+    """An identity provider on loopback. A document is a JSON value, a status code, or a path to redirect to."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), ProviderHandler)
+        self.url, self.requests = f"http://127.0.0.1:{self.server_port}", 0
+        discovery = {"issuer": TOKEN_ISSUER, "jwks_uri": f"{self.url}/keys"}
+        self.documents = {DISCOVERY_PATH: discovery, "/keys": key_set(one=OURS), "/other": key_set(two=THEIRS)}
+
+
+class ProviderHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.requests += 1
+        document = self.server.documents[self.path]
+        self.send_response({int: document, str: 302}.get(type(document), 200))
+        self.send_header("Location", document if isinstance(document, str) else "")
+        self.end_headers()
+        self.wfile.write(json.dumps(document).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def provider(monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    with Provider() as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def finish_fetches():
+    for thread in threading.enumerate():
+        if thread.name == "token-keys":
+            thread.join(60)
+
+
+def connect(provider):
+    keys = ProviderKeys(provider.url + DISCOVERY_PATH, TOKEN_ISSUER)
+    finish_fetches()
+    return keys, TokenVerifier(CLUSTER_ID, keys, TOKEN_ISSUER)
+
+
+def refresh(keys, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(token_keys, "REFRESH_INTERVAL_S", 0)
+        patch.setattr(token_keys, "FETCH_INTERVAL_S_MIN", 0)
+        keys.reload()
+    finish_fetches()
+
+
+def status_of(tokens, header):
+    try:
+        tokens.verify(header)
+    except CallFailed as error:
+        return error.fault.code
+    return "OK"
+
+
+@pytest.fixture(autouse=True)
+def no_fetch_is_due(monkeypatch):
+    monkeypatch.setattr(token_keys, "REFRESH_INTERVAL_S", 3600)
+    monkeypatch.setattr(token_keys, "FETCH_INTERVAL_S_MIN", 3600)
+
+
+@pytest.mark.parametrize("remaining", [{"two": THEIRS}, {}])
+def test_a_withdrawn_key_refuses_even_a_cached_token(provider, monkeypatch, remaining):
+    keys, tokens = connect(provider)
+    assert tokens.verify(OLD_TOKEN).name == "pay.example"
+    provider.documents["/keys"] = key_set(**remaining)
+    refresh(keys, monkeypatch)
+    assert status_of(tokens, OLD_TOKEN) == UNAUTHENTICATED
+
+
+def test_tokens_with_unknown_keys_cannot_flood_the_provider(provider):
+    _, tokens = connect(provider)
+    assert {status_of(tokens, NEW_TOKEN) for _ in range(20)} == {UNAUTHENTICATED}
+    finish_fetches()
+    assert provider.requests == 2
+
+
+@pytest.mark.parametrize(
+    ("path", "document", "cause"),
+    [
+        ("/keys", 503, "503"),
+        ("/keys", "/other", "302"),
+        ("/keys", ["no key set"], "Expected `object`"),
+        ("/keys", {"keys": [], "padding": "x" * token_keys.DOCUMENT_BYTES_MAX}, "has more than"),
+        (DISCOVERY_PATH, {"issuer": "https://other.example", "jwks_uri": ""}, "describes the issuer"),
+        (DISCOVERY_PATH, {"issuer": TOKEN_ISSUER, "jwks_uri": "file:///keys.json"}, "does not use HTTPS"),
+    ],
+    ids=["outage", "redirect", "wrong type", "too large", "other issuer", "unprotected address"],
+)
+def test_the_last_keys_stay_valid_while_the_provider_fails(provider, monkeypatch, caplog, path, document, cause):
+    keys, tokens = connect(provider)
+    healthy, provider.documents[path] = provider.documents[path], document
+    refresh(keys, monkeypatch)
+    assert cause in caplog.text
+    assert status_of(tokens, OLD_TOKEN) == "OK"
+    assert status_of(tokens, NEW_TOKEN) == UNAVAILABLE
+    restarted_keys, restarted = connect(provider)
+    assert status_of(restarted, OLD_TOKEN) == UNAVAILABLE
+    provider.documents[path] = healthy
+    refresh(restarted_keys, monkeypatch)
+    assert status_of(restarted, OLD_TOKEN) == "OK"
+    assert status_of(restarted, NEW_TOKEN) == UNAUTHENTICATED
+
+
+@pytest.mark.parametrize(
+    "url", ["http://idp.example/config", "idp.example", "https://", "", "http://127.0.0.1.example"]
+)
+def test_a_discovery_url_without_https_is_refused(url):
+    with pytest.raises(ValueError, match="must start with https://"):
+        SecurityConfig(token_discovery_url=url)
+
+
+async def test_a_client_with_a_rotated_key_is_served_without_a_key_file(tmp_path, provider, monkeypatch):
+    plain = two_groups(tmp_path)
+    router = msgspec.structs.replace(plain.routers[0], tokens=free_address())
+    config = secured(msgspec.structs.replace(plain, routers=(router,)), tmp_path)
+    security = msgspec.structs.replace(config.security, token_discovery_url=provider.url + DISCOVERY_PATH)
+    config, authority = msgspec.structs.replace(config, security=security), Path(security.folder) / "ca.pem"
+    monkeypatch.setattr(token_keys, "FETCH_INTERVAL_S_MIN", 0)
+    async with running(config, shop(config).credentials):
+        for id, key in (("one", OURS), ("two", THEIRS)):
+            provider.documents["/keys"] = key_set(**{id: key})
+            credentials = token_credentials(token(key, id, sub="shop"), ca=authority)
+            async with AsyncClient(router.tokens, credentials=credentials) as client:
+                assert await client.ledgers()
