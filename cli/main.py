@@ -124,6 +124,8 @@ SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVER_COMMANDS: Final = frozenset({"up", "node", "router", "demo"})
 """Long-running server commands. They convert gRPC's own output into log lines (`engine.process.logs`)."""
+JSON_LOG_COMMANDS: Final = frozenset({"node", "router", "gateway", "console"})
+"""The commands whose standard error is a JSON log, including the error that keeps them from starting."""
 SETUP_COMMANDS: Final = frozenset({"init", "certs", "targets", "warm-up"})
 """The commands that write files for other users, and no ledger data. The files of all other commands are private."""
 WINDOWS_COMMANDS: Final = frozenset(
@@ -264,14 +266,20 @@ def _run_command() -> int:
         click.echo(INTERRUPTED_MESSAGE, err=True)
         return ExitCode.FAILED
     except EngineStopped as error:
-        click.echo(f"posting-engine: {escape_for_terminal(str(error))}", err=True)
-        for line in list_details(error):
-            click.echo(escape_for_terminal(line), err=True)
-        return error.code
+        return _report_failure([str(error), *list_details(error)], error.code)
     except PermissionError as error:
         if error.filename is None:
             raise
         advice = "run the command as the owner of that path, or correct the permissions of the path and its folders"
-        click.echo(f"posting-engine: access to {str(error.filename)!r} is denied: {advice}", err=True)
-        return ExitCode.FAILED
+        return _report_failure([f"access to {str(error.filename)!r} is denied: {advice}"], ExitCode.FAILED)
     return ExitCode.OK
+
+
+def _report_failure(lines: list[str], code: ExitCode) -> ExitCode:
+    if JSON_LOG_COMMANDS.isdisjoint(sys.argv[1:2]) or sys.stderr.isatty():
+        click.echo("posting-engine: " + "\n".join(map(escape_for_terminal, lines)), err=True)
+    else:
+        from engine.process.logs import write_fatal_error
+
+        write_fatal_error("\n".join(lines), code)
+    return code

@@ -1,6 +1,7 @@
 """The `console` command, which serves a read-only web view of the cluster."""
 
 import asyncio
+import logging
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -10,7 +11,9 @@ import click
 from engine.config import is_loopback, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.allocator import ONE_HEAP, configure_allocator
+from engine.process.logs import set_up_logs
 from engine.process.process import ProcessLifetime
+from engine.process.request_log import LOG_REQUESTS_HELP
 from operations.common.chart import load_chart
 from operations.common.extras import import_extra
 from operations.common.output import print_line
@@ -33,6 +36,7 @@ HEALTH: Final = "health"
     help="Listen on an address other than loopback although the cluster is not secure. Anyone who reaches that address "
     "can then read every account, so use it only in a container that publishes the port on loopback.",
 )
+@click.option("--log-requests", "logs_requests", is_flag=True, help=LOG_REQUESTS_HELP)
 @chart_option
 @partial(server_options, waits=False)
 def console(
@@ -42,6 +46,7 @@ def console(
     hosts: tuple[str, ...],
     only: str | None,
     plain: bool,
+    logs_requests: bool,
     chart_path: Path | None,
 ) -> None:
     """Serve a read-only web view of the cluster.
@@ -90,6 +95,9 @@ def console(
             only_health=only == HEALTH,
             chart=chart,
             prefers_file=chart_path is not None,
+            logs_requests=logs_requests,
         )
 
+    set_up_logs({"console": listen})
+    logging.getLogger("uvicorn").setLevel(logging.WARNING)
     asyncio.run(serve())

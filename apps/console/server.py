@@ -23,6 +23,7 @@ from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.process.process import ProcessLifetime
+from engine.process.request_log import log_requests
 from engine.rpc.faults import CallFailed
 from engine.rpc.sockets import address_in_use
 from engine.rpc.tcp_transport.caller_connections import build_auth_context
@@ -65,6 +66,7 @@ class AuthenticationMiddleware:
             message = f"Authentication failed: {error}.\nTo use a client certificate, import it into your browser.\n"
             await PlainTextResponse(message, 401, {"WWW-Authenticate": "Bearer"})(scope, receive, send)
             return
+        scope["caller"] = scope[VISITOR_SCOPE_KEY].name
         await self._application(scope, receive, send)
 
 
@@ -152,6 +154,7 @@ async def serve(
     only_health: bool,
     chart: ChartOfAccounts,
     prefers_file: bool = False,
+    logs_requests: bool = False,
 ) -> None:
     """Serve the console until `lifetime` ends. Raises `EngineStopped`.
 
@@ -179,7 +182,8 @@ async def serve(
             background += [visitors.reload_roles_forever(poller.reader), security.watch_files()]
             application = AuthenticationMiddleware(application, visitors)
         tasks = [asyncio.create_task(coroutine) for coroutine in background]
-        server = _Server(_build_uvicorn_config(SecurityMiddleware(application, endpoint.names), security))
+        application = SecurityMiddleware(application, endpoint.names)
+        server = _Server(_build_uvicorn_config(log_requests(application) if logs_requests else application, security))
         server_task = asyncio.create_task(server.serve(sockets))
         on_ready()
         try:

@@ -131,6 +131,7 @@ class Gateway:
                 raise _no_such_operation(request, methods)
             if isinstance(target, Operation):
                 session = await self._acquire_session(request, target)
+                request.scope["caller"] = session.caller
                 output = await _run_handler(target, session, request)
                 reply = output if target.is_stream else _json_reply(target.status, JSON_MEDIA_TYPE, output)
             else:

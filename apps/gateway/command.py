@@ -9,6 +9,8 @@ import click
 
 from engine.config import is_loopback, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.process.logs import set_up_logs
+from engine.process.request_log import LOG_REQUESTS_HELP, log_requests
 from operations.common.child_process import exit_with_parent
 from operations.common.cluster_file import load_folder_config
 from operations.common.connection import Server, check_routers
@@ -83,6 +85,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
     show_default=True,
     help="Most tokens that have a connection to the engine at the same time.",
 )
+@click.option("--log-requests", "logs_requests", is_flag=True, help=LOG_REQUESTS_HELP)
 @click.option("--parent", type=int, hidden=True, help="Process id of the `up` command with which to exit.")
 def gateway(
     server: str | None,
@@ -96,6 +99,7 @@ def gateway(
     host_names: tuple[str, ...],
     deadline: float,
     tokens_max: int,
+    logs_requests: bool,
     parent: int | None,
 ) -> None:
     """Serve the API as JSON over HTTP.
@@ -112,7 +116,6 @@ def gateway(
         exit_with_parent(parent)
     # Imported late so that `--help` does not load the HTTP server.
     from apps.gateway.server import EngineAddress, ServerCertificate
-    from engine.process.logs import set_up_logs
     from engine.process.process import run_process
     from postingengine.sending.endpoints import parse_addresses
 
@@ -140,7 +143,7 @@ def gateway(
         _reject_other_clusters(routers, config.cluster_id, deadline)
     set_up_logs({"gateway": listen})
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
-    run_process(_serve(engine, listen, certificate, host_names, tokens_max))
+    run_process(_serve(engine, listen, certificate, host_names, tokens_max, logs_requests))
 
 
 def _reject_other_clusters(routers: Sequence[str], cluster_id: str, deadline_s: float) -> None:
@@ -161,6 +164,7 @@ async def _serve(
     certificate: ServerCertificate | None,
     host_names: tuple[str, ...],
     tokens_max: int,
+    logs_requests: bool,
 ) -> None:
     from apps.gateway.server import Listener, serve
     from engine.process.process import ProcessLifetime, finish_startup
@@ -182,5 +186,5 @@ async def _serve(
         raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
     except OSError as error:
         raise address_in_use(listen) from error
-    listener = Listener(sockets, certificate, (host, *host_names))
+    listener = Listener(sockets, certificate, (host, *host_names), log_requests if logs_requests else None)
     await serve(engine, listener, tokens_max, announce, lifetime.wait_for_shutdown)

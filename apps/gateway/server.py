@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import grpc
 import uvicorn
+from starlette.types import ASGIApp
 
 from apps.gateway.application import Gateway
 from apps.gateway.monitoring import Readiness
@@ -88,6 +89,7 @@ class Listener(NamedTuple):
     sockets: list[socket.socket]
     certificate: ServerCertificate | None
     host_names: Collection[str]
+    middleware: Callable[[ASGIApp], ASGIApp] | None = None
 
 
 async def serve(
@@ -103,7 +105,7 @@ async def serve(
     gateway = Gateway(sessions, readiness, listener.host_names)
     certificate = listener.certificate
     config = uvicorn.Config(
-        gateway,
+        gateway if listener.middleware is None else listener.middleware(gateway),
         access_log=False,
         http=LimitedProtocol,
         interface="asgi3",

@@ -8,6 +8,8 @@ invalid tokens cannot close the connections of real callers.
 """
 
 import asyncio
+import base64
+import json
 import re
 import time
 from collections import OrderedDict
@@ -35,6 +37,8 @@ class Session:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
+        self.caller: str | None = None
+        """The `sub` of the session's token, once the engine has accepted that token."""
         self.requests = 0
         """The number of requests and event streams that are using the session."""
         self.last_used_s = time.monotonic()
@@ -193,6 +197,7 @@ class SessionPool:
             session = Session(self._connect(*key))
             try:
                 await session.read_ledgers()
+                session.caller = _read_subject(key.token)
                 self._make_room()
             except BaseException:
                 await session.close()
@@ -234,3 +239,11 @@ async def _join_task(task: asyncio.Task[None]) -> None:
     """Await a shared task without cancelling it. `asyncio.shield` could log its expected faults."""
     await asyncio.wait((task,))
     task.result()
+
+
+def _read_subject(token: str) -> str | None:
+    """Return a JWT's `sub` without verifying it, or None if the token is no JWT."""
+    try:
+        return str(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["sub"])
+    except LookupError, TypeError, ValueError:
+        return None

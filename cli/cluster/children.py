@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from engine.exit_codes import ExitCode
+from engine.formatting import escape_for_terminal
 from engine.pacing.backoff import RestartPolicy
+from engine.process.logs import extract_message
 from engine.process.new_groups import RELOAD_SIGNAL
 
 _LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
@@ -239,14 +241,14 @@ class SupervisedProcess:
             self._process.send_signal(number)
 
     def read_last_log_line(self) -> str:
-        """Return the last line of the process's log, to explain why it exited."""
+        """Return the last message of the process's log, to explain why it exited."""
         try:
             with self.log.open("rb") as log:
                 log.seek(max(log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX, 0))
                 lines = log.read().decode(errors="replace").strip().splitlines()
         except OSError:
             return ""
-        return lines[-1] if lines else ""
+        return escape_for_terminal(extract_message(lines[-1])) if lines else ""
 
 
 class _ProgramHandle:

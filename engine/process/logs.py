@@ -5,6 +5,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 from collections import deque
 from datetime import UTC, datetime
@@ -14,6 +15,7 @@ from typing import Final, NoReturn, TextIO
 
 import msgspec
 
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
 from engine.host.files import list_open_descriptors
 from engine.host.forking import IS_FORK_SAFE
@@ -117,7 +119,8 @@ def _reopen_log(path: Path, descriptor: int) -> None:
 
 EXTRA_FIELDS: Final = (
     *("cluster", "group", "replica", "term", "log_index", "position", "transfer_id", "address", "seconds"),
-    *("caller", "reason", "silent_group", "trace_id", "withheld"),
+    *("caller", "reason", "silent_group", "trace_id", "withheld", "exit_code"),
+    *("method", "path", "status", "granted", "revoked", "policy"),
 )
 """The keys of `extra=` that are copied into a log line."""
 
@@ -158,13 +161,61 @@ class LogHandler(logging.StreamHandler[TextIO]):
         super().emit(record)
 
 
-def set_up_logs(common: dict[str, object], level: int = logging.INFO) -> None:
-    """Send all logging of this process to stderr as JSON. The `common` fields, such as group, appear in every line."""
+LEVEL_VARIABLE: Final = "POSTING_ENGINE_LOG_LEVEL"
+LEVELS: Final = ("debug", "info", "warning", "error")
+OWN_PACKAGES: Final = ("apps", "engine", "operations", "postingengine", "router")
+
+
+def set_up_logs(common: dict[str, object]) -> None:
+    """Send all logging of this process, and its uncaught exceptions, to stderr as JSON.
+
+    The `common` fields, such as group, appear in every line. Raises `EngineStopped` if the level is unknown.
+    """
+    level = os.environ.get(LEVEL_VARIABLE, "").lower() or "info"
+    if level not in LEVELS:
+        raise EngineStopped(ExitCode.USAGE, f"{LEVEL_VARIABLE} must be one of {', '.join(LEVELS)}; got {level!r}")
     handler = LogHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(common))
     root = logging.getLogger()
     root.handlers[:] = [handler]
-    root.setLevel(level)
+    # The debug lines of other libraries could show credentials.
+    root.setLevel("INFO" if level == "debug" else level.upper())
+    for package in OWN_PACKAGES:
+        logging.getLogger(package).setLevel(level.upper())
+    sys.excepthook = lambda _, error, __: _log_uncaught(error)
+    threading.excepthook = lambda failure: _log_uncaught(failure.exc_value)
+
+
+def _log_uncaught(error: BaseException | None) -> None:
+    if not isinstance(error, SystemExit):
+        LOG.critical("an unexpected error ended a thread: %r", error, exc_info=error)
+
+
+def get_audit_logger(name: str) -> logging.Logger:
+    """Return a logger whose lines are written at every level, because a quieter log must not hide who did what."""
+    logger = logging.getLogger(f"audit.{name}")
+    logger.setLevel(logging.INFO)
+    return logger
+
+
+def write_fatal_error(message: str, exit_code: int) -> None:
+    """Write the last line of a server's log, which says why it exits. It works before `set_up_logs` too."""
+    formatters = (handler.formatter for handler in logging.getLogger().handlers)
+    formatter = next((found for found in formatters if isinstance(found, JsonFormatter)), JsonFormatter({}))
+    record = logging.makeLogRecord(
+        {"name": LOG.name, "levelname": "CRITICAL", "msg": message, "exit_code": int(exit_code)}
+    )
+    with contextlib.suppress(OSError):  # On a full disk, only the exit code reports the cause.
+        sys.stderr.write(f"{formatter.format(record)}\n")
+        sys.stderr.flush()
+
+
+def extract_message(line: str) -> str:
+    """Return the message of a log line, or the whole line if it is not JSON, as from a native library."""
+    try:
+        return str(msgspec.json.decode(line, type=dict).get("message", line))
+    except msgspec.DecodeError:
+        return line
 
 
 def add_log_fields(**fields: object) -> None:

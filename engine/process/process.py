@@ -1,7 +1,6 @@
 """Runs a server process: interpreter tuning, open file limits, signal handling and exit codes."""
 
 import asyncio
-import contextlib
 import gc
 import hashlib
 import logging
@@ -112,7 +111,7 @@ def finish_startup() -> None:
 
 
 def run_process(main: Coroutine[object, object, None]) -> NoReturn:
-    """Run a server and exit with code 0, or print its fatal error to stderr and exit with that error's code.
+    """Run a server and exit with code 0, or log its fatal error and exit with that error's code.
 
     After a failure the process exits immediately, without cleanup, because the disk or the state may be damaged.
     """
@@ -130,8 +129,6 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
         finally:
             log_file.PROCESS_LOG_FILE.rotate_if_needed(sys.stderr)  # Rotate the log before the final message.
     except EngineStopped as error:
-        with contextlib.suppress(OSError):  # On a full disk, only the exit code reports the cause.
-            sys.stderr.write(f"{error}\n")
-            sys.stderr.flush()
+        log_file.write_fatal_error(str(error), error.code)
         os._exit(error.code)
     sys.exit(ExitCode.OK)

@@ -33,9 +33,11 @@ from engine.core.roles import (
     check_roles,
     collect_grants,
     decode_roles,
+    describe_grant,
     encode_roles,
 )
 from engine.core.settings_change import SetRoles, plan_role_changes
+from engine.process.logs import get_audit_logger
 from engine.rpc.faults import (
     PERMISSION_DENIED,
     CallFailed,
@@ -49,6 +51,8 @@ from engine.rpc.faults import (
 from engine.settings.ledgers import ROUNDS_MAX, SendSettingsRequest, SettingsCoordinator
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup
+
+LOG: Final = get_audit_logger("roles")
 
 GRANT_SELF_COMMAND: Final = "posting-engine roles grant me admin"
 _UNAUTHENTICATED: Final = refused(
@@ -120,6 +124,8 @@ class RoleChanges(SettingsCoordinator):
                 _require_valid(updated)
                 if updated.needs_level_11 and not current.needs_level_11:
                     await self._require_support()
+                # The line comes first, because a change whose response is lost can still take effect.
+                self._log_change(updated.policy, added - removed, removed)
                 if await self._change_first_group(change if updated.needs_level_11 else SetRoles(updated)) != updated:
                     continue
             response = await self._propagate(updated, names if request.only_named_callers else None)
@@ -127,6 +133,15 @@ class RoleChanges(SettingsCoordinator):
             response.revoked_roles.extend(sorted({grant.role for grant in revoked}))
             return response
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
+
+    def _log_change(
+        self, policy: Policy, added: Iterable[Grant | OwnerGrant], removed: Iterable[Grant | OwnerGrant]
+    ) -> None:
+        granted, revoked = (
+            sorted(f"{grant.name}: {describe_grant(grant)}" for grant in grants) for grants in (added, removed)
+        )
+        fields = {"caller": self._caller.name, "granted": granted, "revoked": revoked, "policy": policy}
+        LOG.info("changing the roles", extra=fields)
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
         """Raise `CallFailed` unless the caller may change roles both before and after the change.
