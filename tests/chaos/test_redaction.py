@@ -53,13 +53,13 @@ WRITE_RPCS: Final = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "AnnotateTransfers", "KeepPlace"),
     *("SplitAccount", "MergeAccount", "RouteChains", "TransferLeadership", "AcceptTime", "ChangeReplicas", "AddLedger"),
     *("RenameLedger", "ChangeRoles", "CloseDay", "ChangeCalendar", "MarkTime", "NoteBackup"),
-    *("SetChart", "LockPeriod", "UnlockPeriod"),
+    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments"),
 }
 BACKUP_RPC: Final = "ReadJournal"
 """The one read that a redaction does not affect, because backups copy the journal with it."""
 RPCS_WITH_TEXTS: Final = {
     *("GetAccounts", "GetTransfers", "GetTransferHistory", "GetChain", "ListEntries", "ListTransfers", "ListAccounts"),
-    *("ListAccountChanges", "GetTotals", "ListOpen", "Subscribe"),
+    *("ListAccountChanges", "GetTotals", "ListOpen", "Subscribe", "GetPayment"),
 }
 RELAYS: Final = {"postgres", "parquet", "webhook", "kafka", "nats"}
 STREAMED_KINDS: Final = [kind for kind in EventKind if kind is not EventKind.SETTINGS]
@@ -92,6 +92,7 @@ TRANSFERS: Final = [transfer for index in range(len(CUSTOMERS)) for transfer in 
 TRANSFER_IDS: Final = [transfer.id.bytes for transfer in TRANSFERS]
 SAMPLE_IDS: Final = TRANSFER_IDS[::4]
 """One transfer of each kind, of different customers, for the slower reads."""
+PAYMENT_NAMES: Final = [f"name:{name}" for name in ("top-up-0", "top-up-1", "hold-2", "leg-3", "open-1", "expired-0")]
 
 
 class Read(NamedTuple):
@@ -110,6 +111,8 @@ def list_rpc_reads() -> Iterator[Read]:
     for id in TRANSFER_IDS:
         yield Read("GetTransferHistory", {"id": id, "with_repeats": True})
         yield Read("GetChain", {"id": id})
+    for name in PAYMENT_NAMES:
+        yield Read("GetPayment", {"id": name})
     for account in ACCOUNTS:
         yield Read("GetTransfers", {"ids": TRANSFER_IDS, "account": account})
         yield Read("ListAccountChanges", {"account": account})
@@ -158,6 +161,8 @@ def list_http_reads() -> Iterator[Read]:
             yield Read(f"/v1/transfers/{{transfer}}{path}", {"transfer": UUID(bytes=id)})
     for name in ("hold-0", "open-1", "expired-2"):
         yield Read("/v1/holds/{hold}", {"hold": f"name:{name}"})
+    for name in PAYMENT_NAMES:
+        yield Read("/v1/payments/{payment}", {"payment": name})
     for path in ("accounts", "ledgers", "totals", "days", "books"):
         yield Read(f"/v1/{path}", {})
     yield Read("/v1/totals", {"metadata_key": "tag"})
@@ -356,7 +361,7 @@ def test_no_read_shows_a_redacted_text_after_a_restart_a_new_group_or_a_restore(
         results = read_everything(cluster, targets)
         assert [read for read, has_marker in results if read.is_search and not has_marker] == []
         expected = {*RPCS_WITH_TEXTS, *RELAYS, "events", "statement", "/v1/events", "/v1/holds", "/transfer/{id}"}
-        expected.add("/v1/totals")
+        expected |= {"/v1/totals", "/v1/payments/{payment}"}
         assert expected - {read.name for read, has_marker in results if has_marker} == set()
 
         redact_accounts(client)

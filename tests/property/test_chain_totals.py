@@ -70,7 +70,7 @@ def test_kernel_matches_the_model_on_chains_that_exceed_a_limit_per_payment(monk
         return refusal
 
     monkeypatch.setattr(LedgerRules, "_check_velocity_limits", record_refusals_by_totals)
-    for seed in range(6):
+    for seed in range(12):
         run_step_history(Random(seed), 30, LimitedPerPayment, PAYMENT_RULES)
     outcomes = (Outcome.DEBIT_PAYMENT_MAX_EXCEEDED, Outcome.CREDIT_PAYMENT_MAX_EXCEEDED)
     assert refusals == {(outcome, is_step) for outcome in outcomes for is_step in (False, True)}

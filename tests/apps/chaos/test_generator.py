@@ -39,8 +39,9 @@ OPERATIONS_BY_METHOD = {
     "KeepPlace": operations.Consume,
     "Subscribe": operations.Consume,
 }
-METHODS_WITHOUT_OPERATION = {"ListLedgers", "ListAccountChanges"}
-"""The method that does not depend on accounts, and the one that `tests.checker.lifecycle.reports` always checks."""
+METHODS_WITHOUT_OPERATION = {"ListLedgers", "ListAccountChanges", "PostPayments", "GetPayment"}
+"""The method that does not depend on accounts, the one that `tests.checker.lifecycle.reports` always checks, and those
+for which `tests.checker.payments` has its own commands."""
 ENGINE_ACCOUNT_FLAGS = {
     account_pb2.ACCOUNT_FLAG_TRANSIT,
     account_pb2.ACCOUNT_FLAG_BUCKET,

@@ -44,6 +44,8 @@ CHANGED_OPTIONS = {
     ("posting-engine relay webhook", "--attempts"),
 }
 """The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
+EQUIVALENT_OPTIONS = {("posting-engine accounts create", "--code")}
+"""The options whose default is declared differently, but has the same effect."""
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
 
@@ -88,7 +90,7 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible() -> None:
                 changed_options.add((name, option))
         required_options = {option for option, (default, *_) in today[name].items() if default == "required"}
         changed_options |= {(name, option) for option in required_options - released_options.keys()}
-    assert changed_options == CHANGED_OPTIONS
+    assert changed_options == CHANGED_OPTIONS | EQUIVALENT_OPTIONS
 
 
 def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:

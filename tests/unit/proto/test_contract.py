@@ -14,6 +14,7 @@ from google.protobuf.descriptor import Descriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 
+from engine.core import scheme_options
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, AccountFlag, Flag
 from engine.core.outcomes import Outcome
 from postingengine.v1 import account_pb2, outcome_pb2, posting_service_pb2, transfer_pb2
@@ -94,7 +95,11 @@ def test_protobuf_transfer_kinds_match_the_engine() -> None:
 
 
 def test_protobuf_transfer_flags_match_the_engine() -> None:
-    assert numbers(transfer_pb2.TransferFlag, "TRANSFER_FLAG_") == {flag.name: flag.value for flag in Flag}
+    flags = numbers(transfer_pb2.TransferFlag, "TRANSFER_FLAG_")
+    # A row has eight bits for flags, so it encodes each of these options with another flag's bit.
+    options = {name for name, value in flags.items() if value > 0xFF}
+    assert options <= vars(scheme_options).keys()
+    assert {name: flags[name] for name in flags.keys() - options} == {flag.name: flag.value for flag in Flag}
 
 
 def test_protobuf_account_flags_match_the_engine() -> None:

@@ -146,7 +146,10 @@ async def test_multiplexed_requests_share_log_records_and_one_fsync_but_keep_the
 
 
 @pytest.mark.parametrize(("uses_packs", "level"), [(True, PREVIOUS_LEVEL), (False, FORMAT_LEVEL)])
-async def test_texts_transfers_and_runs_share_one_record_if_the_group_uses_packs(leader, uses_packs, level):
+async def test_texts_transfers_and_runs_share_one_record_if_the_group_uses_packs(
+    leader, uses_packs, level, monkeypatch
+):
+    monkeypatch.setattr("engine.storage.store.enables_packs", lambda _: False)  # A save could otherwise enable them.
     leader.replica.machine.store.uses_packs = uses_packs
     leader.replica.gate.note_backup(level)
     await leader.groups.reserve(leader.build_crossing())  # This creates the transit account.
