@@ -31,7 +31,6 @@ _CYGRPC: Final[Any] = importlib.import_module("grpc._cython.cygrpc")
 _EXPECTED_PARAMETERS: Final = {
     "AioServer._request_registered_call": "self method",
     "AioServer.is_running": "self",
-    "_handle_exceptions": "rpc_state rpc_coro loop method_name",
     "_schedule_rpc_coro": "rpc_coro rpc_state loop method_name",
     "execute_batch": "grpc_call_wrapper operations loop",
 }
@@ -50,7 +49,7 @@ def is_supported() -> bool:
 
 
 async def _join(task: Any) -> None:
-    """Wait for a task, and pass a cancellation on to it."""
+    """Wait for a task, pass a cancellation on to it, and raise its error."""
     await task
 
 
@@ -92,12 +91,11 @@ class CallAcceptors:
                 call = await core_server._request_registered_call(path.encode())
             except _CYGRPC._RequestCallError:  # The core fails all open requests when the server stops.
                 continue
-            serving = _CYGRPC._handle_exceptions(call, self._serve(call, path, handler, loop), loop, path)
-            self._keep(asyncio.Task(serving, loop=loop, eager_start=True))
-            del call, serving  # An idle acceptor must not keep its last call in memory.
+            self._keep(asyncio.Task(self._serve(call, path, handler, loop), loop=loop, eager_start=True))
+            del call  # An idle acceptor must not keep its last call in memory.
 
     async def _serve(self, call: Any, path: str, handler: Any, loop: asyncio.AbstractEventLoop) -> None:
-        """Receive the request, run the handler, and send its response."""
+        """Receive the request, run the handler, and send its response. grpcio handles an error through `_join`."""
         task, is_watched = asyncio.current_task(), False
 
         def watch_cancellation() -> None:

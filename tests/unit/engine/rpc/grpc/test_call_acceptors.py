@@ -64,7 +64,7 @@ async def test_grpc_server_warns_and_still_serves_if_grpcio_internals_have_chang
     assert "this version of grpcio" in caplog.text
 
 
-async def test_concurrent_grpc_calls_each_keep_their_own_metadata_deadline_and_status():
+async def test_concurrent_grpc_calls_each_keep_their_own_metadata_deadline_and_status(caplog):
     async def refuse(_, context):
         caller = dict(context.invocation_metadata())["caller"]
         await context.abort(grpc.StatusCode.NOT_FOUND, f"{caller} {round(context.time_remaining() / 1000)}")
@@ -73,6 +73,7 @@ async def test_concurrent_grpc_calls_each_keep_their_own_metadata_deadline_and_s
         calls = {number: post(b"", timeout=1000 * number, metadata=[("caller", str(number))]) for number in (1, 2, 3)}
         for number, call in calls.items():
             assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, f"{number} {number}")
+    assert caplog.messages == [], "a refused call is no error of the server"
 
 
 @pytest.mark.long
