@@ -114,8 +114,8 @@ def _compile_all(announce: Announce) -> None:
     start_s, total = time.monotonic(), sum(_count_compiled_functions().values())
     cached_before = _list_cached_functions()  # The cache may hold the functions of earlier versions.
     announce(
-        "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
-        "processor came with it. It takes about a minute, more where processors are slow or busy."
+        f"Compiling the engine's kernels into {find_cache_root()}, because neither that folder nor the installation "
+        "has them for this version, Python, Numba and processor. It takes about a minute, or longer on a busy machine."
     )
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running_workers = workers = [

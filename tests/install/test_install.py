@@ -65,7 +65,7 @@ def test_server_installs_from_a_git_url_and_announces_kernel_compilation_once(tm
     cache = environment.link_kernels(except_module="memtable")
     with environment.up(service) as (address, said):
         assert any(cache.glob("kernel-*/memtable.*"))
-        assert said.count("Compiling the engine's kernels, once for this installation") == 1
+        assert said.count("Compiling the engine's kernels into") == 1
         assert environment.run("python", "pay.py", address, cwd=service) == PAID
 
 

@@ -51,13 +51,17 @@ def compute_marker_name() -> str:
 
 @functools.cache
 def find_cache_root() -> Path:
-    """Return the folder that holds the machine code or will receive it. `NUMBA_CACHE_DIR` overrides the choice."""
-    configured_folder = os.environ.get("NUMBA_CACHE_DIR")
-    if configured_folder:
+    """Return the folder that holds the machine code or will receive it.
+
+    A wheel's matching code comes before `NUMBA_CACHE_DIR`, because users often set that variable for other programs.
+    """
+    if _has_marker(SHIPPED_CACHE_FOLDER):
+        return SHIPPED_CACHE_FOLDER
+    if configured_folder := os.environ.get("NUMBA_CACHE_DIR"):
         return Path(configured_folder)
     candidates = [ENGINE_FOLDER / "__pycache__", *_list_user_cache_folders()]
-    complete_folders = (folder for folder in [SHIPPED_CACHE_FOLDER, *candidates] if _has_marker(folder))
-    return next(complete_folders, None) or next(filter(is_writable, candidates), None) or _make_temporary_folder()
+    complete_folder = next(filter(_has_marker, candidates), None)
+    return complete_folder or next(filter(is_writable, candidates), None) or _make_temporary_folder()
 
 
 def is_cache_complete() -> bool:

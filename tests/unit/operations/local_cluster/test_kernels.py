@@ -31,7 +31,7 @@ def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 def test_kernel_compilation_reports_progress_and_runs_only_once(nothing_compiled: Path) -> None:
     said: list[str] = []
     kernels.compile_once(said.append)
-    assert said[0].startswith("Compiling the engine's kernels, once for this installation: no machine code for this")
+    assert said[0].startswith(f"Compiling the engine's kernels into {machine_code.find_cache_root()}, because")
     assert re.match(r"0 of [1-9]\d\d functions compiled after ", said[-2])
     assert re.match(r"([1-9]\d\d) of \1 functions compiled after ", said[-1])
     said.clear()

@@ -54,7 +54,9 @@ def test_cache_defaults_to_the_package_pycache_if_writable(tmp_path: Path) -> No
     assert not is_cache_complete()
 
 
-def test_precompiled_code_from_a_wheel_takes_precedence(tmp_path: Path) -> None:
+@pytest.mark.parametrize("configured_folder", ["", "cache-of-another-program"])
+def test_precompiled_code_from_a_wheel_takes_precedence(tmp_path: Path, monkeypatch, configured_folder) -> None:
+    monkeypatch.setenv("NUMBA_CACHE_DIR", configured_folder)
     (tmp_path / "engine" / "machine_code").mkdir(parents=True)
     (tmp_path / "engine" / "machine_code" / compute_marker_name()).touch()
     assert find_cache_root() == tmp_path / "engine" / "machine_code"
