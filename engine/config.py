@@ -545,7 +545,7 @@ class SecurityConfig(_Section, frozen=True):
     def __post_init__(self) -> None:
         """Refuse an unprotected URL, and an empty issuer or audience, which is usually an unfilled template."""
         if self.token_discovery_url is not None and not is_protected_url(self.token_discovery_url):
-            raise ValueError("token_discovery_url must start with https://, or the network could replace the keys")
+            raise ValueError("token_discovery_url must use HTTPS, or the network could replace the keys")
         if self.token_issuer is not None and not self.token_issuer.strip():
             raise ValueError("token_issuer must not be empty: name the issuer of the tokens, or remove the key")
         if self.token_audience is not None and not self.token_audience.strip():

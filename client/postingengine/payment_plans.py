@@ -118,7 +118,9 @@ async def plan_payment(payment: Payment, reader: LedgerReader, find_ledger: Find
     if payment.conditions and (isinstance(action, Adjust) or is_prevention or is_recall):
         raise invalid("an adjustment, a prevention or a recall cannot have conditions", "conditions")
     if isinstance(action, Release) and action.or_prevent is not None:
-        return await _plan_prevention(payment, action.payment, action.or_prevent, reader, find_ledger)
+        prevention = await _plan_prevention(payment, action.payment, action.or_prevent, reader, find_ledger)
+        if prevention is not None:
+            return prevention
     if isinstance(action, Pay):
         return await _plan_new_payment(payment, action, reader, find_ledger)
     legs = await _read_decided_chain(reader, action.payment)
@@ -132,7 +134,7 @@ async def plan_payment(payment: Payment, reader: LedgerReader, find_ledger: Find
     elif isinstance(action, Refund):
         build = await _plan_refund(payment, action, reader, lookup, legs, ledger, amount)
     else:
-        build = await _plan_ending(action, lookup, legs, amount)
+        build = await _plan_ending(action, lookup, legs, amount, is_forced=bool(payment.flags & Flag.FORCE))
     payer = as_id(legs[0].transfer.debit)
     return PaymentPlan(ledger, payer, lambda id: _complete_legs(payment, build(id)), other_total, lookup.found_nothing)
 
@@ -285,25 +287,36 @@ def _select_hold(chain: Sequence[StoredTransfer], any_leg: Id) -> tuple[Sequence
 
 
 async def _plan_ending(
-    action: Commit | Release, lookup: _AttemptLookup, chain: Sequence[StoredTransfer], amount: int
+    action: Commit | Release, lookup: _AttemptLookup, chain: Sequence[StoredTransfer], amount: int, *, is_forced: bool
 ) -> Callable[[Id], list[Transfer]]:
     hold, label = _select_hold(chain, action.payment)
     earlier_attempt = await lookup.read(is_needed=has_hold_changed(hold))
     keep_rest = isinstance(action, Commit) and action.keep_rest
-    return partial(end_hold, hold, amount, earlier_attempt, keep_rest=keep_rest, in_proportion=label == SHARE_LABEL)
+    return partial(
+        end_hold,
+        hold,
+        amount,
+        earlier_attempt,
+        keep_rest=keep_rest,
+        in_proportion=label == SHARE_LABEL,
+        is_forced=is_forced,
+    )
 
 
 async def _plan_prevention(
     payment: Payment, reservation: Id, accounts: tuple[Id, Id], reader: LedgerReader, find_ledger: FindLedger
-) -> PaymentPlan:
-    """Plan a release whose leg depends only on the request, because its reservation may be missing."""
+) -> PaymentPlan | None:
+    """Plan a release whose leg depends only on the request, because its reservation may be missing.
+
+    Returns None if the payment has arrived with several reservations, which need an ordinary release.
+    """
     if payment.ledger is None:
         raise invalid("ledger is required for a prevention, because the reservation may be missing", "ledger")
     ledger = await find_ledger(payment.ledger)
     _convert_amount(payment, ledger)
     stored_legs = await _read_chain_if_stored(reader, reservation)
     if any(leg.outcome is Outcome.POSTED for leg in stored_legs) and len(_select_hold(stored_legs, reservation)[0]) > 1:
-        raise invalid("payment has several reservations: release it without or_prevent", "payment")
+        return None
     leg = Transfer(*accounts, 0, ledger.ledger, Kind.RESERVE, reservation)
     return PaymentPlan(
         ledger, as_id(leg.debit), lambda id: _complete_legs(payment, [leg.release(or_prevent=True, id=id)])
@@ -374,13 +387,16 @@ async def _plan_refund(
     if len(refund.others) > OTHER_PAYMENTS_MAX:
         raise invalid(f"others must have at most {OTHER_PAYMENTS_MAX} ids; got {len(refund.others)}", "others")
     legs = await _read_refundable_legs(reader, chain, ledger, "payment")
+    named_payments = [(chain, legs[:])]
     for index, other in enumerate(refund.others):
         field = f"others[{index}]"
         try:
             other_chain = await _read_decided_chain(reader, other)
         except NotFound:
             raise invalid(f"{field} must be the id of a stored transfer; got {IdBytes(as_id(other))}", field) from None
-        legs += await _read_refundable_legs(reader, other_chain, ledger, field)
+        other_legs = await _read_refundable_legs(reader, other_chain, ledger, field)
+        legs += other_legs
+        named_payments.append((other_chain, other_legs))
     if refund.others:
         legs = sorted({leg.transfer.id: leg for leg in legs}.values(), key=lambda leg: leg.timestamp)
     if any(leg.reversed is None for leg in legs):
@@ -390,7 +406,9 @@ async def _plan_refund(
         return partial(_build_recall, legs, amount, await lookup.read(is_needed=len(legs) > 1))
     if amount == AMOUNT_ALL:
         needs_lookup = has_commits or any(leg.reversed for leg in legs)
-        return partial(refund_all, legs, await lookup.read(is_needed=needs_lookup))
+        attempt = await lookup.read(is_needed=needs_lookup)
+        is_other_request = any(_omits_payment(attempt, *named) for named in named_payments)
+        return partial(refund_all, legs, () if is_other_request else attempt)
     before = minor_units(refund.refunded_before, ledger.scale)
     build_legs = refund_backwards if refund.backwards else refund_in_proportion
     build_refund = partial(build_legs, amount=amount, refunded_before=before, scale=ledger.scale)
@@ -403,6 +421,18 @@ async def _plan_refund(
         return _expect_totals(reversals, legs, earlier_attempt) if refund.backwards and not before else reversals
 
     return build_reversals
+
+
+def _omits_payment(
+    attempt: Sequence[StoredTransfer], chain: Sequence[StoredTransfer], legs: Sequence[StoredTransfer]
+) -> bool:
+    """Return whether a stored refund of "all" has skipped a leg that it would have reversed had it named this payment.
+
+    Such a refund has seen every leg of the chain, but only some commits, because a reservation can get more.
+    """
+    reversed_ids = {leg.transfer.followed for leg in attempt}
+    skipped_ids = {leg.transfer.id for leg in legs if leg.moved != leg.reversed} - reversed_ids
+    return len(skipped_ids) == len(legs) or any(leg.transfer.id in skipped_ids for leg in chain)
 
 
 def _expect_totals(

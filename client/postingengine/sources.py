@@ -163,17 +163,19 @@ def end_hold(
     *,
     keep_rest: bool = False,
     in_proportion: bool = False,
+    is_forced: bool = False,
 ) -> list[Transfer]:
     """Return the legs that commit `amount` of a payment's reservations in order, or that release them if it is 0.
 
     With `in_proportion`, the amount is first divided among the destinations, by the amounts that they have reserved.
+    With `is_forced`, the last source pays any excess, even if it has reserved nothing.
     """
     parts = _repeat_parts(hold, amount, earlier_attempt, keep_rest=keep_rest)
     if amount and not parts and (conflict := _build_amount_conflict(hold, amount, earlier_attempt)):
         return [conflict]
     if not parts:
         is_divided = in_proportion and 0 < amount < AMOUNT_ALL
-        parts = _divide_in_proportion(hold, amount) if is_divided else _divide(hold, amount)
+        parts = (_divide_in_proportion if is_divided else _divide)(hold, amount, is_forced=is_forced)
     legs = []
     for index, (reservation, part) in enumerate(pair for pair in parts if pair[1] or not keep_rest):
         own_id = _derive_id(id, index)
@@ -208,13 +210,13 @@ def _build_amount_conflict(
     return None
 
 
-def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
+def _divide(hold: Sequence[StoredTransfer], amount: int, *, is_forced: bool = False) -> _Parts:
     """Divide an amount among the sources, and omit those that have ended and need not pay.
 
     A source whose money has expired or was released keeps its part, so that the engine refuses the commit instead of
     capturing less or charging another source. The last source with money gets any excess, for the same reason.
     """
-    last = max((index for index, leg in enumerate(hold) if get_total(leg)), default=0)
+    last = max((index for index, leg in enumerate(hold) if is_forced or get_total(leg)), default=0)
     parts, unpaid = [], amount
     for index, leg in enumerate(hold):
         uncommitted = _get_uncommitted(leg)
@@ -230,7 +232,7 @@ def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
     return needed or [(hold[last].transfer, 0)]  # The engine reports how the hold has ended.
 
 
-def _divide_in_proportion(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
+def _divide_in_proportion(hold: Sequence[StoredTransfer], amount: int, *, is_forced: bool) -> _Parts:
     """Divide an amount among the destinations, and each destination's part among its sources."""
     destinations = list[list[StoredTransfer]]()
     for leg in hold:
@@ -238,12 +240,14 @@ def _divide_in_proportion(hold: Sequence[StoredTransfer], amount: int) -> _Parts
             destinations.append([])
         destinations[-1].append(leg)
     weights = {index: sum(map(_get_uncommitted, legs)) for index, legs in enumerate(destinations)}
+    if is_forced and not any(weights.values()):  # An expired hold accepts further forced commits.
+        weights = {index: sum(map(get_total, legs)) for index, legs in enumerate(destinations)}
     amounts = split_by_shares(amount, weights if any(weights.values()) else {0: 1})
     return [
         part
         for index, legs in enumerate(destinations)
         if index in amounts or not all(map(_has_ended, legs))
-        for part in _divide(legs, amounts.get(index, 0))
+        for part in _divide(legs, amounts.get(index, 0), is_forced=is_forced)
     ]
 
 

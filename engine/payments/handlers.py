@@ -28,6 +28,7 @@ from engine.payments.results import build_result
 from engine.payments.stored_payments import read_payment
 from engine.rpc.faults import (
     INVALID_ARGUMENT,
+    NOT_FOUND,
     CallFailed,
     Fault,
     Logged,
@@ -157,7 +158,8 @@ class PaymentHandlers:
             for round_items in _divide_into_rounds(items):
                 await self._post_round(round_items, session, request, response)
         first_fault = items[0].fault
-        if first_fault and first_fault.code != INVALID_ARGUMENT and all(item.fault == first_fault for item in items):
+        is_common = first_fault is not None and all(item.fault == first_fault for item in items)
+        if first_fault and is_common and first_fault.code not in (INVALID_ARGUMENT, NOT_FOUND):
             raise CallFailed(first_fault)
         for index, item in enumerate(items):
             result = item.result or api.PaymentResult(
@@ -230,6 +232,9 @@ class PaymentHandlers:
         payment = cast(Payment, item.payment)
         try:
             item.set_plan(await plan_payment(payment, session, partial(self._find_ledger, session)))
+        except client_faults.NotFound as fault:
+            message = f"the earlier payment {format_id(next(iter(list_followed_ids(payment))))} was not found"
+            item.fault = to_server_fault(fault)._replace(message=message, field="payment")
         except client_faults.Fault as fault:
             item.fault = to_server_fault(fault)
 

@@ -238,10 +238,7 @@ def test_an_invalid_payment_names_its_field_and_leaves_the_others_alone(payment:
 def test_an_unknown_payment_is_not_found() -> None:
     async def test(player: Player) -> None:
         assert await read_reason(player, GetPaymentRequest(id=spell("none"))) == "TRANSFER_NOT_FOUND"
-        assert (
-            await read_reason(player, PostPaymentsRequest(payments=[follow("release", "r", "none")]))
-            == "TRANSFER_NOT_FOUND"
-        )
+        assert await send(player, follow("release", "r", "none")) == ["TRANSFER_NOT_FOUND payment"]
 
     run(Layout(1), "account bank", test)
 
@@ -332,6 +329,59 @@ def test_a_payment_follows_the_messages_of_a_card_scheme(on_cluster: Any) -> Non
             "RESERVATION_ALREADY_RELEASED 0.00"
         ]
         assert await post(player, prevention) == "RESERVATION_PREVENTED* 0.00"
+
+    on_cluster(test)
+
+
+@pytest.mark.parametrize(
+    ("amount", "destinations", "commits", "balances"),
+    [
+        ("5", "shop", ["20"], [500, 8500, 2000, 0]),
+        ("50", "fees:percent=10 shop", ["60"], [0, 5000, 5400, 600]),
+        ("50", "fees:percent=10 shop", ["50", "10"], [0, 5000, 5400, 600]),
+    ],
+)
+def test_the_last_source_pays_the_excess_of_a_forced_commit(on_cluster, amount, destinations, commits, balances):
+    async def test(player: Player) -> None:
+        await post(player, pay("h", amount, "promo cash", destinations, reserve=True, expires_after_s=60))
+        if len(commits) > 1:
+            await play(player, "wait 61")
+        requests = [
+            follow("commit", f"c{index}", "h", part, [TransferFlag.TRANSFER_FLAG_FORCE])
+            for index, part in enumerate(commits)
+        ]
+        results = [await post(player, request) for request in requests]
+        assert [await post(player, request) for request in requests] == [
+            result.replace("POSTED", "POSTED*") for result in results
+        ]
+        assert await read_balances(player, "promo cash shop fees") == balances
+
+    on_cluster(test)
+
+
+@pytest.mark.parametrize("is_reserved", [False, True])
+def test_a_refund_of_all_conflicts_if_its_id_has_refunded_fewer_payments(on_cluster, is_reserved):
+    async def test(player: Player) -> None:
+        await send(player, pay("p", "30", "cash", "shop"), pay("q", "20", "cash", "shop", reserve=is_reserved))
+        if is_reserved:
+            await post(player, follow("commit", "c", "q", "all"))
+        assert await post(player, follow("refund", "r", "p", "all")) == "POSTED 30.00 = 30.00"
+        assert (await post(player, follow("refund", "r", "p", "all", others=[spell("q")]))).startswith("ID_REUSED")
+        for outcome in ("POSTED", "POSTED*"):
+            both = follow("refund", "s", "p", "all", others=[spell("q")])
+            assert await post(player, both) == f"{outcome} 20.00 = 20.00"
+
+    on_cluster(test)
+
+
+def test_a_prevention_releases_every_source_of_a_payment_that_has_arrived_first(on_cluster: Any) -> None:
+    accounts = {"source": spell("promo"), "destination": spell("shop")}
+    release = Payment(id=spell("void"), ledger="EUR", release={"payment": spell("h"), "or_prevent": accounts})
+
+    async def test(player: Player) -> None:
+        await post(player, pay("h", "30", "promo cash", "shop", reserve=True))
+        assert await post(player, release) == "POSTED 30.00 = 10.00 20.00"
+        assert await post(player, release) == "POSTED* 30.00 = 10.00 20.00"
 
     on_cluster(test)
 

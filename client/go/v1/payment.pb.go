@@ -1380,7 +1380,7 @@ type Payment_Release struct {
 
 	// The id of the reserved payment.
 	Payment string `protobuf:"bytes,1,opt,name=payment,proto3" json:"payment,omitempty"`
-	// Set this for a release that may overtake a reservation with one source and one destination. It needs `ledger`. If
+	// Set this to the first source and destination if the release may overtake its reservation. It needs `ledger`. If
 	// the reservation is missing, the outcome is RESERVATION_PREVENTED, and it is refused when it arrives.
 	OrPrevent *Payment_Prevention `protobuf:"bytes,2,opt,name=or_prevent,json=orPrevent,proto3" json:"or_prevent,omitempty"`
 }

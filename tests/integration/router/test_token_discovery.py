@@ -141,11 +141,9 @@ def test_the_last_keys_stay_valid_while_the_provider_fails(provider, monkeypatch
     assert status_of(restarted, NEW_TOKEN) == UNAUTHENTICATED
 
 
-@pytest.mark.parametrize(
-    "url", ["http://idp.example/config", "idp.example", "https://", "", "http://127.0.0.1.example"]
-)
+@pytest.mark.parametrize("url", ["http://idp.example/config", "idp.example", "https:", "", "http://127.0.0.1.example"])
 def test_a_discovery_url_without_https_is_refused(url):
-    with pytest.raises(ValueError, match="must start with https://"):
+    with pytest.raises(ValueError, match="must use HTTPS"):
         SecurityConfig(token_discovery_url=url)
 
 
