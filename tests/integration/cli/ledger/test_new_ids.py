@@ -42,7 +42,7 @@ def test_commands_post_and_replay_while_an_unrelated_group_is_down(tmp_path: Pat
             for number in range(ROUNDS):
                 run(f"post {cash} {shop} 1")
                 order, fee = post_chain(f"pay 10 --from {cash} --to {shop}=9 --to {fees}=1")
-                assert fee == str(leg_id(UUID(order), "share:1"))
+                assert fee == str(leg_id(UUID(order), "1"))
                 post_chain(f"refund 10 {order}")
                 for ending in ("commit", "release"):
                     hold, _ = post_chain(f"pay 2 --from {cash} --from {keyed} --to {shop} --reserve")
