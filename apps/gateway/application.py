@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -108,16 +107,14 @@ class Gateway:
         for methods in by_path.values():
             if "GET" in methods:
                 methods["HEAD"] = methods["GET"]  # The server leaves out the body.
-        # A router tries its routes in turn, so each resource gets a router of its own.
-        self._routers = defaultdict[str, Router](lambda: Router(redirect_slashes=False, default=_Resource(self, {})))
-        for path, methods in by_path.items():
-            self._routers[_find_resource_name(path)].routes.append(Route(path, _Resource(self, methods)))
+        routes = [Route(path, _Resource(self, methods)) for path, methods in by_path.items()]
+        self._router = Router(routes, redirect_slashes=False, default=_Resource(self, {}))
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Serve one request."""
         # Route by the encoded path, because a name may contain an encoded slash.
         scope["path"] = scope["raw_path"].decode("latin-1")
-        return self._routers.get(_find_resource_name(scope["path"]), self._routers[""])(scope, receive, send)
+        return self._router(scope, receive, send)
 
     async def serve(self, methods: Mapping[str, Operation | Endpoint], request: IncomingRequest, send: Send) -> None:
         """Serve a request with the operation or page that `methods` has for its method."""
@@ -215,10 +212,6 @@ class _Resource:
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         return self._gateway.serve(self._methods, IncomingRequest(scope, receive), send)
-
-
-def _find_resource_name(path: str) -> str:
-    return path.removeprefix("/v1/").partition("/")[0]
 
 
 def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> ProblemError:

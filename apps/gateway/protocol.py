@@ -3,7 +3,7 @@
 import asyncio
 import time
 from http import HTTPStatus
-from typing import Any, Final, cast
+from typing import Final
 
 import httptools
 import msgspec
@@ -20,33 +20,6 @@ STALL_S_MAX: Final = 30.0
 """Longest time that a caller may take to send one request, or may leave a response unread."""
 
 
-class _JoiningTransport:
-    """Joins the writes of one event loop iteration, because uvicorn writes a response's head and body separately.
-
-    Each write costs a system call and wakes the caller.
-    """
-
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport, self._loop, self._parts = transport, asyncio.get_running_loop(), list[bytes]()
-
-    def write(self, data: bytes) -> None:
-        if not self._parts:
-            self._loop.call_soon(self.flush)
-        self._parts.append(data)
-
-    def flush(self) -> None:
-        parts, self._parts = self._parts, []
-        if parts and not self._transport.is_closing():
-            self._transport.write(b"".join(parts))
-
-    def close(self) -> None:
-        self.flush()
-        self._transport.close()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._transport, name)
-
-
 class LimitedProtocol(HttpToolsProtocol):
     """An HTTP/1.1 connection with limits on header size and on stalls. The server must call `abort_if_stalled`."""
 
@@ -57,8 +30,6 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Accept a connection, unless there are too many."""
         super().connection_made(transport)
-        self._writer = _JoiningTransport(transport)
-        self.transport = cast(asyncio.Transport, self._writer)
         self._receiving_since_s = time.monotonic()
         if len(self.connections) > CONNECTIONS_MAX:
             self._reject(
@@ -96,11 +67,6 @@ class LimitedProtocol(HttpToolsProtocol):
         """Finish receiving a request."""
         self._receiving_since_s, self._header_bytes = None, 0
         super().on_message_complete()
-
-    def on_response_complete(self) -> None:
-        """Send a finished response at once, so that a caller that does not read pauses the next response."""
-        self._writer.flush()
-        super().on_response_complete()
 
     def pause_writing(self) -> None:
         """Note that the caller has stopped reading."""

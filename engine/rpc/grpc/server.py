@@ -191,8 +191,9 @@ class Server:
         self._server.add_generic_rpc_handlers(
             tuple(grpc.method_handlers_generic_handler(name, handlers) for name, handlers in services.items())
         )
-        service = POST_TRANSFERS.split("/")[1]
-        self._acceptors = CallAcceptors(self._server, service, services[service]) if service in services else None
+        _, service, method = POST_TRANSFERS.split("/")
+        post_handler = services.get(service, {}).get(method)
+        self._acceptors = None if post_handler is None else CallAcceptors(self._server, POST_TRANSFERS, post_handler)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         reflection.enable_server_reflection((*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
 
