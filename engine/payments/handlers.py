@@ -20,6 +20,7 @@ from typing import Any, Final, cast
 import postingengine.faults as client_faults
 from engine.config import LimitsConfig
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.outcomes import is_conflict
 from engine.messages.batch import BALANCES_TRANSFERS_MAX
 from engine.payments.caller_session import CallerSession, to_client_fault, to_server_fault
 from engine.payments.dry_run import DryRun
@@ -50,7 +51,6 @@ from postingengine.ledger_codes import LedgerCodes
 from postingengine.payment_plans import PaymentPlan, convert_conditions, plan_after_conflict, plan_payment
 from postingengine.payment_turns import PaymentTurns, list_followed_ids
 from postingengine.payments import Payment
-from postingengine.results import CONFLICT_MAX, CONFLICT_MIN
 from postingengine.spelling import MisspelledField, format_id, parse_id
 from postingengine.transfers import Transfer
 from postingengine.v1 import payment_pb2 as api
@@ -199,7 +199,7 @@ class PaymentHandlers:
                 for batch in _divide_into_batches(await self._plan(items, session), legs_max):
                     await _post_batch(batch, session, request, response)
                 for item in items:
-                    if item.result and CONFLICT_MIN <= item.result.outcome <= CONFLICT_MAX:
+                    if item.result and is_conflict(item.result.outcome):
                         await self._resolve_conflict(item, session, request, response)
         except client_faults.Unavailable as fault:
             for item in items:

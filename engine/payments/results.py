@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from typing import Any, cast
 
+from engine.core.outcomes import is_conflict
 from postingengine.accounts import Ledger
 from postingengine.amounts import signed, unsigned
 from postingengine.chain_amounts import sum_outflows
 from postingengine.conditions import is_condition
 from postingengine.ids import NO_ID, as_id
 from postingengine.payment_plans import PaymentPlan, find_cause
-from postingengine.results import CONFLICT_MAX, CONFLICT_MIN
 from postingengine.spelling import format_amount, format_id
 from postingengine.transfers import Kind, Transfer
 from postingengine.v1.outcomes import Outcome
@@ -68,6 +68,6 @@ def build_result(plan: PaymentPlan, legs: Sequence[Transfer], results: Sequence[
             described.credit_balance = format_amount(signed(result.balances.credit_balance), ledger.scale)
         payment.legs.append(described)
     payment.amount = format_amount(sum_legs(amounts) + plan.other_legs_total if is_posted else 0, ledger.scale)
-    if not is_posted and is_condition(legs[cause]) and not CONFLICT_MIN <= payment.outcome <= CONFLICT_MAX:
+    if not is_posted and is_condition(legs[cause]) and not is_conflict(payment.outcome):
         payment.failed_condition = cause
     return payment
