@@ -75,6 +75,7 @@ class TokenVerifier:
         try:
             claims = self._decode_claims(token)
         except jwt.PyJWTError as error:
+            # A fetch can also end between the verification and this check, and bring the missing key.
             if isinstance(error, jwt.InvalidSignatureError) and (
                 self._source.search_missing_key() or self._keys is not self._source.keys
             ):

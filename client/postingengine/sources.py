@@ -215,6 +215,7 @@ def _divide(hold: Sequence[StoredTransfer], amount: int, *, is_forced: bool = Fa
 
     A source whose money has expired or was released keeps its part, so that the engine refuses the commit instead of
     capturing less or charging another source. The last source with money gets any excess, for the same reason.
+    With `is_forced`, the last source gets it even without money, because no limit refuses a forced commit.
     """
     last = max((index for index, leg in enumerate(hold) if is_forced or get_total(leg)), default=0)
     parts, unpaid = [], amount

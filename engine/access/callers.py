@@ -76,7 +76,7 @@ class TokenVerifier(Protocol):
     """Verifies tokens against the cluster's signing keys."""
 
     def verify(self, authorization: str) -> TokenClaims:
-        """Verify an `authorization` header and return its claims. Raises `CallFailed` (UNAUTHENTICATED)."""
+        """Verify an `authorization` header and return its claims. Raises `CallFailed`."""
 
 
 class CallerAuthenticator:
@@ -96,7 +96,7 @@ class CallerAuthenticator:
         return not auth_context.get("x509_pem_cert") and b"ssl" not in auth_context.get("transport_security_type", ())
 
     def authenticate(self, context: Context) -> CallerIdentity:
-        """Return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED) without a valid certificate or token."""
+        """Return the caller's identity. Raises `CallFailed` unless a certificate or token can be verified."""
         auth_context = context.auth_context()
         certificate = next(iter(auth_context.get("x509_pem_cert", ())), None)
         if certificate is None:

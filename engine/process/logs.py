@@ -201,7 +201,7 @@ def get_audit_logger(name: str) -> logging.Logger:
 def write_fatal_error(message: str, exit_code: int) -> None:
     """Write the last line of a server's log, which says why it exits. It works before `set_up_logs` too."""
     formatters = (handler.formatter for handler in logging.getLogger().handlers)
-    formatter = next((found for found in formatters if isinstance(found, JsonFormatter)), JsonFormatter({}))
+    formatter = next((item for item in formatters if isinstance(item, JsonFormatter)), JsonFormatter({}))
     record = logging.makeLogRecord(
         {"name": LOG.name, "levelname": "CRITICAL", "msg": message, "exit_code": int(exit_code)}
     )

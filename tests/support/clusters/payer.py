@@ -35,8 +35,8 @@ class Payer:
 
     async def pay(self, lines: str, days: int, *more: str) -> str:
         """lines: such as `0:5 1:6`, who gets how much. days: from today."""
-        told = (f"{id_text(self.people[int(one[0])])},{one[2:]}" for one in lines.split())
-        self._file.write_text("\n".join(["account,amount", *told]))
+        rows = (f"{id_text(self.people[int(line[0])])},{line[2:]}" for line in lines.split())
+        self._file.write_text("\n".join(["account,amount", *rows]))
         day = str(datetime.now(UTC).date() + timedelta(days=days))
         return await said(
             self.cluster, "payroll", str(self._file), "--from", id_text(self.account), "--day", day, *more
@@ -60,4 +60,4 @@ class Payer:
                 await self.pay(lines, days, *more)
 
     async def held(self) -> list[int]:
-        return [await self.cluster.balance(one) // 100 for one in self.people]
+        return [await self.cluster.balance(account) // 100 for account in self.people]
