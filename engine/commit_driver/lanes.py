@@ -38,6 +38,7 @@ from engine.rpc.faults import (
     Logged,
     Reason,
     after_unknown,
+    needs_explicit_claims,
     outcome_unknown,
     overloaded,
 )
@@ -257,7 +258,7 @@ class Lane:
         item.may_be_logged |= fault.logged is not Logged.NO
         item.attempt += 1
         is_temporary = fault.retry_after_ms is not None and fault.reason not in _DRIVER_REASONS
-        is_temporary = is_temporary and not is_outage(fault)
+        is_temporary = is_temporary and not is_outage(fault) and not needs_explicit_claims(fault)
         return item.is_retried and is_temporary and self._loop.time() + _compute_pause_s(item) < item.deadline_s
 
     def _end(self, item: Item, response: object) -> None:

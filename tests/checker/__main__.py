@@ -50,7 +50,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
-    parser.add_argument("mode", choices=MODES)
+    parser.add_argument("mode", choices=MODES, metavar="MODE", help="a key of MODES in tests/checker/modes.py")
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
     parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
     parser.add_argument("--script", type=Path, help="run this script with each seed's message delays")

@@ -10,10 +10,6 @@ from tests.checker.modes import MODES
 from tests.support.seeds import seeds
 
 SCHEME_MODES = ("placements", "lifecycle", "interleavings", "contention", "disasters")
-STILL_OPEN = {
-    ("lifecycle", 100000): "a reversal gets no outcome after forced transfers have passed the limit of a split account",
-}
-"""The seeds that show a fault of the engine. Their test fails as soon as the fault is fixed."""
 OPTIONS = {
     (Kind.COMMIT, Flag.FORCE),
     (Kind.ADJUST, Flag.EXPECTS_TOTAL),
@@ -37,7 +33,5 @@ def test_seeds_generate_every_option(mode: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("mode", SCHEME_MODES)
 @pytest.mark.parametrize("seed", seeds(2, 30, first=FIRST_SCHEME_SEED))
-def test_histories_with_payment_schemes_have_the_results_of_one_group(mode, seed, request):
-    if reason := STILL_OPEN.get((mode, seed)):
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+def test_histories_with_payment_schemes_have_the_results_of_one_group(mode, seed):
     assert main([mode, "--seed", str(seed)]) == 0

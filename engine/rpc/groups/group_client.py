@@ -982,6 +982,8 @@ def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
 
 
 def _is_retryable(fault: Fault) -> bool:
+    if faults.needs_explicit_claims(fault):  # A group adds "outcome unknown" to this fault if it began a recall.
+        return False
     return fault.reason in RETRY_ELSEWHERE_REASONS or fault.reason == Reason.FATE_UNKNOWN
 
 

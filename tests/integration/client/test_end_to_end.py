@@ -49,9 +49,12 @@ def accounts(client: Client, *flags: AccountFlag, ledger: int = 1) -> list[uuid.
     return ids
 
 
-def test_engine_fixture_starts_with_eur_and_usd_ledgers(posting_engine: Engine, client: Client) -> None:
-    assert {one.code: one.scale for one in client.ledgers().values()} == {"EUR": 2, "USD": 2}
-    assert client.ledgers()[posting_engine.ledger("USD")].code == "USD"
+def test_engine_fixture_starts_with_eur_and_usd_ledgers(clean_posting_engine: Engine) -> None:
+    """The test uses its own engine, because other tests add ledgers to the shared engine."""
+    with clean_posting_engine.client() as client:
+        ledgers = client.ledgers()
+    assert {ledger.code: ledger.scale for ledger in ledgers.values()} == {"EUR": 2, "USD": 2}
+    assert ledgers[clean_posting_engine.ledger("USD")].code == "USD"
 
 
 def test_generating_ids_colocated_with_an_account_returns_distinct_new_ids(client: Client) -> None:

@@ -204,6 +204,21 @@ async def test_write_with_outdated_routing_is_not_resent_after_a_lost_attempt(re
     assert faults.needs_explicit_claims(failed.value.fault) == (rejection is faults.IDS_NOT_CLAIMED)
 
 
+async def test_write_that_needs_claims_is_not_resent_if_the_group_reports_an_unknown_outcome() -> None:
+    responses = [faults.after_unknown(faults.IDS_NOT_CLAIMED), faults.invalid(Reason.BATCH_EMPTY, "resent")]
+
+    async def respond(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
+        await faults.abort(context, responses.pop(0))
+        return b""
+
+    async with node(respond) as address:
+        client = GroupClient(0, [address])
+        with pytest.raises(CallFailed) as failed:
+            await client.call(METHOD, b"", soon())
+        await client.close()
+    assert faults.needs_explicit_claims(failed.value.fault)
+
+
 async def test_missing_response_leaves_the_outcome_unknown() -> None:
     async def hang(_: bytes, __: object) -> bytes:
         await asyncio.sleep(60)
