@@ -137,7 +137,7 @@ async def get_history(
     if request.with_repeats:
         events += await read_views(partial(_read_retries, replica=replica, events=events))
     await _fill_in_released_amounts(replica, events, deadline_s)
-    events.sort(key=lambda event: event.position)
+    events.sort(key=lambda event: (event.timestamp, event.position))  # A retry has the position of its original.
     stored, changes = lookup_response.transfers[0].stored, []
     if stored.annotations_version and stored.coordinator == stored.group:
         changes = await read_views(lambda *_: list_revisions(stored, replica.machine.store.annotations))

@@ -180,6 +180,19 @@ async def test_history_does_not_list_the_capture_of_a_linked_reservation_as_a_re
 
 
 @pytest.mark.long
+async def test_replica_lists_a_retry_after_an_earlier_reversal(tmp_path: Path) -> None:
+    alice, bob = identity(1), identity(2)
+    async with running_node(one_group(tmp_path)) as node:
+        await node.make_accounts(alice, bob)
+        payment, reversal = transfer(10, alice, bob, 5), transfer(11, alice, bob, 5)
+        reversal.kind, reversal.followed = TransferKind.TRANSFER_KIND_REVERSE, payment.id
+        for sent in (payment, reversal, payment):
+            await node.post(sent)
+        history = await node.posting.GetTransferHistory(GetTransferHistoryRequest(id=payment.id, with_repeats=True))
+    assert [event.transfer_id for event in history.events] == [payment.id, reversal.id, payment.id]
+
+
+@pytest.mark.long
 async def test_history_block_hash_can_be_verified_offline_against_the_journal(tmp_path: Path) -> None:
     alice, bob = identity(1), identity(2)
     async with running_node(one_group(tmp_path)) as node:
