@@ -106,6 +106,7 @@ nav:
       - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md
+      - reference/network.md
       - reference/operations.md
       - reference/benchmarks.md
       - reference/measurements.md
