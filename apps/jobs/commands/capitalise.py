@@ -32,8 +32,8 @@ def command(server: Server, day: str, ledger: str, code: str, chosen: JobOptions
     debited even beyond its balance limit, unless its debits are blocked. The credit itself earns interest from the day
     after --day, or from the first open day if that day is locked.
 
-    Payment, day and month limits neither refuse nor count the interest. Without the role `force`, or during an upgrade,
-    the job prints a warning and these limits apply.
+    Payment, day and month limits neither refuse nor count the interest. Without the role `force`, the job refuses to
+    run if an account has such a limit.
 
     Accounts that could not be credited are listed, and get their interest in the next run. Interest due to a closed
     account stays in the accrued interest account, and is reported as a failure only the first time.

@@ -48,8 +48,8 @@ def command(
     Accounts that cannot pay are listed. Running the same command again charges them once they can pay, and charges no
     account twice.
 
-    Payment, day and month limits neither refuse nor count a fee. Without the role `force`, or during an upgrade,
-    the job prints a warning and these limits apply.
+    Payment, day and month limits neither refuse nor count a fee. Without the role `force`, the job refuses to run if an
+    account has such a limit.
     """
     if not (amount or per_payment):
         raise click.UsageError("The fee is missing: pass --amount, --per-payment, or both.")

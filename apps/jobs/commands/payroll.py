@@ -109,8 +109,7 @@ def command(
     sum of the others. The whole file is refused if a line is invalid or appears twice.
 
     The file is also refused if another column, such as a status, has a value that is not known as harmless. The error
-    prints the lines for --mapping that decide each value. Notes are searched only for known phrases such as
-    "do not pay", so remove a line that is not to be paid.
+    prints the lines for --mapping that decide each value. A note that only some lines have needs such a decision too.
 
     If the job is stopped and started again, it pays each line once, even if its day has been closed since. The list is
     fixed at the first start, so another list for the same --day needs a --name, unless it is a corrected --unserved
