@@ -271,15 +271,24 @@ class ClusterReader:
         unavailable = {report.group for report in response.unreachable}
         return [report for report in response.groups if report.group not in unavailable]
 
-    def list_open(self, limit: int, groups: Collection[int] = (), *, with_reservations: bool = True) -> OpenItems:
+    def list_open(
+        self,
+        limit: int,
+        groups: Collection[int] = (),
+        *,
+        with_transactions: bool = True,
+        with_reservations: bool = True,
+        ledgers: Collection[int] = (),
+    ) -> OpenItems:
         """Return the oldest open cross-group transactions and reservations of the given groups (default: all reachable
         groups), read concurrently.
 
         The result has up to `limit` items, each with the entries of all its participating groups. Cross-group
-        transactions come first, followed by reservations if `with_reservations` is set.
+        transactions come first, followed by reservations. `ledgers` limits both to some ledgers.
         """
         # The extra item shows if more follow.
-        read_group = partial(self._list_open_in_group, limit=limit + 1, with_reservations=with_reservations)
+        query = ListOpenRequest(only_reservations=not with_transactions, visible_ledgers=ledgers)
+        read_group = partial(self._list_open_in_group, query, limit=limit + 1, with_reservations=with_reservations)
         for _ in range(LIST_ATTEMPTS_MAX):
             with ThreadPoolExecutor(CONCURRENT_GROUPS_MAX) as pool:
                 results = list(pool.map(read_group, groups or self.groups))
@@ -325,7 +334,7 @@ class ClusterReader:
         return self._call_admin(rpc, request)
 
     def _list_open_in_group(
-        self, group: int, limit: int, *, with_reservations: bool
+        self, query: ListOpenRequest, group: int, limit: int, *, with_reservations: bool
     ) -> tuple[_GroupOpenItems, list[UnreachableGroup]]:
         """Read up to `limit` open transactions and reservations of one group, and return them with any groups reported
         as unreachable.
@@ -334,9 +343,10 @@ class ClusterReader:
         """
         items = _GroupOpenItems([], [], set())
         request = ListOpenRequest(groups=[group], page_size=min(limit, PAGE_SIZE_MAX), return_partial_success=True)
+        request.MergeFrom(query)
         while len(items.chains) + len(items.reservations) < limit:
             page = self._call_admin("ListOpen", request)
-            items.chains.extend(page.chains)
+            items.chains.extend(() if request.only_reservations else page.chains)
             items.reservations.extend(page.reservations if with_reservations else ())
             items.epochs.add(page.placement_epoch)
             if page.unreachable or not page.next_page_token or (page.reservations and not with_reservations):

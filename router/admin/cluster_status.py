@@ -139,7 +139,11 @@ class ClusterStatusReader:
         groups_in_token = set(map(_parse_group_number, added_in_token))
         group, token = await self._parse_page_token(position, chosen_groups, caller)
         query = messages.ListOpenRequest(
-            groups=[group], page_size=request.page_size, page_token=token, visible_ledgers=request.visible_ledgers
+            groups=[group],
+            page_size=request.page_size,
+            page_token=token,
+            visible_ledgers=request.visible_ledgers,
+            only_reservations=request.only_reservations,
         )
         result = (await self._call_each_group("ListOpen", query, caller, choose_wait(request)))[group]
         if isinstance(result, bytes):

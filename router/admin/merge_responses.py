@@ -198,6 +198,8 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
         merged_group.accounts, merged_group.open_reservations = reports[0].accounts, reports[0].open_reservations
         merged_group.subscriptions.extend(reports[0].subscriptions)
         merged_group.omits_subscriptions = reports[0].omits_subscriptions
+        merged_group.consumers.extend(reports[0].consumers)
+        merged_group.lists_consumers = reports[0].lists_consumers
         merged_group.leader = next((report.leader for report in reports if report.leader), "")
     # An isolated replica underestimates its lag.
     commit_index = max((member.commit_index for member in merged_group.replicas), default=0)

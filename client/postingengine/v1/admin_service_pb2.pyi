@@ -19,10 +19,21 @@ class ReplicaRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REPLICA_ROLE_LEADER: _ClassVar[ReplicaRole]
     REPLICA_ROLE_FOLLOWER: _ClassVar[ReplicaRole]
     REPLICA_ROLE_CANDIDATE: _ClassVar[ReplicaRole]
+
+class ReplicaEventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REPLICA_EVENT_KIND_UNSPECIFIED: _ClassVar[ReplicaEventKind]
+    REPLICA_EVENT_KIND_RESTARTED: _ClassVar[ReplicaEventKind]
+    REPLICA_EVENT_KIND_CRASHED: _ClassVar[ReplicaEventKind]
+    REPLICA_EVENT_KIND_ELECTED: _ClassVar[ReplicaEventKind]
 REPLICA_ROLE_UNSPECIFIED: ReplicaRole
 REPLICA_ROLE_LEADER: ReplicaRole
 REPLICA_ROLE_FOLLOWER: ReplicaRole
 REPLICA_ROLE_CANDIDATE: ReplicaRole
+REPLICA_EVENT_KIND_UNSPECIFIED: ReplicaEventKind
+REPLICA_EVENT_KIND_RESTARTED: ReplicaEventKind
+REPLICA_EVENT_KIND_CRASHED: ReplicaEventKind
+REPLICA_EVENT_KIND_ELECTED: ReplicaEventKind
 
 class SlotRange(_message.Message):
     __slots__ = ("first", "last")
@@ -33,7 +44,7 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class ReplicaDescription(_message.Message):
-    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error")
+    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error", "events")
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +79,7 @@ class ReplicaDescription(_message.Message):
     REUSED_IDS_FIELD_NUMBER: _ClassVar[int]
     BACKUP_AS_OF_FIELD_NUMBER: _ClassVar[int]
     BALANCE_ERROR_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
     replica: str
     address: str
     role: ReplicaRole
@@ -102,7 +114,16 @@ class ReplicaDescription(_message.Message):
     reused_ids: int
     backup_as_of: int
     balance_error: str
-    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ...) -> None: ...
+    events: _containers.RepeatedCompositeFieldContainer[ReplicaEvent]
+    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ..., events: _Optional[_Iterable[_Union[ReplicaEvent, _Mapping]]] = ...) -> None: ...
+
+class ReplicaEvent(_message.Message):
+    __slots__ = ("kind", "age_ms")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    kind: ReplicaEventKind
+    age_ms: int
+    def __init__(self, kind: _Optional[_Union[ReplicaEventKind, str]] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class Capacity(_message.Message):
     __slots__ = ("resource", "used", "limit")
@@ -135,7 +156,7 @@ class StandbyPlace(_message.Message):
     def __init__(self, has_until: _Optional[int] = ..., behind_ms: _Optional[int] = ..., stays: _Optional[str] = ...) -> None: ...
 
 class GroupDescription(_message.Message):
-    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions", "omits_subscriptions", "source_group", "pinned_accounts")
+    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions", "omits_subscriptions", "source_group", "pinned_accounts", "consumers", "lists_consumers")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -146,6 +167,8 @@ class GroupDescription(_message.Message):
     OMITS_SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_GROUP_FIELD_NUMBER: _ClassVar[int]
     PINNED_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    LISTS_CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     group: int
     slots: _containers.RepeatedCompositeFieldContainer[SlotRange]
     leader: str
@@ -156,21 +179,37 @@ class GroupDescription(_message.Message):
     omits_subscriptions: bool
     source_group: int
     pinned_accounts: bytes
-    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ..., omits_subscriptions: _Optional[bool] = ..., source_group: _Optional[int] = ..., pinned_accounts: _Optional[bytes] = ...) -> None: ...
+    consumers: _containers.RepeatedCompositeFieldContainer[Consumer]
+    lists_consumers: bool
+    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ..., omits_subscriptions: _Optional[bool] = ..., source_group: _Optional[int] = ..., pinned_accounts: _Optional[bytes] = ..., consumers: _Optional[_Iterable[_Union[Consumer, _Mapping]]] = ..., lists_consumers: _Optional[bool] = ...) -> None: ...
 
 class SubscriptionPlace(_message.Message):
-    __slots__ = ("subscription", "position", "behind", "time", "caller")
+    __slots__ = ("subscription", "position", "behind", "time", "caller", "waiting_ms")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    WAITING_MS_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     position: int
     behind: int
     time: int
     caller: str
-    def __init__(self, subscription: _Optional[str] = ..., position: _Optional[int] = ..., behind: _Optional[int] = ..., time: _Optional[int] = ..., caller: _Optional[str] = ...) -> None: ...
+    waiting_ms: int
+    def __init__(self, subscription: _Optional[str] = ..., position: _Optional[int] = ..., behind: _Optional[int] = ..., time: _Optional[int] = ..., caller: _Optional[str] = ..., waiting_ms: _Optional[int] = ...) -> None: ...
+
+class Consumer(_message.Message):
+    __slots__ = ("subscription", "is_connected", "problem", "dead_letters")
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    IS_CONNECTED_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    subscription: str
+    is_connected: bool
+    problem: str
+    dead_letters: int
+    def __init__(self, subscription: _Optional[str] = ..., is_connected: _Optional[bool] = ..., problem: _Optional[str] = ..., dead_letters: _Optional[int] = ...) -> None: ...
 
 class UnreachableGroup(_message.Message):
     __slots__ = ("group", "fault", "last_heard_ms", "last_accounts", "last_open_reservations", "last_applied_index")
@@ -241,18 +280,20 @@ class DescribeClusterResponse(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., roles_with_owners: _Optional[bytes] = ..., roles_summary: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
-    __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")
+    __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers", "only_reservations")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
     VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    ONLY_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     page_size: int
     page_token: str
     return_partial_success: bool
     visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
+    only_reservations: bool
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_reservations: _Optional[bool] = ...) -> None: ...
 
 class OpenReservation(_message.Message):
     __slots__ = ("id", "debit_account", "credit_account", "ledger", "amount", "remaining", "timestamp", "deadline", "age_ns", "group", "position", "decider", "code", "reference", "reference_text", "description", "metadata", "annotations")

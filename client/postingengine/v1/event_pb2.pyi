@@ -33,6 +33,7 @@ class SubscriptionAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SUBSCRIPTION_ACTION_KEEP: _ClassVar[SubscriptionAction]
     SUBSCRIPTION_ACTION_LEAVE: _ClassVar[SubscriptionAction]
     SUBSCRIPTION_ACTION_FORGET: _ClassVar[SubscriptionAction]
+    SUBSCRIPTION_ACTION_REPORT: _ClassVar[SubscriptionAction]
 EVENT_KIND_UNSPECIFIED: EventKind
 EVENT_KIND_POST: EventKind
 EVENT_KIND_RESERVE: EventKind
@@ -51,6 +52,7 @@ SUBSCRIPTION_ACTION_TAKE: SubscriptionAction
 SUBSCRIPTION_ACTION_KEEP: SubscriptionAction
 SUBSCRIPTION_ACTION_LEAVE: SubscriptionAction
 SUBSCRIPTION_ACTION_FORGET: SubscriptionAction
+SUBSCRIPTION_ACTION_REPORT: SubscriptionAction
 
 class GroupPosition(_message.Message):
     __slots__ = ("group", "position", "time")
@@ -89,7 +91,7 @@ class SubscribeRequest(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ..., response_bytes_max: _Optional[int] = ...) -> None: ...
 
 class KeepPlaceRequest(_message.Message):
-    __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name", "binding", "rebinds")
+    __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name", "binding", "rebinds", "report")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +100,7 @@ class KeepPlaceRequest(_message.Message):
     PRIVATE_NAME_FIELD_NUMBER: _ClassVar[int]
     BINDING_FIELD_NUMBER: _ClassVar[int]
     REBINDS_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     action: SubscriptionAction
     instance: bytes
@@ -106,7 +109,16 @@ class KeepPlaceRequest(_message.Message):
     private_name: str
     binding: str
     rebinds: bool
-    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ..., private_name: _Optional[str] = ..., binding: _Optional[str] = ..., rebinds: _Optional[bool] = ...) -> None: ...
+    report: ConsumerReport
+    def __init__(self, subscription: _Optional[str] = ..., action: _Optional[_Union[SubscriptionAction, str]] = ..., instance: _Optional[bytes] = ..., places: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., ledgers: _Optional[_Iterable[int]] = ..., private_name: _Optional[str] = ..., binding: _Optional[str] = ..., rebinds: _Optional[bool] = ..., report: _Optional[_Union[ConsumerReport, _Mapping]] = ...) -> None: ...
+
+class ConsumerReport(_message.Message):
+    __slots__ = ("problem", "dead_letters")
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    problem: str
+    dead_letters: int
+    def __init__(self, problem: _Optional[str] = ..., dead_letters: _Optional[int] = ...) -> None: ...
 
 class KeepPlaceResponse(_message.Message):
     __slots__ = ("places", "stored_name")

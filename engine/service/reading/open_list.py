@@ -79,7 +79,8 @@ async def list_open(
     """Serve one page of ListOpen. Raises `CallFailed` if the page token belongs to other arguments."""
     group, arguments = replica.identity.group, tuple(sorted(request.groups))
     size = resolve_page_size(request.page_size)
-    cursor = _parse_cursor(read_token(request.page_token, arguments)) if request.page_token else (TRANSACTIONS, -1)
+    start = RESERVATIONS if request.only_reservations else TRANSACTIONS, -1
+    cursor = _parse_cursor(read_token(request.page_token, arguments)) if request.page_token else start
     if request.groups and group not in request.groups:
         return ListOpenResponse()
     await wait_for_expiry(
