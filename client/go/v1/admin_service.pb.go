@@ -972,7 +972,7 @@ type SubscriptionPlace struct {
 	// The booking time of the record before `position`, nanoseconds UTC; 0 at the start of the journal.
 	Time uint64 `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
 	// The caller of a private subscription, or the caller that last stored a shared one, without "spiffe://CLUSTER/".
-	// Empty without roles, and until the cursor is stored after an upgrade from 0.3.0.
+	// Empty without roles, or if the stored cursor has no caller.
 	Caller string `protobuf:"bytes,5,opt,name=caller,proto3" json:"caller,omitempty"`
 	// The age of the first unprocessed journal row in milliseconds, which is 0 without lag. Omitted if it is unknown.
 	WaitingMs *uint64 `protobuf:"varint,6,opt,name=waiting_ms,json=waitingMs,proto3,oneof" json:"waiting_ms,omitempty"`
@@ -1336,7 +1336,7 @@ type DescribeClusterResponse struct {
 	// For routers only: the encoded roles in this replica's log (`engine.core.roles`), which routers use to authorize
 	// callers. See DescribeClusterRequest.known_roles_version.
 	Roles []byte `protobuf:"bytes,9,opt,name=roles,proto3" json:"roles,omitempty"`
-	// For routers only: `roles` with the grants for owners. Only release 0.3.0 sets it.
+	// No server sets this field. Read `roles` instead.
 	RolesWithOwners []byte `protobuf:"bytes,40,opt,name=roles_with_owners,json=rolesWithOwners,proto3" json:"roles_with_owners,omitempty"`
 	// For routers only: the encoded version and policy of the roles, without any grant.
 	RolesSummary []byte `protobuf:"bytes,41,opt,name=roles_summary,json=rolesSummary,proto3" json:"roles_summary,omitempty"`

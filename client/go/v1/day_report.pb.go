@@ -270,7 +270,7 @@ type DayCount struct {
 	Outcome Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=postingengine.v1.Outcome" json:"outcome,omitempty"`
 	// The number of transfers.
 	Count uint64 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// The count by ascending ledger, excluding transfers in unknown ledgers. Empty if the node runs an older version.
+	// The count by ascending ledger, excluding transfers in unknown ledgers.
 	Ledgers []*LedgerCount `protobuf:"bytes,4,rep,name=ledgers,proto3" json:"ledgers,omitempty"`
 }
 
@@ -544,13 +544,12 @@ type GroupDay struct {
 	LaterCount uint64 `protobuf:"varint,11,opt,name=later_count,json=laterCount,proto3" json:"later_count,omitempty"`
 	// Reservations that this group decided and that were open at the day's end, by age.
 	OpenReservations []*ReservationAge `protobuf:"bytes,12,rep,name=open_reservations,json=openReservations,proto3" json:"open_reservations,omitempty"`
-	// The ledgers as of the close of the day, or of `known_at`, because their codes may have changed since. Empty if the
-	// node runs an older version.
+	// The ledgers as of the close of the day, or of `known_at`, because their codes may have changed since.
 	Ledgers []*Ledger `protobuf:"bytes,13,rep,name=ledgers,proto3" json:"ledgers,omitempty"`
 	// The number of retried transfers during the day that got their stored outcome and moved no money, over all ledgers.
-	// Omitted if the group's leaders ran an older version that did not count them.
+	// Omitted if no leader of that day counted them.
 	Duplicates *uint64 `protobuf:"varint,14,opt,name=duplicates,proto3,oneof" json:"duplicates,omitempty"`
-	// Whether `duplicates` may be too low, because the leader changed or ran an older version for part of the day.
+	// Whether `duplicates` may be too low, for example because the leader changed during the day.
 	DuplicatesPartial bool `protobuf:"varint,15,opt,name=duplicates_partial,json=duplicatesPartial,proto3" json:"duplicates_partial,omitempty"`
 	// Whether this group's time is now over a minute apart from another group's. Each group then books its side of a
 	// transfer at its own time, so the day may include only one side.

@@ -417,7 +417,7 @@ type KeepPlaceRequest struct {
 	// The ledgers that the subscription covers, as in SubscribeRequest, or empty for all. At most 1024.
 	Ledgers []uint32 `protobuf:"varint,5,rep,packed,name=ledgers,proto3" json:"ledgers,omitempty"`
 	// Leave it empty: the server sets it for a caller whose role covers only some ledgers. It replaces `subscription`,
-	// unless that caller has kept a shared subscription of that name from an earlier release.
+	// unless that caller already has a shared subscription of that name.
 	PrivateName string `protobuf:"bytes,6,opt,name=private_name,json=privateName,proto3" json:"private_name,omitempty"`
 	// Identifies the consumer's target and filter, in at most 64 printable characters. It is stored with the cursors, and a
 	// request with another binding then fails with the reason SUBSCRIPTION_DIFFERS. An empty binding is not compared.
