@@ -621,7 +621,7 @@ class ClusterConfig(_Section, frozen=True):
     created.
     """
     standby: str | None = None
-    """The archive folder of a primary cluster.
+    """The archive of a primary cluster: a folder, or `s3://BUCKET/PREFIX?endpoint=URL&region=NAME`.
 
     If it is set, this cluster is a read-only standby that replays the archive, until `posting-engine promote` removes
     the key. A relative path starts at the folder that contains cluster.yml.
@@ -1048,7 +1048,9 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
     if isinstance(security, SecurityConfig):
         revoked_path = None if security.revoked is None else str(folder / security.revoked)
         security = replace(security, folder=str(folder / security.folder), revoked=revoked_path)
-    standby = None if config.standby is None else str(folder / config.standby)
+    standby = config.standby
+    if standby is not None and not standby.startswith(S3_SCHEME):
+        standby = str(folder / standby)
     cold = config.cold_history
     if isinstance(cold, ColdHistoryConfig) and not cold.location.startswith(S3_SCHEME):
         cold = replace(cold, location=str(folder / cold.location))

@@ -1,10 +1,10 @@
 """The `backup` command, which copies a running cluster's journals into an archive."""
 
-from pathlib import Path
 from typing import Final
 
 import click
 
+from engine.storage.archive.paths import ArchivePath
 from operations.backups.rotation import require_no_other_backup
 from operations.backups.source import BackupSource
 from operations.common.output import print_line, print_timestamped
@@ -41,7 +41,7 @@ KEEP_DAYS_MAX: Final = 36_500
 @server_options
 def backup(
     target: ClusterTarget,
-    archive: Path,
+    archive: ArchivePath,
     follow: bool,
     check: bool,
     keep_days: int | None,

@@ -6,7 +6,9 @@ import click
 
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.archive.paths import ArchivePath
 from operations.local_cluster.kernels import compile_with_progress
+from operations.options.common import archive_argument
 
 
 @click.command()
@@ -26,14 +28,14 @@ def shrink(folder: Path) -> None:
 
 
 @click.command("repair-cold")
-@click.argument("archive", type=click.Path(file_okay=False, path_type=Path))
+@archive_argument
 @click.option(
     "--config",
     type=click.Path(dir_okay=False, path_type=Path),
     required=True,
     help="The cluster.yml that names the cold storage.",
 )
-def repair_cold(archive: Path, config: Path) -> None:
+def repair_cold(archive: ArchivePath, config: Path) -> None:
     """Check cold storage, and repair it from a backup.
 
     Reads every object that had been moved when ARCHIVE was last updated, and writes the missing and damaged objects

@@ -8,6 +8,7 @@ import click
 
 from cli.security.certs import print_start_instructions
 from engine.exit_codes import ExitCode, require
+from engine.storage.archive.paths import ArchivePath
 from operations.common.cluster_file import ClusterShape
 from operations.common.output import print_line
 from operations.common.report_calendar import CalendarName
@@ -50,7 +51,7 @@ from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
     "payments from before that time, and left-out.csv does not list them.",
 )
 def restore(
-    archive: Path,
+    archive: ArchivePath,
     folder: Path,
     at: date | PointInTime | None,
     calendar: CalendarName | None,

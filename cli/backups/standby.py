@@ -13,6 +13,7 @@ from cli.security.certs import certify_new_groups, print_start_instructions
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from engine.storage.archive.paths import ArchivePath, parse_archive_path
 from operations.common.cluster_file import FILE_NAME, ClusterShape, load_folder_config
 from operations.common.output import print_line
 from operations.common.values import format_timestamp
@@ -39,7 +40,7 @@ POLL_INTERVAL_S: Final = 0.1
 @routers_option
 @port_option
 @plain_option
-def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int | None, plain: bool) -> None:
+def standby(archive: ArchivePath, folder: Path, replicas: int, routers: int, port: int | None, plain: bool) -> None:
     """Create a standby cluster that follows an archive.
 
     ARCHIVE is a folder that `backup --follow` keeps up to date. Start the standby with `posting-engine up`. It serves
@@ -164,9 +165,9 @@ def _check_new_promotion(folder: Path, *, is_alone: bool, is_sure: bool, is_plan
     if is_sure:
         return
     if is_alone:
-        require_archive_absent(Path(config.standby or ""))
+        require_archive_absent(parse_archive_path(config.standby or ""))
     else:
-        require_primary_lost(Path(config.standby or ""), _print_progress)
+        require_primary_lost(parse_archive_path(config.standby or ""), _print_progress)
 
 
 def _stop_standby(logs: Path, timeout_s: float) -> None:

@@ -10,9 +10,11 @@ import click
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
+from engine.storage.archive.paths import ArchivePath
 from operations.backups.read_only_folder import open_lockable_view
 from operations.common.output import json_option, print_json, report_progress
 from operations.local_cluster.kernels import compile_with_progress
+from operations.options.paths import FolderOrBucket
 
 if TYPE_CHECKING:
     from engine.replication.inspection import LogReport
@@ -25,7 +27,7 @@ COLLECTED_ALLOCATIONS: Final = 100_000
 
 
 @click.command()
-@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("folder", type=FolderOrBucket())
 @click.option(
     "--head",
     metavar="LOG_INDEX:HASH",
@@ -43,11 +45,12 @@ COLLECTED_ALLOCATIONS: Final = 100_000
     help="The cluster.yml that names the cold storage. Needed only if some of the replica's history is there.",
 )
 @json_option
-def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, as_json: bool) -> None:
+def verify(folder: ArchivePath, head: str | None, outcomes: bool, config: Path | None, as_json: bool) -> None:
     """Check a data folder or an archive offline.
 
     Checks the hashes, outcomes, balances, indexes and log records without changing anything. FOLDER is a replica's data
-    folder that no process has open, a copy of one (which may be read-only), or an archive that `backup` wrote.
+    folder that no process has open, a copy of one (which may be read-only), or an archive that `backup` wrote to a
+    folder or a bucket.
 
     Exits with DATA_DAMAGED if stored bytes are corrupt, and with CHECK_FAILED if any data does not follow from the
     journal.
@@ -68,7 +71,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
     click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(COLLECTED_ALLOCATIONS)
     folder = newest_archive(folder)
-    if is_archive(folder):
+    if not isinstance(folder, Path) or is_archive(folder):
         if expected_head is not None:
             message = "--head does not work on an archive: `restore` the archive, and verify the folder of one replica"
             raise click.BadParameter(message)
@@ -108,7 +111,7 @@ def _format_log_summary(log: LogReport | None) -> str:
     return f"log records {log.first_index} to {log.last_index} are intact, up to term {log.term}"
 
 
-def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
+def _verify_archive(archive: ArchivePath, outcomes: bool, as_json: bool) -> None:
     from engine.storage.archive.verify import verify_archive
 
     reports = verify_archive(archive, outcomes=outcomes, show_progress=report_progress)

@@ -102,6 +102,7 @@ from engine.service.split.buckets import read_for_recall
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from engine.storage.apply.state_machine import StateMachine
+from engine.storage.archive.paths import parse_archive_path
 from engine.storage.balance_errors import record_balance_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.cross_group.open_transactions import OpenTransaction as Found
@@ -489,7 +490,7 @@ def _make_tracking_tasks(
     archive = replica.identity.config.standby
     if archive is None or not isinstance(replica.log, ArchiveLog):
         return group_clients, *build_resharding_tasks(replica, group_clients, snapshots=snapshots)
-    return [ArchiveFollower(replica, replica.log, Path(archive))]
+    return [ArchiveFollower(replica, replica.log, parse_archive_path(archive))]
 
 
 def _make_clock(replica_identity: ReplicaIdentity, clock_ns: Callable[[], int] | None) -> GroupClock:

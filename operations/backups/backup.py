@@ -10,10 +10,12 @@ from typing import Final, NamedTuple
 from rich.filesize import decimal as decimal_size
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.manifest import (
     COLD_LOCATION_FILE,
     is_secure,
 )
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import scrub_archive
 from engine.storage.archive.writer import ArchiveWriter, mark_secure, open_archive
 from operations.backups.journal_copy import BackupResult, JournalCopier
@@ -48,7 +50,9 @@ class BackupOptions(NamedTuple):
     refers_to_cold: bool
 
 
-def run_backup(source: BackupSource, folder: Path, options: BackupOptions, report: Callable[[str], None]) -> None:
+def run_backup(
+    source: BackupSource, folder: ArchivePath, options: BackupOptions, report: Callable[[str], None]
+) -> None:
     """Copy a cluster into the archive `folder`, or with `keep_days` into an archive inside that folder.
 
     `report` receives the messages for the operator. Raises `EngineStopped`.
@@ -65,7 +69,7 @@ def run_backup(source: BackupSource, folder: Path, options: BackupOptions, repor
         result = _copy_into(archive, source, options, report)
     except EngineStopped as error:
         previous_archive = (
-            fall_back_to_previous_archive(folder, archive) if keep_days and error.code in FALLBACK_EXIT_CODES else None
+            fall_back_to_previous_archive(folder, archive) if keep_days and _may_fall_back(error) else None
         )
         if previous_archive is None:
             raise
@@ -81,8 +85,13 @@ def run_backup(source: BackupSource, folder: Path, options: BackupOptions, repor
     remove_expired()
 
 
+def _may_fall_back(error: EngineStopped) -> bool:
+    """Return whether a failure concerns only a new archive. A failed bucket may hide a complete one."""
+    return error.code in FALLBACK_EXIT_CODES and not isinstance(error, BucketFailed)
+
+
 def _copy_into(
-    archive: Path, source: BackupSource, options: BackupOptions, report: Callable[[str], None]
+    archive: ArchivePath, source: BackupSource, options: BackupOptions, report: Callable[[str], None]
 ) -> BackupResult:
     with open_archive(archive, source.description.cluster_id, secure=source.is_secure) as writer:
         message = f"{archive} refers to cold storage, so it cannot become complete: name a new folder"
@@ -121,7 +130,7 @@ async def _copy_continuously(
     After the first successful copy, failures that a returning replica could resolve are retried. Any other failure ends
     the loop.
     """
-    last_status, damage = "", ""
+    last_status, damage, needs_reload = "", "", False
     scrub_steps: Iterator[int] = iter(())
     next_tls_check_s = 0.0
     while True:
@@ -129,12 +138,15 @@ async def _copy_continuously(
             await asyncio.to_thread(mark_secure_if_tls, archive.folder, describe)
             next_tls_check_s = time.monotonic() + TLS_CHECK_INTERVAL_S
         try:
-            result = await copier.copy(archive)
+            if needs_reload:
+                await asyncio.to_thread(archive.reload)
+            result, needs_reload = await copier.copy(archive), False
             cold_note = _explain_cold_reference(archive.folder, result)
             status = explain_shortfall(result) or f"Following into {archive.folder}. Ctrl-C ends it.{cold_note}"
             has_leaders = not result.without_leader
         except EngineStopped as error:
-            if not last_status or error.code not in RETRIED_EXIT_CODES:
+            needs_reload |= isinstance(error, BucketFailed)
+            if not last_status or not (error.code in RETRIED_EXIT_CODES or isinstance(error, BucketFailed)):
                 raise
             status, has_leaders = f"{error}; trying again", False
         if not has_leaders:
@@ -146,14 +158,14 @@ async def _copy_continuously(
         if status != last_status:
             report(status)
             last_status = status
-        if not damage:
+        if not damage and isinstance(archive.folder, Path):  # Providers check buckets, and charge for downloads.
             scrub_steps, damage = await asyncio.to_thread(_recheck_next_chunk, archive, scrub_steps)
             if damage:
                 report(damage)
         await asyncio.sleep(FOLLOW_INTERVAL_S)
 
 
-def mark_secure_if_tls(archive: Path, describe: Callable[[], DescribeClusterResponse]) -> None:
+def mark_secure_if_tls(archive: ArchivePath, describe: Callable[[], DescribeClusterResponse]) -> None:
     """Mark the archive as secure if its cluster has switched to TLS, so that restored copies also require
     certificates.
     """
@@ -178,14 +190,14 @@ def _recheck_next_chunk(archive: ArchiveWriter, scrub_steps: Iterator[int]) -> t
     return scrub_steps, ""
 
 
-def _summarize_backup(archive: Path, result: BackupResult) -> str:
+def _summarize_backup(archive: ArchivePath, result: BackupResult) -> str:
     manifest = result.manifest
     size = sum(archive_part.bytes for group in manifest.groups for archive_part in group.parts)
     summary = f"The archive {archive} is complete up to {format_timestamp(manifest.last_ns)} ({decimal_size(size)})."
     return summary + _explain_cold_reference(archive, result)
 
 
-def _explain_cold_reference(archive: Path, result: BackupResult) -> str:
+def _explain_cold_reference(archive: ArchivePath, result: BackupResult) -> str:
     if not result.manifest.refers_to_cold_storage:
         return ""
     need = f"A restore also needs the cold storage that {archive / COLD_LOCATION_FILE} names"

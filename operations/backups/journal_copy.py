@@ -21,6 +21,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.wire.journal import decode_page
+from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.tail import TailRecord, log_progress
@@ -180,6 +181,7 @@ class JournalCopier:
         for group, failure in zip(groups, results, strict=True):
             if (
                 isinstance(failure, EngineStopped)
+                and not isinstance(failure, BucketFailed)
                 and failure.code is ExitCode.UNREACHABLE
                 and group.group in leaderless_errors
             ):

@@ -16,6 +16,7 @@ from engine.service.backups import restore
 from engine.service.clocks.shared_time import FOLLOWED_NS_MAX
 from engine.settings.days import days_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import cut_tail, extend_with_tails, read_tails
 from engine.storage.archive.writer import list_settings_changes
@@ -60,7 +61,7 @@ class RecoveredCluster(NamedTuple):
 
 
 def restore_cluster(
-    archive_root: Path,
+    archive_root: ArchivePath,
     folder: Path,
     at_ns: int | None,
     shape: ClusterShape,
@@ -116,7 +117,7 @@ def restore_cluster(
     return RecoveredCluster(selection.until_ns, secure, selection)
 
 
-def read_archived_days(archive_root: Path) -> BusinessDays:
+def read_archived_days(archive_root: ArchivePath) -> BusinessDays:
     """Return the calendar and the closed days at the end of an archive. Raises `EngineStopped`.
 
     This reads the entire journal of the first group, which coordinates their changes.
@@ -130,7 +131,7 @@ def read_archived_days(archive_root: Path) -> BusinessDays:
     return days_message(days)
 
 
-def _check_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int) -> int:
+def _check_restore_time(archive: ArchivePath, manifest: ArchiveManifest, at_ns: int) -> int:
     """Return the time to restore to. Raises `EngineStopped` unless every group is archived at the requested time."""
     first_ns, last_ns = manifest.first_ns, manifest.last_ns
     if at_ns // NS_PER_US == last_ns // NS_PER_US:  # The archive's end, as commands print it.
@@ -146,7 +147,7 @@ def _check_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int) ->
 
 
 def create_standby(
-    archive_root: Path, folder: Path, shape: ClusterShape, report: Callable[[str], None], *, plain: bool
+    archive_root: ArchivePath, folder: Path, shape: ClusterShape, report: Callable[[str], None], *, plain: bool
 ) -> RecoveredCluster:
     """Create a standby in `folder` that follows the archive. See `restore_cluster` for the arguments."""
     archive, manifest, until_ns = _find_standby_start(archive_root)
@@ -162,7 +163,7 @@ def create_standby(
 
 
 def add_standby_groups(
-    archive_root: Path, folder: Path, config: ClusterConfig, report: Callable[[str], None]
+    archive_root: ArchivePath, folder: Path, config: ClusterConfig, report: Callable[[str], None]
 ) -> Iterator[tuple[int, int]]:
     """Extend a standby with the groups that its primary has gained. Raises `EngineStopped`.
 
@@ -189,7 +190,7 @@ def add_standby_groups(
         yield group.group, start_ns
 
 
-def _find_standby_start(archive_root: Path) -> tuple[Path, ArchiveManifest, int]:
+def _find_standby_start(archive_root: ArchivePath) -> tuple[ArchivePath, ArchiveManifest, int]:
     """Return the newest archive, its manifest and its last consistent time."""
     archive = newest_archive(archive_root)
     manifest = read_manifest(archive)
@@ -225,7 +226,7 @@ def _format_config(
     return append_security_section(text) if secure else text
 
 
-def was_secure(archive: Path | None, settings: Settings) -> bool:
+def was_secure(archive: ArchivePath | None, settings: Settings) -> bool:
     """Return whether the source cluster of a restore or standby authenticated its callers.
 
     That is the case if it used TLS, or used roles, which require TLS. `archive` is None if the source cluster's archive

@@ -32,6 +32,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
 from engine.storage.archive.books import GroupBooks, read_books, require_balanced_books
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
+from engine.storage.archive.paths import ArchivePath, parse_archive_path
 from engine.storage.archive.rebuild import (
     StoreProgress,
     advance_store,
@@ -180,7 +181,7 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
 
 
 def _catch_up(
-    replica: LocalReplica, plan: PromotionPlan, archive: Path, cold_storage: ColdStorage | None
+    replica: LocalReplica, plan: PromotionPlan, archive: ArchivePath, cold_storage: ColdStorage | None
 ) -> StoreProgress:
     """Apply the planned part of the archive to a replica's store, and return the store's state."""
     group, end = _get_archived_group(plan, replica.group), plan.ends.get(replica.group)
@@ -252,8 +253,8 @@ def _assign(replica: LocalReplica, owner: str) -> None:
     reassign_folder(replica.path, FolderIdentity(owner, replica.group, replica.name))
 
 
-def _find_archive(config: ClusterConfig, plan: PromotionPlan) -> Path:
-    return newest_archive(Path(config.standby or plan.archive_root))
+def _find_archive(config: ClusterConfig, plan: PromotionPlan) -> ArchivePath:
+    return newest_archive(parse_archive_path(config.standby or plan.archive_root))
 
 
 def _get_archived_group(plan: PromotionPlan, number: int) -> ArchivedGroup:

@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import ExitCode, require
+from engine.storage.archive.folder_target import is_being_written
 from engine.storage.archive.manifest import (
     is_archive,
     newest_archive,
     read_manifest,
 )
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.tail import read_tail
-from engine.storage.archive.writer import is_being_written
 from operations.common.values import NS_PER_S, format_timestamp
 
 POLL_INTERVAL_S: Final = 0.1
@@ -28,7 +29,7 @@ It is longer than usual because each backup round then waits for that group.
 """
 
 
-def require_archive_absent(archive_root: Path) -> None:
+def require_archive_absent(archive_root: ArchivePath) -> None:
     """Refuse `--without-archive` if the archive exists, because it may have newer data and the primary may be alive."""
     message = f"the archive {archive_root} exists, and may have newer data than this standby: omit --without-archive"
     require(
@@ -38,7 +39,7 @@ def require_archive_absent(archive_root: Path) -> None:
     )
 
 
-def require_primary_lost(archive_root: Path, report: Callable[[str], None]) -> None:
+def require_primary_lost(archive_root: ArchivePath, report: Callable[[str], None]) -> None:
     """Refuse to promote while the primary is alive, which shows as an archive that keeps growing.
 
     File modification times are no evidence, because the files may be copies. The archive is watched only if its last
@@ -59,7 +60,8 @@ def require_primary_lost(archive_root: Path, report: Callable[[str], None]) -> N
         )
         idle_s = max((time.time_ns() - last_ns) / NS_PER_S, time.monotonic() - start_s)
         if idle_s > ARCHIVE_IDLE_S:
-            is_followed = len(manifest.groups) > 1 and idle_s <= DEGRADED_ARCHIVE_IDLE_S and is_being_written(archive)
+            may_be_written = not isinstance(archive, Path) or is_being_written(archive)  # A bucket has no lock.
+            is_followed = len(manifest.groups) > 1 and idle_s <= DEGRADED_ARCHIVE_IDLE_S and may_be_written
             if not is_followed or all(read_tail(archive, group, manifest) is not None for group in manifest.groups):
                 return  # Either no backup is waiting for a group, or the backup found that no group has a leader.
             if not has_announced:

@@ -13,6 +13,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir
 from engine.service.backups import restore
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, is_archive, newest_archive, read_manifest
+from engine.storage.archive.paths import ArchivePath, parse_archive_path
 from engine.storage.archive.rebuild import StoreProgress
 from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import Tails, read_tails
@@ -79,12 +80,12 @@ def require_folders_here(config: ClusterConfig) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: {remedy}; or create the other folders here, empty")
 
 
-def load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, ArchiveManifest]:
+def load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[ArchivePath, ArchiveManifest]:
     """Return the path and manifest of the archive that the standby follows.
 
     Raises `EngineStopped` unless the standby and the archive have the same groups.
     """
-    archive_root = Path(config.standby or "")
+    archive_root = parse_archive_path(config.standby or "")
     archive = newest_archive(archive_root)
     message = f"{archive_root} holds no archive: restore the archive or, if it is lost, add --without-archive"
     require(is_archive(archive), ExitCode.DATA_MISSING, message)
@@ -135,7 +136,7 @@ def promote_from_archive(folder: Path, report: Callable[[str], None], *, plain: 
 def select_standby_records(
     folder: Path,
     config: ClusterConfig,
-    archive: Path,
+    archive: ArchivePath,
     manifest: ArchiveManifest,
     tails: Tails,
     stores: Mapping[int, Path],
@@ -177,7 +178,7 @@ def promote_without_archive(folder: Path, report: Callable[[str], None], *, plai
     return RecoveredCluster(promotion.until_ns, secure)
 
 
-def _was_secure(archive: Path | None, config: ClusterConfig, group_states: Mapping[int, StoreProgress]) -> bool:
+def _was_secure(archive: ArchivePath | None, config: ClusterConfig, group_states: Mapping[int, StoreProgress]) -> bool:
     """Return whether the primary cluster required TLS certificates, according to cluster.yml, the archive or the stored
     settings.
     """

@@ -13,6 +13,7 @@ from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.clocks.shared_time import FOLLOWED_NS_MAX
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans, stop_at_index
 from engine.storage.archive.rebuild import preview_tail
 from engine.storage.archive.restore_limits import GroupLimit, RestoreLimits, compute_restore_limits
@@ -72,7 +73,7 @@ class Selection(NamedTuple):
 
 
 def select_records(
-    archive: Path,
+    archive: ArchivePath,
     manifest: ArchiveManifest,
     tails: Tails,
     at_ns: int | None,
@@ -113,7 +114,7 @@ def select_records(
 
 
 def _read_left_out(
-    archive: Path, group: ArchivedGroup, tail: Sequence[BlockSpan], limit: GroupLimit
+    archive: ArchivePath, group: ArchivedGroup, tail: Sequence[BlockSpan], limit: GroupLimit
 ) -> Iterator[BlockSpan]:
     kept_index = max(limit.end_index, limit.cutover_index)
     spans = chain(read_spans(archive, group) if kept_index < group.log_index else (), tail)
@@ -150,7 +151,7 @@ def _format_rows(group: int, span: BlockSpan) -> Iterator[tuple[object, ...]]:
         yield *head, id_text(row.debit), id_text(row.credit), row.amount, row.ledger, Outcome(row.outcome).name
 
 
-def require_common_time(archive_root: Path) -> None:
+def require_common_time(archive_root: ArchivePath) -> None:
     """Raise `EngineStopped` if a restore to a point in time could lose payments from before that time."""
     manifest = read_manifest(newest_archive(archive_root))
     if any(group.last_ns - manifest.last_ns > FOLLOWED_NS_MAX for group in manifest.groups):

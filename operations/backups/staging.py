@@ -23,6 +23,7 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.writer import translate_archive_errors
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 from operations.common.cluster_file import FILE_NAME
@@ -34,7 +35,7 @@ CLUSTER_FOLDER: Final = "cluster"
 
 
 @contextmanager
-def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
+def staged_cluster(target: Path, archive: ArchivePath) -> Iterator[Path]:
     """Yield a folder in which to build a cluster, and move its contents into `target` at the end of the block.
 
     A failure leaves `target` as it was. Raises `EngineStopped` if `target` is not empty or lies inside the archive.

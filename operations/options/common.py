@@ -22,6 +22,7 @@ from operations.common.connection import STALE
 from operations.common.output import explain_outcome
 from operations.common.target import ClusterTarget
 from operations.common.values import id_text, parse_id, parse_time
+from operations.options.paths import FolderOrBucket
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
 
@@ -101,7 +102,7 @@ plain_option = click.option(
     help="Serve without TLS although the source cluster is secure. Anyone who reaches a port can then read "
     "and post everything, so use it only on an isolated machine.",
 )
-archive_argument = click.argument("archive", type=click.Path(file_okay=False, path_type=Path))
+archive_argument = click.argument("archive", type=FolderOrBucket())
 unique_ids_option = click.option(
     "--unique-ids/--no-unique-ids",
     default=True,

@@ -1,10 +1,12 @@
-"""Keeps commands from taking a URL for a local path, which would read or fill a folder with a name such as `s3:`."""
+"""Parameter types for paths. None takes a URL for a local path, which would fill a folder with a name like `s3:`."""
 
 import re
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from engine.config import S3_SCHEME
 from engine.redaction import redact_address
 
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
@@ -22,6 +24,21 @@ class LocalPath(click.Path):
         if isinstance(value, str) and _URL.match(value):
             advice = "name a local path, and copy from or to remote storage with a tool such as rclone"
             self.fail(f"{redact_address(value)!r} is a URL: {advice}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+class FolderOrBucket(LocalPath):
+    """A click parameter type for an archive, which is a folder or a URL of the form `s3://BUCKET/PREFIX`."""
+
+    def __init__(self) -> None:
+        super().__init__(click.Path(file_okay=False, path_type=Path))
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return an `ArchivePath`. Raises `EngineStopped` if a bucket's URL or credentials are invalid."""
+        if isinstance(value, str) and value.startswith(S3_SCHEME):
+            from engine.storage.archive.bucket_paths import parse_bucket_url  # noqa: PLC0415 - keeps `--help` quick
+
+            return parse_bucket_url(value)
         return super().convert(value, param, ctx)
 
 

@@ -18,6 +18,7 @@ from engine.replication.inspection import create_restored_logs
 from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.archive.books import BooksUnbalanced, read_books, require_balanced_books
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import (
     StoreProgress,
@@ -43,7 +44,7 @@ PROMOTED_BY: Final = "promotion of a standby of cluster {cluster_id}"
 
 
 def restore(
-    archive: Path,
+    archive: ArchivePath,
     manifest: ArchiveManifest,
     restore_limits: RestoreLimits,
     cluster_id: str,
@@ -78,7 +79,7 @@ def restore(
 
 
 def replay_group(
-    archive: Path,
+    archive: ArchivePath,
     group: ArchivedGroup,
     tails: Tails,
     end_index: int,
@@ -95,7 +96,7 @@ def replay_group(
 
 
 def prepare_standby(
-    archive: Path,
+    archive: ArchivePath,
     manifest: ArchiveManifest,
     until_ns: int,
     layout: DataFolderLayout,
@@ -122,7 +123,7 @@ def prepare_standby(
 
 
 def _rebuild_group(
-    folder: DataFolder, archive: Path, group: ArchivedGroup, until_ns: int, show_progress: ProgressDisplay
+    folder: DataFolder, archive: ArchivePath, group: ArchivedGroup, until_ns: int, show_progress: ProgressDisplay
 ) -> Settings:
     with show_progress(f"restoring group {group.group}", group.position, "rows") as advance:
         spans = read_spans(archive, group, until_ns)
@@ -164,7 +165,7 @@ def order_intact_first(
 
 
 def promote(
-    archive: Path | None,
+    archive: ArchivePath | None,
     manifest: ArchiveManifest,
     restore_limits: RestoreLimits,
     cluster_id: str,

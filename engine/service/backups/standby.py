@@ -5,7 +5,6 @@ import logging
 import time
 from collections.abc import Callable, Collection
 from itertools import islice
-from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped
@@ -25,6 +24,7 @@ from engine.service.background_tasks import cancel_and_wait, start_background_ta
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import ArchivedJournalReader
 
 LOG: Final = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class ArchiveFollower:
     Use it on the event loop; it reads in other threads.
     """
 
-    def __init__(self, replica: Replica, log: ArchiveLog, archive: Path) -> None:
+    def __init__(self, replica: Replica, log: ArchiveLog, archive: ArchivePath) -> None:
         """Follow `archive`, which may also be a folder of several archives (`engine.storage.archive.manifest`)."""
         self._replica, self._log, self._archive = replica, log, archive
         self._task: asyncio.Task[None] | None = None

@@ -1,12 +1,12 @@
 """Encodes and reads the block files of an archive, which are sequences of full blocks and of packs."""
 
 from collections.abc import Iterator
+from io import BufferedIOBase
 from itertools import pairwise
-from pathlib import Path
-from typing import IO
 
 import numpy as np
 
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_header
 from engine.storage.journal.block_span import JOINED_BYTES_MAX, SPAN_BYTES, BlockSpan, scan_blocks
 from engine.storage.journal.packs import (
@@ -34,7 +34,7 @@ def pack_small_blocks(span: BlockSpan) -> Iterator[memoryview]:
 
 
 def read_file_span(
-    path: Path, offset: int, end: int, bytes_max: int = SPAN_BYTES, after_log_index: int = -1
+    path: ArchivePath, offset: int, end: int, bytes_max: int = SPAN_BYTES, after_log_index: int = -1
 ) -> tuple[BlockSpan, int]:
     """Return unverified blocks from `offset` in a file of `end` committed bytes, and the offset of the next span.
 
@@ -69,7 +69,7 @@ def read_file_span(
     return scan_blocks(b"".join(pieces), are_hashes_checked=are_all_packs), offset
 
 
-def _read_exactly(file: IO[bytes], size: int, bytes_left: int) -> bytes:
+def _read_exactly(file: BufferedIOBase, size: int, bytes_left: int) -> bytes:
     if size > bytes_left:
         raise BlockDamaged(f"a block's header specifies {size} bytes, but only {bytes_left} are left in the file")
     if len(data := file.read(size)) < size:

@@ -18,12 +18,12 @@ from engine.core.formats.log_record import read_record_kind
 from engine.core.settings import Settings, SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchivedGroup, ColdReference, group_folder
+from engine.storage.archive.paths import ArchivePath, store_file
 from engine.storage.archive.tail import decode_cutover
 from engine.storage.cold.chunks import matches_name, unpack_object
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.object_stores import MissingOrForbidden
 from engine.storage.cold.records import Boundary
-from engine.storage.files import sync_folder, write_durably
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import Journal
 
@@ -88,20 +88,18 @@ def list_cold_objects(
     return ColdPrefix(tuple(objects.values()), last_hash, changes[0].header.timestamp_ns, cutovers, storage, uses_packs)
 
 
-def write_prefix(archive: Path, group: int, prefix: ColdPrefix) -> ColdReference:
+def write_prefix(archive: ArchivePath, group: int, prefix: ColdPrefix) -> ColdReference:
     """Store a complete prefix durably, and return the manifest's reference to it. Raises `OSError`."""
     if prefix.storage is not None:
         location = {key: value for key in _LOCATION_KEYS if (value := getattr(prefix.storage, key)) is not None}
-        write_durably(archive / COLD_LOCATION_FILE, _LOCATION_HEADING + msgspec.yaml.encode(location))
+        store_file(archive / COLD_LOCATION_FILE, _LOCATION_HEADING + msgspec.yaml.encode(location))
     data = msgspec.msgpack.encode(msgspec.structs.replace(prefix, storage=None))
-    group_folder(archive, group).mkdir(exist_ok=True)
-    sync_folder(archive)
-    write_durably(group_folder(archive, group) / PREFIX_FILE, data)
+    store_file(group_folder(archive, group) / PREFIX_FILE, data)
     position, log_index = prefix.objects[-1].end
     return ColdReference(blake3(data).hexdigest(), log_index, position, prefix.hash.hex())
 
 
-def read_prefix(archive: Path, group: ArchivedGroup) -> ColdPrefix:
+def read_prefix(archive: ArchivePath, group: ArchivedGroup) -> ColdPrefix:
     """Return a group's cold prefix, which is empty if the archive holds the whole journal. Raises `EngineStopped`."""
     if group.cold is None:
         return ColdPrefix(())
@@ -115,7 +113,7 @@ def read_prefix(archive: Path, group: ArchivedGroup) -> ColdPrefix:
     return msgspec.msgpack.decode(data, type=ColdPrefix)
 
 
-def read_cold_location(archive: Path) -> ColdHistoryConfig:
+def read_cold_location(archive: ArchivePath) -> ColdHistoryConfig:
     """Return the cold storage that an archive refers to. Raises `EngineStopped(CONFIG_INVALID)`."""
     path = archive / COLD_LOCATION_FILE
     try:
@@ -128,11 +126,14 @@ def read_cold_location(archive: Path) -> ColdHistoryConfig:
             "that file"
         )
         raise EngineStopped(ExitCode.CONFIG_INVALID, message) from error
-    is_bucket = config.location.startswith(S3_SCHEME)
-    return config if is_bucket else msgspec.structs.replace(config, location=str(archive / config.location))
+    if config.location.startswith(S3_SCHEME) or not isinstance(archive, Path):
+        return config
+    return msgspec.structs.replace(config, location=str(archive / config.location))
 
 
-def fetch_cold_spans(archive: Path, group: ArchivedGroup, after_log_index: int = 0) -> Iterator[tuple[str, BlockSpan]]:
+def fetch_cold_spans(
+    archive: ArchivePath, group: ArchivedGroup, after_log_index: int = 0
+) -> Iterator[tuple[str, BlockSpan]]:
     """Yield the blocks of a group's cold prefix after a log index, with their object's name.
 
     The caller must verify the hash chain. Raises `EngineStopped`.

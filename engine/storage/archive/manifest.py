@@ -1,4 +1,6 @@
-"""Defines the layout and the manifest of an archive, which is a folder with the journals of all groups of one cluster.
+"""Defines the layout and the manifest of an archive, which holds the journals of all groups of one cluster.
+
+An archive is a folder, or a prefix in a bucket (`paths.py`).
 
 ``archive.json``
     The manifest, which is replaced atomically. Data that it does not list is ignored. Copy it last when copying an
@@ -14,7 +16,7 @@
     Present if the cluster uses TLS, so that a restored cluster also requires it. This is not a manifest field, because
     earlier releases reject a manifest with unknown fields.
 ``lock``
-    Locked while a backup writes.
+    Locked while a backup writes to a folder.
 """
 
 import calendar
@@ -27,7 +29,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.host.paths import exists, is_dir, is_file
+from engine.storage.archive.paths import ArchivePath, has_file, list_entries
 from engine.storage.files import write_durably
 from engine.storage.journal.block import GENESIS_HASH
 
@@ -148,38 +150,52 @@ class _SealedManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     archive: msgspec.Raw
 
 
-def is_archive(folder: Path) -> bool:
+def is_archive(folder: ArchivePath) -> bool:
     """Return whether a folder contains an archive manifest."""
-    return is_file(folder / MANIFEST_FILE)
+    return has_file(folder / MANIFEST_FILE)
 
 
-def is_secure(folder: Path) -> bool:
+def is_secure(folder: ArchivePath) -> bool:
     """Return whether the archived cluster used TLS."""
-    return exists(folder / SECURE_FILE)
+    return has_file(folder / SECURE_FILE)
 
 
-def read_manifest(folder: Path) -> ArchiveManifest:
+def read_manifest(folder: ArchivePath) -> ArchiveManifest:
     """Read and verify an archive's manifest. Raises `EngineStopped`."""
     path = folder / MANIFEST_FILE
-    require(is_file(path), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
+    require(has_file(path), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
     try:
-        sealed_manifest = msgspec.json.decode(path.read_bytes(), type=_SealedManifest)
+        return decode_manifest(path.read_bytes(), path)
+    except OSError as error:
+        raise _build_manifest_error(path, str(error)) from error
+
+
+def decode_manifest(data: bytes, path: ArchivePath) -> ArchiveManifest:
+    """Decode and verify the contents of the manifest file at `path`. Raises `EngineStopped`."""
+    try:
+        sealed_manifest = msgspec.json.decode(data, type=_SealedManifest)
         if sealed_manifest.blake3 == blake3(sealed_manifest.archive).hexdigest():
             return msgspec.json.decode(sealed_manifest.archive, type=ArchiveManifest)
         reason = "its digest does not match"
-    except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         reason = str(error)
-    raise EngineStopped(
-        ExitCode.DATA_DAMAGED, f"{path} is damaged or was written by a later version ({reason}): use another copy"
-    )
+    raise _build_manifest_error(path, reason)
+
+
+def _build_manifest_error(path: ArchivePath, reason: str) -> EngineStopped:
+    message = f"{path} is damaged or was written by a later version ({reason}): use another copy"
+    return EngineStopped(ExitCode.DATA_DAMAGED, message)
+
+
+def encode_manifest(manifest: ArchiveManifest) -> bytes:
+    """Return the contents of a manifest file."""
+    data = msgspec.json.encode(manifest)
+    return msgspec.json.encode(_SealedManifest(blake3(data).hexdigest(), msgspec.Raw(data)))
 
 
 def write_manifest(folder: Path, manifest: ArchiveManifest) -> None:
-    """Replace an archive's manifest atomically and durably."""
-    data = msgspec.json.encode(manifest)
-    write_durably(
-        folder / MANIFEST_FILE, msgspec.json.encode(_SealedManifest(blake3(data).hexdigest(), msgspec.Raw(data)))
-    )
+    """Replace the manifest in a local folder atomically and durably."""
+    write_durably(folder / MANIFEST_FILE, encode_manifest(manifest))
 
 
 def append_span(spans: tuple[tuple[int, int], ...], new_span: tuple[int, int] | None) -> tuple[tuple[int, int], ...]:
@@ -194,9 +210,14 @@ def append_span(spans: tuple[tuple[int, int], ...], new_span: tuple[int, int] | 
     return (*spans, new_span)
 
 
-def group_folder(archive: Path, group: int) -> Path:
+def name_group_folder(group: int) -> str:
+    """Return the name of the folder that holds one group's files."""
+    return f"group-{group}"
+
+
+def group_folder(archive: ArchivePath, group: int) -> ArchivePath:
     """Return the folder that holds one group's files within an archive."""
-    return archive / f"group-{group}"
+    return archive / name_group_folder(group)
 
 
 # A folder may hold several archives of one cluster, each named after the time at which it was started.
@@ -208,10 +229,10 @@ NS_PER_S: Final = 10**9
 ARCHIVE_NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 
 
-def list_archives(folder: Path) -> dict[Path, int]:
+def list_archives(folder: ArchivePath) -> dict[ArchivePath, int]:
     """Return the archives inside a folder, oldest first, each with its start time in ns UTC."""
     archives = {}
-    for path in sorted(folder.iterdir()) if is_dir(folder) else ():
+    for path in list_entries(folder):
         try:
             started_at = time.strptime(path.name, ARCHIVE_NAME_FORMAT)
         except ValueError:
@@ -221,7 +242,7 @@ def list_archives(folder: Path) -> dict[Path, int]:
     return archives
 
 
-def newest_archive(folder: Path) -> Path:
+def newest_archive(folder: ArchivePath) -> ArchivePath:
     """Return `folder` if it is an archive, and otherwise its newest archive that has a completed backup.
 
     Raises `EngineStopped`.

@@ -1,15 +1,19 @@
 """Reads an archive, verifying each block against the previous block and the last block against the manifest."""
 
+import sys
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from pathlib import Path
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.storage.archive.block_files import read_file_span
+from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import fetch_cold_spans, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.tail import read_tail
 from engine.storage.journal.block import BlockDamaged, BlockHeader
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
@@ -20,7 +24,7 @@ _END_OF_TIME_NS: Final = (1 << 63) - 1
 _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 
 
-def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
+def read_blocks(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
     """Yield the blocks of `read_spans` one by one."""
     return _split_spans(read_spans(archive, group, until_ns))
 
@@ -29,7 +33,7 @@ def _split_spans(spans: Iterable[BlockSpan]) -> BlockIterator:
     return ((span.header(index), bytes(span.encoded(index))) for span in spans for index in range(len(span)))
 
 
-def read_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
+def read_spans(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
     """Yield a group's archived journal blocks up to `until_ns`, or all if it is None, verifying each block.
 
     Any cold prefix is fetched from cold storage. Raises `EngineStopped`.
@@ -52,12 +56,12 @@ def read_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None)
     yield from read_held_spans(archive, group, until_ns)
 
 
-def read_held_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
+def read_held_spans(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
     """Yield the blocks of `read_spans` that follow any cold prefix. Raises `EngineStopped(DATA_DAMAGED)`."""
     return (span for span, _ in _read_files(archive, group, until_ns))
 
 
-def _read_files(archive: Path, group: ArchivedGroup, until_ns: int | None) -> Iterator[tuple[BlockSpan, int]]:
+def _read_files(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None) -> Iterator[tuple[BlockSpan, int]]:
     """Yield the spans of `read_held_spans`, each with the number of bytes that were read for it."""
     previous_head, previous_ns = _head_before_files(group), 0
     for block_file in group.parts:
@@ -119,7 +123,7 @@ def head_after_block(header: BlockHeader) -> JournalHead:
     return JournalHead(header.log_index, header.term, header.end_position, header.hash)
 
 
-def _read_span(path: Path, offset: int, part: BlockFile, previous_head: JournalHead) -> tuple[BlockSpan, int]:
+def _read_span(path: ArchivePath, offset: int, part: BlockFile, previous_head: JournalHead) -> tuple[BlockSpan, int]:
     try:
         return read_file_span(path, offset, part.bytes)
     except OSError as error:
@@ -134,7 +138,7 @@ def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped
 
     That time is just before the last intact journal block.
     """
-    if not last_intact_ns:
+    if not last_intact_ns or isinstance(error, BucketFailed):
         return error
     return EngineStopped(
         error.code,
@@ -154,10 +158,12 @@ def _build_damaged_error(location: object, previous_head: JournalHead, reason: s
 class ArchivedJournalReader:
     """Reads one group's journal incrementally from a growing archive. The caller must verify the blocks."""
 
-    def __init__(self, archive: Path, group: int, log_index: int) -> None:
+    def __init__(self, archive: ArchivePath, group: int, log_index: int) -> None:
         """Start reading the group's archived journal after the block with Raft log index `log_index`."""
         self._folder, self._log_index = group_folder(archive, group), log_index
-        self._file_index = self._offset = 0
+        self._file_index, self._offset = -1, 0
+        self._path = self._folder
+        """The file that was read last. A path in a bucket caches the bytes that follow a read."""
         self._archive = archive
         self._cold_spans: Iterator[tuple[str, BlockSpan]] | None = None
         self._unread = scan_blocks(b"")
@@ -187,29 +193,32 @@ class ArchivedJournalReader:
 
     def _load_held(self, archived_group: ArchivedGroup) -> BlockSpan | None:
         parts, self._cold_spans = archived_group.parts, None
-        while self._file_index + 1 < len(parts) and self._can_leave(*parts[self._file_index : self._file_index + 2]):
+        if self._file_index < 0:
+            self._file_index = max(0, bisect_right(parts, self._log_index, key=self._read_first_log_index) - 1)
+        while self._file_index + 1 < len(parts) and self._offset >= parts[self._file_index].bytes:
             self._file_index, self._offset = self._file_index + 1, 0
         if self._file_index >= len(parts) or self._offset >= parts[self._file_index].bytes:
             return None
-        span, self._offset = self._read(parts[self._file_index], self._offset, SPAN_BYTES, self._log_index)
+        span, self._offset = self._read(parts[self._file_index])
         return span
 
-    def _can_leave(self, part: BlockFile, next_part: BlockFile) -> bool:
-        """Return whether the current file is exhausted, or the next file starts with a block that was already read."""
-        if self._offset or not part.bytes or not next_part.bytes:
-            return self._offset >= part.bytes
-        return self._read(next_part, 0, 1, -1)[0].log_indexes.item(0) <= self._log_index
+    def _read_first_log_index(self, part: BlockFile) -> int:
+        """Return the log index at which a file starts. A damaged file sorts last, so that earlier files are read."""
+        with suppress(OSError, BlockDamaged):
+            if span := read_file_span(self._folder / part.name, 0, part.bytes, 1)[0]:
+                return int(span.log_indexes[0])
+        return sys.maxsize
 
-    def _read(self, part: BlockFile, offset: int, bytes_max: int, after_log_index: int) -> tuple[BlockSpan, int]:
-        path = self._folder / part.name
+    def _read(self, part: BlockFile) -> tuple[BlockSpan, int]:
+        path = self._path = self._path if self._path.name == part.name else self._folder / part.name
         try:
-            return read_file_span(path, offset, part.bytes, bytes_max, after_log_index)
+            return read_file_span(path, self._offset, part.bytes, SPAN_BYTES, self._log_index)
         except (OSError, BlockDamaged) as error:
             message = f"{path} cannot be read after log index {self._log_index} ({error})"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: use another copy of the archive") from error
 
 
-def read_spans_after(archive: Path, group: ArchivedGroup, last_header: BlockHeader) -> Iterator[BlockSpan]:
+def read_spans_after(archive: ArchivePath, group: ArchivedGroup, last_header: BlockHeader) -> Iterator[BlockSpan]:
     """Yield a group's verified blocks that follow the block with this header. Raises `EngineStopped`."""
     journal = ArchivedJournalReader(archive, group.group, last_header.log_index)
     try:
@@ -233,7 +242,7 @@ def stop_at_index(spans: Iterable[BlockSpan], log_index: int) -> Iterator[BlockS
 # Scrubbing rereads an archive, so that damage is found before the archive is needed.
 
 
-def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
+def scrub_archive(archive: ArchivePath, manifest: ArchiveManifest) -> Iterator[int]:
     """Verify all journal blocks and unapplied log records in an archive, yielding the size of each read.
 
     Cold objects are not read, because the replicas check them. Raises `EngineStopped(DATA_DAMAGED)`.

@@ -25,6 +25,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.progress import Advance
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import ArchivedGroup
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans, read_spans_after, stop_at_index
 from engine.storage.archive.tail import TailRecord
 from engine.storage.cold.cold_storage import ColdStorageFailed
@@ -120,7 +121,7 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
 
 def advance_store(
     folder: DataFolder,
-    archive: Path,
+    archive: ArchivePath,
     group: ArchivedGroup,
     tail: Sequence[TailRecord],
     end_index: int,
@@ -160,7 +161,7 @@ def _open_scratch_folder(path: Path) -> DataFolder:
 def preview_tail(
     scratch: Path,
     start: Path | None,
-    archive: Path,
+    archive: ArchivePath,
     group: ArchivedGroup,
     tail: Sequence[TailRecord],
     limits: StoreLimits,

@@ -44,6 +44,7 @@ from engine.storage.archive.dependencies import (
 )
 from engine.storage.archive.facts import FACT, Facts, extract_facts
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.spilled_table import SpilledTable
 from engine.storage.archive.writer import list_settings_changes
@@ -121,7 +122,11 @@ class _ScannedGroup:
 
 
 def compute_restore_limits(
-    archive: Path, manifest: ArchiveManifest, tails: Mapping[int, Sequence[BlockSpan]], at_ns: int | None, scratch: Path
+    archive: ArchivePath,
+    manifest: ArchiveManifest,
+    tails: Mapping[int, Sequence[BlockSpan]],
+    at_ns: int | None,
+    scratch: Path,
 ) -> RestoreLimits:
     """Choose the records to restore: all that the dependencies allow, or those of them up to `at_ns`.
 

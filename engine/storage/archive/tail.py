@@ -8,11 +8,9 @@ The file ``group-N/tail`` is valid while the archived journal ends at its start 
 has a leader again or a replica with a longer log is found, because the replica that supplied it may be lost next.
 """
 
-import contextlib
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -28,9 +26,8 @@ from engine.core.formats.log_record import (
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.host.paths import exists
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder, read_manifest
-from engine.storage.files import write_durably
+from engine.storage.archive.paths import ArchivePath, delete_file, has_file, store_file
 
 TAIL_FILE: Final = "tail"
 _DIGEST_BYTES: Final = 32
@@ -59,24 +56,26 @@ class TailFile(msgspec.Struct, frozen=True, array_like=True):
     records: tuple[TailRecord, ...]
 
 
-def write_tail(archive: Path, group: ArchivedGroup, records: Sequence[TailRecord] | None) -> None:
+def write_tail(archive: ArchivePath, group: ArchivedGroup, records: Sequence[TailRecord] | None) -> None:
     """Archive the Raft log records that follow a leaderless group's journal, or delete them if `records` is None.
 
     None means that the group has a leader. The records from an earlier backup are kept if they reach further.
     """
     path = group_folder(archive, group.group) / TAIL_FILE
     if records is None:
-        path.unlink(missing_ok=True)
+        delete_file(path)
         return
-    with contextlib.suppress(EngineStopped):  # A damaged tail is overwritten.
+    try:
         records = max(records, _read_tail_file(archive, group) or (), key=log_progress)
-    path.parent.mkdir(exist_ok=True)
+    except EngineStopped as error:
+        if error.code is not ExitCode.DATA_DAMAGED:  # A damaged tail is overwritten.
+            raise
     data = msgspec.msgpack.encode(TailFile(group.hash, tuple(records)))
-    write_durably(path, blake3(data).digest() + data)
+    store_file(path, blake3(data).digest() + data)
 
 
 def read_tail(
-    archive: Path, group: ArchivedGroup, manifest: ArchiveManifest | None = None
+    archive: ArchivePath, group: ArchivedGroup, manifest: ArchiveManifest | None = None
 ) -> tuple[TailRecord, ...] | None:
     """Return the Raft log records that follow a group's archived journal, or None if the group had a leader.
 
@@ -95,7 +94,7 @@ def read_tail(
     )
 
 
-def read_tails(archive: Path, manifest: ArchiveManifest) -> Tails:
+def read_tails(archive: ArchivePath, manifest: ArchiveManifest) -> Tails:
     """Read the Raft log records that follow each leaderless group's archived journal, keyed by group.
 
     All are read at once, because a running backup may change them. Raises `EngineStopped(DATA_DAMAGED)`.
@@ -104,9 +103,9 @@ def read_tails(archive: Path, manifest: ArchiveManifest) -> Tails:
     return {group: records for group, records in tails if records is not None}
 
 
-def _read_tail_file(archive: Path, group: ArchivedGroup) -> tuple[TailRecord, ...] | None:
+def _read_tail_file(archive: ArchivePath, group: ArchivedGroup) -> tuple[TailRecord, ...] | None:
     path = group_folder(archive, group.group) / TAIL_FILE
-    if not exists(path):
+    if not has_file(path):
         return None
     data = path.read_bytes()
     try:

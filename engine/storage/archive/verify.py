@@ -1,12 +1,12 @@
 """Verifies an archive offline, starting from each group's first block."""
 
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from engine.core.ledger_state import LedgerState
 from engine.progress import ProgressDisplay, hide_progress
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import extend_with_tails, read_tails
 from engine.storage.store import StoreRole
@@ -37,7 +37,7 @@ class ArchivedGroupReport(NamedTuple):
 
 
 def verify_archive(
-    archive: Path, *, outcomes: bool = True, show_progress: ProgressDisplay = hide_progress
+    archive: ArchivePath, *, outcomes: bool = True, show_progress: ProgressDisplay = hide_progress
 ) -> list[ArchivedGroupReport]:
     """Verify an archive's committed bytes, hash chains and trial balances.
 
@@ -52,7 +52,7 @@ def verify_archive(
 
 
 def _verify_group(
-    archive: Path, archived_group: ArchivedGroup, outcomes: bool, show_progress: ProgressDisplay
+    archive: ArchivePath, archived_group: ArchivedGroup, outcomes: bool, show_progress: ProgressDisplay
 ) -> ArchivedGroupReport:
     lineage = archived_group.path or (archived_group.group,)
     role = StoreRole(lineage[0], lineage[1:])

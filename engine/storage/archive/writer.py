@@ -6,12 +6,9 @@ manifest describes it.
 
 import contextlib
 import errno
-import mmap
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import reduce
-from pathlib import Path
-from typing import IO, Final
+from typing import Final, Protocol
 
 import msgspec
 import numpy as np
@@ -21,28 +18,24 @@ from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, SettingsChange, decode_change
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.host.files import make_private, set_direct_io
-from engine.host.paths import is_file
-from engine.host.unix import fcntl
 from engine.storage.archive.block_files import pack_small_blocks
+from engine.storage.archive.bucket_paths import BucketPath
+from engine.storage.archive.bucket_target import BucketTarget
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
+from engine.storage.archive.folder_target import FolderTarget
 from engine.storage.archive.manifest import (
-    MANIFEST_FILE,
     SECURE_FILE,
     ArchivedGroup,
     ArchiveManifest,
     BlockFile,
     append_span,
     group_folder,
-    is_archive,
     is_secure,
-    read_manifest,
-    write_manifest,
 )
+from engine.storage.archive.paths import ArchivePath, store_file
 from engine.storage.archive.reader import read_held_spans, verify_next_span
 from engine.storage.archive.tail import TailRecord, write_tail
-from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
@@ -55,90 +48,67 @@ from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.packs import enables_packs
 from engine.storage.journal.pages import JournalCopyCursor
 
-# Block files are written with direct I/O if the file system supports it.
-#
-# A backup's output is not read soon, and filling the page cache would cost more processor time than the rest of the
-# backup. Payments on the same machine need that time.
-
-BUFFER_BYTES: Final = 1 << 20
-SECTOR_BYTES: Final = 4096
-"""Alignment of the offsets, sizes and buffers of direct writes. It satisfies all disks."""
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
-class DirectAppendFile:
-    """An append-only file that bypasses the page cache if possible. It is not thread-safe."""
+class AppendFile(Protocol):
+    """A block file that is being written. Its methods raise `OSError` or `EngineStopped`."""
 
-    def __init__(self, path: Path, size: int) -> None:
-        """Open the file for appending after its first `size` bytes, and discard any bytes beyond them."""
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-        os.truncate(self._descriptor, size)
-        self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES))
-        self._buffered_bytes = size % SECTOR_BYTES
-        self._buffer_offset = size - self._buffered_bytes
-        """The file offset at which the buffer starts."""
-        os.preadv(self._descriptor, [self._buffer[: self._buffered_bytes]], self._buffer_offset)
-        set_direct_io(self._descriptor, is_direct=True)
+    @property
+    def is_finished(self) -> bool:
+        """Whether further blocks belong in a new file, although this file is not full."""
 
     def write(self, data: memoryview) -> None:
-        """Append bytes through the buffer. Raises `OSError`."""
-        while data:
-            piece = data[: BUFFER_BYTES - self._buffered_bytes]
-            self._buffer[self._buffered_bytes : self._buffered_bytes + len(piece)] = piece
-            self._buffered_bytes += len(piece)
-            data = data[len(piece) :]
-            if self._buffered_bytes == BUFFER_BYTES:
-                self._write_buffer(BUFFER_BYTES)
-                self._buffer_offset, self._buffered_bytes = self._buffer_offset + BUFFER_BYTES, 0
+        """Append bytes."""
 
-    def flush(self) -> int:
-        """Write all buffered bytes, and return the descriptor for the caller to sync. Raises `OSError`."""
-        partial_sector_bytes = self._buffered_bytes % SECTOR_BYTES
-        full_sector_bytes = self._buffered_bytes - partial_sector_bytes
-        self._write_buffer(full_sector_bytes + (SECTOR_BYTES if partial_sector_bytes else 0))
-        os.truncate(self._descriptor, self._buffer_offset + self._buffered_bytes)
-        self._buffer[:partial_sector_bytes] = bytes(self._buffer[full_sector_bytes : self._buffered_bytes])
-        self._buffer_offset, self._buffered_bytes = self._buffer_offset + full_sector_bytes, partial_sector_bytes
-        return self._descriptor
+    def sync(self) -> None:
+        """Make all appended bytes durable."""
 
     def close(self) -> None:
-        """Close the file, discarding bytes that were not flushed. Raises `OSError`."""
-        os.close(self._descriptor)
-
-    def _write_buffer(self, size: int) -> None:
-        """Write the first `size` bytes of the buffer to the file."""
-        written_bytes = 0
-        while written_bytes < size:
-            try:
-                written_bytes += os.pwrite(
-                    self._descriptor, self._buffer[written_bytes:size], self._buffer_offset + written_bytes
-                )
-            except OSError as error:
-                if error.errno != errno.EINVAL or not set_direct_io(self._descriptor, is_direct=False):
-                    raise
-            # A short write means a full disk or a size limit. The next write reports which.
-            if written_bytes % SECTOR_BYTES:
-                set_direct_io(self._descriptor, is_direct=False)
+        """Release the file. Bytes that were not synced may be lost."""
 
 
-BLOCK_FILE_BYTES: Final = 256 << 20
-"""Once a block file reaches this size, the next block starts a new file."""
-LOCK_FILE: Final = "lock"
-_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+class ArchiveTarget(Protocol):
+    """The folder or bucket to which a backup writes. Its methods raise `OSError` or `EngineStopped`.
+
+    `file_count` is the number of a group's block files.
+    """
+
+    file_bytes_max: int
+    """The size of a block file at which the next block starts a new file."""
+
+    def read_manifest(self) -> ArchiveManifest | None:
+        """Return the manifest, or None if there is no archive yet."""
+
+    def measure_file(self, group: int, name: str) -> int:
+        """Return the size of a block file, or -1 if it is missing. Call this before `write_manifest`."""
+
+    def reopen_file(self, group: int, block_file: BlockFile, file_count: int, /) -> AppendFile | None:
+        """Return a group's last file, to append after its listed bytes, or None if a new file is needed."""
+
+    def create_file(self, group: int, name: str, file_count: int, /) -> tuple[str, AppendFile]:
+        """Return a new file after its name, which starts with `name`."""
+
+    def write_manifest(self, manifest: ArchiveManifest) -> None:
+        """Replace the manifest atomically and durably."""
+
+    def close(self) -> None:
+        """Let other backups write."""
 
 
 class GroupArchiveWriter:
     """Appends blocks to one group's journal in an archive."""
 
-    def __init__(self, archive: Path, start: ArchivedGroup, part_bytes: int) -> None:
+    def __init__(self, archive: ArchivePath, target: ArchiveTarget, start: ArchivedGroup) -> None:
         """Continue a group's archived journal from `start`, its entry in the manifest.
 
         Any bytes that the manifest does not list are discarded on the first write.
         """
-        self.archived = start
-        self.folder, self._part_bytes = group_folder(archive, start.group), part_bytes
+        self.archived, self._archive, self._target = start, archive, target
+        self.folder = group_folder(archive, start.group)
         self._partial_block = b""
         """The start of a block that has not been received completely."""
-        self._file: DirectAppendFile | None = None
+        self._file: AppendFile | None = None
         self.cutovers: list[SlotCutover] = []
         """The resharding cutovers found in the journal blocks that this writer has added.
 
@@ -156,7 +126,7 @@ class GroupArchiveWriter:
     def start_after(self, prefix: ColdPrefix) -> None:
         """Make this empty journal refer to cold objects, and continue after them. Raises `EngineStopped`."""
         with translate_archive_errors(self.folder):
-            cold = write_prefix(self.folder.parent, self.archived.group, prefix)
+            cold = write_prefix(self._archive, self.archived.group, prefix)
         self.archived = ArchivedGroup(
             self.archived.group,
             log_index=cold.log_index,
@@ -188,7 +158,7 @@ class GroupArchiveWriter:
                 unwritten = intact
                 while unwritten:
                     file = self._open_block_file()
-                    blocks = next(unwritten.split(self._part_bytes - self.archived.parts[-1].bytes))
+                    blocks = next(unwritten.split(self._target.file_bytes_max - self.archived.parts[-1].bytes))
                     self._write(file, blocks)
                     unwritten = unwritten.slice(len(blocks), len(unwritten))
 
@@ -199,8 +169,7 @@ class GroupArchiveWriter:
     def sync(self) -> None:
         """Make all completely received blocks durable."""
         if self._file is not None:
-            sync_descriptor(self._file.flush(), self.folder)
-            sync_folder(self.folder)
+            self._file.sync()
 
     def close(self) -> None:
         """Close the current block file. Data that was not synced may be lost."""
@@ -220,7 +189,7 @@ class GroupArchiveWriter:
             )
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): run `verify` on that replica") from error
 
-    def _write(self, file: DirectAppendFile, span: BlockSpan) -> None:
+    def _write(self, file: AppendFile, span: BlockSpan) -> None:
         before, header, periods = self.archived, span.last_header, list_inconsistent_periods(span)
         uses_packs, file_bytes = before.uses_packs or enables_packs(span), before.parts[-1].bytes
         for data in pack_small_blocks(span) if uses_packs else (span.data,):
@@ -247,20 +216,16 @@ class GroupArchiveWriter:
             lineage = list_group_lineage(self.cold_cutovers + self.cutovers, cutover.group)
             self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=time_ns)
 
-    def _open_block_file(self) -> DirectAppendFile:
+    def _open_block_file(self) -> AppendFile:
         """Return the block file to append to, starting a new file if the last one is full."""
-        block_files = self.archived.parts
-        if block_files and block_files[-1].bytes < self._part_bytes:
-            if self._file is None:
-                self._file = DirectAppendFile(self.folder / block_files[-1].name, block_files[-1].bytes)
-            return self._file
-        if self._file is not None:
-            self.sync()
-            self.close()
-        name = f"blocks-{len(block_files) + 1:06}"
-        self.folder.mkdir(exist_ok=True)
-        sync_folder(self.folder.parent)
-        self._file = DirectAppendFile(self.folder / name, 0)
+        group, block_files = self.archived.group, self.archived.parts
+        if block_files and block_files[-1].bytes < self._target.file_bytes_max:
+            self._file = self._file or self._target.reopen_file(group, block_files[-1], len(block_files))
+            if self._file is not None and not self._file.is_finished:
+                return self._file
+        self.sync()
+        self.close()
+        name, self._file = self._target.create_file(group, f"blocks-{len(block_files) + 1:06}", len(block_files) + 1)
         self.archived = msgspec.structs.replace(self.archived, parts=(*block_files, BlockFile(name, 0)))
         return self._file
 
@@ -306,21 +271,31 @@ def _list_cutovers(span: BlockSpan) -> Iterator[tuple[int, SlotCutover]]:
 
 
 class ArchiveWriter:
-    """An archive that is open for writing and locked against other backups. Use it as a context manager."""
+    """An archive that is open for writing. Use it as a context manager."""
 
-    def __init__(self, folder: Path, manifest: ArchiveManifest, lock: IO[bytes], part_bytes: int) -> None:
-        """Wrap a locked archive. Call `open_archive` instead of constructing this directly."""
-        self.folder, self.manifest = folder, manifest
-        self._lock, self._part_bytes = lock, part_bytes
+    def __init__(self, folder: ArchivePath, target: ArchiveTarget, cluster_id: str) -> None:
+        """Call `open_archive` instead of constructing this directly."""
+        self.folder, self._target, self.manifest = folder, target, ArchiveManifest(cluster_id)
+        self._groups = dict[int, GroupArchiveWriter]()
+        self.reload()
+
+    def reload(self) -> None:
+        """Discard the uncommitted blocks, and continue from the stored manifest. Raises `EngineStopped`.
+
+        Call this after `BucketFailed`, because a failed request may have taken effect.
+        """
+        for writer in self._groups.values():
+            writer.close()
+        with translate_archive_errors(self.folder):
+            self.manifest = _load_or_create_manifest(self.folder, self._target, self.manifest.cluster_id)
         self._groups = {
-            archived_group.group: GroupArchiveWriter(folder, archived_group, part_bytes)
-            for archived_group in manifest.groups
+            group.group: GroupArchiveWriter(self.folder, self._target, group) for group in self.manifest.groups
         }
 
     def group_writer(self, number: int) -> GroupArchiveWriter:
         """Return the writer for a group's journal, creating it if needed."""
         if number not in self._groups:
-            self._groups[number] = GroupArchiveWriter(self.folder, ArchivedGroup(number), self._part_bytes)
+            self._groups[number] = GroupArchiveWriter(self.folder, self._target, ArchivedGroup(number))
         return self._groups[number]
 
     @property
@@ -362,7 +337,7 @@ class ArchiveWriter:
         source.sync()
         if group in self._groups:
             self._groups.pop(group).close()
-        writer = GroupArchiveWriter(self.folder, ArchivedGroup(group), self._part_bytes)
+        writer = GroupArchiveWriter(self.folder, self._target, ArchivedGroup(group))
         try:
             if source.archived.cold is not None:
                 writer.start_after(read_prefix(self.folder, source.archived))
@@ -392,8 +367,8 @@ class ArchiveWriter:
         with translate_archive_errors(self.folder):
             for writer in self._groups.values():
                 writer.sync()
-            self.manifest = ArchiveManifest(self.manifest.cluster_id, groups)
-            write_manifest(self.folder, self.manifest)
+            self._target.write_manifest(manifest := ArchiveManifest(self.manifest.cluster_id, groups))
+            self.manifest = manifest
             for group in groups:
                 write_tail(self.folder, group, (tails or {}).get(group.group))
         return self.manifest
@@ -406,49 +381,34 @@ class ArchiveWriter:
         """Close the files and release the lock. Blocks that were not committed are not part of the archive."""
         for writer in self._groups.values():
             writer.close()
-        self._lock.close()
+        self._target.close()
 
 
-def mark_secure(folder: Path) -> None:
+def mark_secure(folder: ArchivePath) -> None:
     """Mark an archive as belonging to a cluster that uses TLS. Raises `EngineStopped`."""
     with translate_archive_errors(folder):
-        write_durably(folder / SECURE_FILE, b"")
+        store_file(folder / SECURE_FILE, b"")
 
 
-def open_archive(
-    folder: Path, cluster_id: str, part_bytes: int = BLOCK_FILE_BYTES, *, secure: bool = False
-) -> ArchiveWriter:
-    """Open a cluster's archive for writing, or create one in a new or empty folder.
+def open_archive(folder: ArchivePath, cluster_id: str, part_bytes: int = 0, *, secure: bool = False) -> ArchiveWriter:
+    """Open a cluster's archive for writing, or create one in a new or empty folder or bucket prefix.
 
-    Pass `secure` if the cluster uses TLS. Raises `EngineStopped`.
+    `part_bytes` overrides the size of block files. Pass `secure` if the cluster uses TLS. Raises `EngineStopped`.
     """
-    with translate_archive_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-        sync_parent(folder)
-        other_files = [
-            entry for entry in folder_contents(folder) if entry.name not in (LOCK_FILE, f"{MANIFEST_FILE}.new")
-        ]
-        require(
-            is_archive(folder) or not other_files,
-            ExitCode.REFUSED,
-            f"{folder} holds other files, and no archive: name a new or empty folder",
-        )
-        lock = _lock_archive(folder)
-        try:
-            manifest = _load_or_create_manifest(folder, cluster_id)
-            make_private(folder)
-            if secure and not is_secure(folder):
-                mark_secure(folder)
-            return ArchiveWriter(folder, manifest, lock, part_bytes)
-        except BaseException:
-            lock.close()
-            raise
+    with translate_archive_errors(folder), contextlib.ExitStack() as on_failure:
+        target: ArchiveTarget = BucketTarget(folder) if isinstance(folder, BucketPath) else FolderTarget(folder)
+        on_failure.callback(target.close)
+        target.file_bytes_max = part_bytes or target.file_bytes_max
+        writer = ArchiveWriter(folder, target, cluster_id)
+        if secure and not is_secure(folder):
+            mark_secure(folder)
+        on_failure.pop_all()
+        return writer
 
 
-def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
-    if not is_archive(folder):
-        write_manifest(folder, ArchiveManifest(cluster_id))
-    manifest = read_manifest(folder)
+def _load_or_create_manifest(folder: ArchivePath, target: ArchiveTarget, cluster_id: str) -> ArchiveManifest:
+    if (manifest := target.read_manifest()) is None:
+        target.write_manifest(manifest := ArchiveManifest(cluster_id))
     require(
         manifest.cluster_id == cluster_id,
         ExitCode.CLUSTER_MISMATCH,
@@ -457,41 +417,15 @@ def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
     for group in manifest.groups:
         read_prefix(folder, group)
         for block_file in group.parts:
-            path = group_folder(folder, group.group) / block_file.name
-            is_complete = is_file(path) and path.stat().st_size >= block_file.bytes
-            require(
-                is_complete,
-                ExitCode.DATA_DAMAGED,
-                f"{path} is missing or too short: restore the file, or begin a new archive in another folder",
-            )
+            if target.measure_file(group.group, block_file.name) < block_file.bytes:
+                problem = f"{group_folder(folder, group.group) / block_file.name} is missing or too short"
+                advice = "restore the file, or begin a new archive in another folder"
+                raise EngineStopped(ExitCode.DATA_DAMAGED, f"{problem}: {advice}")
     return manifest
 
 
-def is_being_written(folder: Path) -> bool:
-    """Return whether a backup currently has the archive open."""
-    with contextlib.suppress(OSError), (folder / LOCK_FILE).open("rb") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
-def _lock_archive(folder: Path) -> IO[bytes]:
-    lock = (folder / LOCK_FILE).open("ab")
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        lock.close()
-        message = f"another backup is writing to {folder}: wait for it to finish, or name another folder"
-        raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
-    except OSError:  # Some file systems do not support locks.
-        pass
-    return lock
-
-
 @contextlib.contextmanager
-def translate_archive_errors(folder: Path) -> Iterator[None]:
+def translate_archive_errors(folder: ArchivePath) -> Iterator[None]:
     """Convert an `OSError` from writing an archive into `EngineStopped`."""
     try:
         yield

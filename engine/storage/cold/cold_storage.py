@@ -12,7 +12,8 @@ from blake3 import blake3
 
 from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.host import threads
-from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, MissingOrForbidden, ObjectStore, open_object_store
+from engine.storage.buckets import OBJECT_TIMEOUT_S
+from engine.storage.cold.object_stores import MissingOrForbidden, ObjectStore, open_object_store
 from engine.storage.cold.records import Chunk
 
 REQUESTS_MAX: Final = 128

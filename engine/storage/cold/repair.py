@@ -1,13 +1,13 @@
 """Writes missing and damaged objects of cold history again, from the blocks that a backup archive holds."""
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from blake3 import blake3
 
 from engine.core.formats.log_record import RecordKind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_held_spans
 from engine.storage.cold.chunks import compress_chunk
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
@@ -15,7 +15,7 @@ from engine.storage.cold.records import AddObject, Boundary, Chunk, decode_cold_
 from engine.storage.journal.block_span import BlockSpan
 
 
-def repair_objects(archive: Path, storage: ColdStorage) -> Iterator[tuple[str, bool]]:
+def repair_objects(archive: ArchivePath, storage: ColdStorage) -> Iterator[tuple[str, bool]]:
     """Check each object that the archived journals list, and yield its name and whether it was written again.
 
     Objects to which the archive only refers are skipped. Raises `EngineStopped`.

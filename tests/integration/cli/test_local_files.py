@@ -33,13 +33,13 @@ def test_every_path_parameter_rejects_a_url_without_repeating_its_password() -> 
     assert len(parameters) > 100
     for parameter in parameters:
         with pytest.raises(click.BadParameter, match="is a URL") as refusal:
-            parameter.type.convert("s3://me:hunter2@bucket/ledger", parameter, None)
+            parameter.type.convert("sftp://me:hunter2@bucket/ledger", parameter, None)
         assert "hunter2" not in str(refusal.value)
 
 
 def test_backup_to_a_url_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    result = CliRunner().invoke(main.posting_engine, ["backup", "s3://bucket/ledger"])
+    result = CliRunner().invoke(main.posting_engine, ["backup", "http://127.0.0.1/ledger"])
     assert "is a URL" in result.output and result.exit_code and not any(tmp_path.iterdir())
 
 

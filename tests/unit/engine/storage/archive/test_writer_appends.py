@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.archive.writer import BUFFER_BYTES, SECTOR_BYTES, DirectAppendFile
+from engine.storage.archive.folder_target import BUFFER_BYTES, SECTOR_BYTES, DirectAppendFile
 
 SIZES = (1, 511, SECTOR_BYTES - 1, SECTOR_BYTES, SECTOR_BYTES + 1, BUFFER_BYTES - 1, BUFFER_BYTES, 3 * BUFFER_BYTES + 7)
 

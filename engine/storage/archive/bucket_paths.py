@@ -1,0 +1,189 @@
+"""Names the objects of an archive in an S3-compatible bucket, and reads and writes them like files.
+
+A missing object raises `FileNotFoundError`. Any other failure raises `BucketFailed`, so that an outage of the bucket is
+never reported as a damaged or missing archive.
+"""
+
+import io
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Final, Literal
+from urllib.parse import parse_qsl, urlencode
+
+from engine.config import ColdHistoryConfig, list_cold_history_problems
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.redaction import redact_address
+from engine.storage.buckets import ENDPOINT_VARIABLE, RangePastEnd, connect_bucket, translate_bucket_errors
+
+if TYPE_CHECKING:
+    from obstore import PutMode
+    from obstore.store import S3Store
+
+READ_AHEAD_BYTES: Final = 4 << 20
+RETRY_TIMEOUT_MS: Final = 10_000
+_VARIABLES_BY_OPTION: Final = {
+    "endpoint": (ENDPOINT_VARIABLE, "AWS_ENDPOINT_URL"),
+    "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
+}
+"""The options of an archive's URL, each with the environment variables that can supply it."""
+
+
+class BucketFailed(EngineStopped):
+    """A request to an archive's bucket has failed. A write may have taken effect nevertheless."""
+
+
+class BucketPath:
+    """An object or a prefix in a bucket. Its methods block, and resemble those of `pathlib.Path`."""
+
+    def __init__(self, config: ColdHistoryConfig, client: S3Store, query: str, key: PurePosixPath) -> None:
+        """Call `parse_bucket_url` instead. `key` starts at `config.location`, and `query` is only shown."""
+        self._config, self._client, self._query, self._key = config, client, query, key
+        self._cached_offset, self._cached_bytes = 0, b""
+
+    def __str__(self) -> str:
+        """Return the URL, with the options that the operator has typed."""
+        location = "/".join((self._config.location, *self._key.parts))
+        return f"{location}?{self._query}" if self._query else location
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the URLs."""
+        return isinstance(other, BucketPath) and str(self) == str(other)
+
+    def __hash__(self) -> int:
+        """Hash the URL."""
+        return hash(str(self))
+
+    def __truediv__(self, name: str) -> BucketPath:
+        """Return the path of an entry below this prefix."""
+        return BucketPath(self._config, self._client, self._query, self._key / name)
+
+    @property
+    def name(self) -> str:
+        """The last part of the path."""
+        return self._key.name
+
+    def resolve(self) -> BucketPath:
+        """Return this path with a URL that states every option, so that it does not depend on the environment."""
+        query = urlencode({option: getattr(self._config, option) for option in _VARIABLES_BY_OPTION}, safe=":/[]")
+        return BucketPath(self._config, self._client, query, self._key)
+
+    def has_object(self) -> bool:
+        """Return whether this object exists."""
+        # The response to a HEAD request has no error code, so a missing bucket would look like a missing object.
+        with suppress(FileNotFoundError):
+            self._fetch_range(0, 1)
+            return True
+        return False
+
+    def read_bytes(self) -> bytes:
+        """Return the whole object."""
+        return self.read_version()[0]
+
+    def read_version(self) -> tuple[bytes, str]:
+        """Return the whole object and its ETag."""
+        with self._request():
+            result = self._client.get(str(self._key))
+            etag = result.meta["e_tag"] or ""
+            return bytes(result.bytes()), etag
+
+    def read_range(self, offset: int, size: int) -> bytes:
+        """Return as much of a byte range as the object has. This instance keeps the following bytes for later calls."""
+        if offset < self._cached_offset or offset + size > self._cached_offset + len(self._cached_bytes):
+            self._cached_offset, self._cached_bytes = offset, self._fetch_range(offset, max(size, READ_AHEAD_BYTES))
+        return self._cached_bytes[offset - self._cached_offset : offset - self._cached_offset + size]
+
+    def open(self, _mode: Literal["rb"]) -> io.BufferedIOBase:
+        """Return a seekable reader of the object."""
+        return _ObjectReader(self)
+
+    def write_bytes(self, data: bytes) -> None:
+        """Create or replace the object atomically and durably."""
+        self._put(data, "overwrite")
+
+    def write_version(self, data: bytes, etag: str | None) -> str:
+        """Replace the version `etag` of the object, or create the object if `etag` is None. Returns the new ETag."""
+        return self._put(data, "create" if etag is None else {"e_tag": etag})
+
+    def delete(self) -> None:
+        """Delete the object if it exists."""
+        with suppress(FileNotFoundError), self._request():
+            self._client.delete(str(self._key))
+
+    def list_objects(self) -> dict[str, int]:
+        """Return the size of each object below this prefix, by its relative name."""
+        with self._request():
+            objects = self._client.list(self._prefix).collect()
+        return {str(PurePosixPath(entry["path"]).relative_to(self._key)): entry["size"] for entry in objects}
+
+    def list_folders(self) -> list[BucketPath]:
+        """Return the prefixes directly below this prefix."""
+        with self._request():
+            prefixes = self._client.list_with_delimiter(self._prefix)["common_prefixes"]
+        return [self / PurePosixPath(prefix).name for prefix in prefixes]
+
+    @property
+    def _prefix(self) -> str | None:
+        return str(self._key) if self._key.parts else None
+
+    def _fetch_range(self, offset: int, size: int) -> bytes:
+        with suppress(RangePastEnd), self._request():
+            return bytes(self._client.get_range(str(self._key), start=offset, length=size))
+        return b""
+
+    def _put(self, data: bytes, mode: PutMode) -> str:
+        with self._request():  # One request leaves no unfinished upload after a crash.
+            return self._client.put(str(self._key), data, mode=mode, use_multipart=False)["e_tag"] or ""
+
+    @contextmanager
+    def _request(self) -> Iterator[None]:
+        try:
+            with translate_bucket_errors():
+                yield
+        except FileNotFoundError, RangePastEnd:
+            raise
+        except FileExistsError as error:
+            message = f"another backup has changed {self}: wait for it to finish, or name another prefix"
+            raise BucketFailed(ExitCode.FOLDER_IN_USE, message) from error
+        except OSError as error:
+            advice = "check that the bucket exists, and that the credentials may list, read, write and delete objects"
+            raise BucketFailed(ExitCode.UNREACHABLE, f"{self} cannot be used ({error}): {advice}") from error
+
+
+class _ObjectReader(io.BufferedIOBase):
+    def __init__(self, path: BucketPath) -> None:
+        self._path, self._offset = path, 0
+
+    def seek(self, offset: int, _whence: int = os.SEEK_SET, /) -> int:
+        self._offset = offset
+        return offset
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        is_whole = size is None or size < 0
+        data = self._path.read_bytes()[self._offset :] if is_whole else self._path.read_range(self._offset, size or 0)
+        self._offset += len(data)
+        return data
+
+
+def parse_bucket_url(url: str) -> BucketPath:
+    """Return the path for `s3://BUCKET/PREFIX?endpoint=URL&region=NAME`, without connecting. Raises `EngineStopped`.
+
+    An omitted option comes from the environment. The endpoint has no default, because a guess could send the ledger to
+    another provider's bucket of the same name.
+    """
+    location, _, query = url.partition("?")
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    problem = ""
+    if "@" in url or not options.keys() <= _VARIABLES_BY_OPTION.keys():
+        problem = "it may have only the options endpoint and region, and credentials belong in the environment"
+    for option, variables in _VARIABLES_BY_OPTION.items():
+        if value := next(filter(None, map(os.environ.get, variables)), None):
+            options.setdefault(option, value)
+    if not problem and "endpoint" not in options:
+        problem = f"it needs the server's URL: set {ENDPOINT_VARIABLE}, or add ?endpoint=URL"
+    config = ColdHistoryConfig(location.rstrip("/"), options.get("endpoint"), read_timeout_ms=RETRY_TIMEOUT_MS)
+    config = config.__replace__(region=options.get("region", config.region))
+    if problem := problem or next(list_cold_history_problems(config), ""):
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"the archive {redact_address(url)} is invalid: {problem}")
+    return BucketPath(config, connect_bucket(config, "archive"), query, PurePosixPath())
