@@ -50,13 +50,14 @@ def backup(
 ) -> None:
     """Back up a running cluster to an archive.
 
-    Copies everything that the cluster has logged into the folder ARCHIVE. A later run copies only the new data.
+    Copies everything that the cluster has logged into ARCHIVE, which is a folder or `s3://BUCKET/PREFIX`. A later run
+    copies only the new data.
     `restore` can then create a cluster as of any time in the archive at which the groups were consistent.
 
     A new archive also gets a copy of the cluster's cold history, so `restore` needs nothing else.
 
     The command reads from followers and checks every byte as it writes. The archive keeps its previous contents until
-    the copy completes. With --follow, the command also slowly rechecks the existing files.
+    the copy completes. With --follow, the command also slowly rechecks the existing files of a folder.
 
     It needs the role `audit` and must be able to reach the nodes directly.
     """

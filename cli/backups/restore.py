@@ -64,8 +64,8 @@ def restore(
 ) -> None:
     """Create a new cluster from a backup archive.
 
-    ARCHIVE is a folder that `backup` wrote. The new cluster gets its own id, so it never mixes with the old cluster's
-    processes and files.
+    ARCHIVE is a folder or `s3://BUCKET/PREFIX` that `backup` wrote. The new cluster gets its own id, so it never mixes
+    with the old cluster's processes and files.
 
     A group stops before its first record that depends on a record which another group has lost. The command reports the
     records that it leaves out, and lists their transfers in FOLDER/left-out.csv. It fails with CHECK_FAILED and creates

@@ -43,9 +43,9 @@ POLL_INTERVAL_S: Final = 0.1
 def standby(archive: ArchivePath, folder: Path, replicas: int, routers: int, port: int | None, plain: bool) -> None:
     """Create a standby cluster that follows an archive.
 
-    ARCHIVE is a folder that `backup --follow` keeps up to date. Start the standby with `posting-engine up`. It serves
-    stale reads (`--stale`) and refuses all other requests. If the primary cluster is lost, `posting-engine promote`
-    turns the standby into an independent cluster.
+    ARCHIVE is a folder or `s3://BUCKET/PREFIX` that `backup --follow` keeps up to date. Start the standby with
+    `posting-engine up`. It serves stale reads (`--stale`) and refuses all other requests. If the primary cluster is
+    lost, `posting-engine promote` turns the standby into an independent cluster.
 
     Run this command on an existing standby to add the groups that the primary has gained since.
     """
