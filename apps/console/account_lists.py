@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from apps.console.forms import parse_choice, parse_number
+from apps.console.forms import normalize_amount, parse_choice, parse_number
 from operations.common.chart import ChartOfAccounts
 from operations.common.values import parse_balance
 from postingengine.amounts import int128
@@ -34,8 +34,6 @@ class AccountListQuery(NamedTuple):
     lowest: str = ""
     """The lowest balance (credits minus debits) in major units, inclusive."""
     highest: str = ""
-    after: str = ""
-    """The engine's token for the page to show."""
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> AccountListQuery:
@@ -52,14 +50,14 @@ class AccountListQuery(NamedTuple):
             owners=[self.owner] if self.owner else [],
             statuses=STATUS_CHOICES[self.status][1],
             overdrawn=self.status == "overdrawn",
-            page_token=self.after,
         )
         if self.lowest or self.highest:
             if not request.ledger and len(ledgers) == 1:
                 (request.ledger,) = ledgers
             if request.ledger not in ledgers:
                 raise ValueError("a search by balance needs a ledger, which gives the currency: choose one")
+            ledger = ledgers[request.ledger]
             for text, bound in ((self.lowest, request.balance_min), (self.highest, request.balance_max)):
                 if text:
-                    bound.CopyFrom(int128(parse_balance(text, ledgers[request.ledger].scale)))
+                    bound.CopyFrom(int128(parse_balance(normalize_amount(text, ledger.code), ledger.scale)))
         return request

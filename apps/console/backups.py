@@ -32,7 +32,7 @@ def find_backup_status(snapshot: ClusterSnapshot) -> BackupStatus:
         if not known_ns:
             return BackupStatus(0, 0, f"group {group.number} has not responded")
         if not max(known_ns):
-            return BackupStatus(0, 0, f"no backup has reached group {group.number} since its replicas started")
+            return BackupStatus(0, 0, f"no backup has reached group {group.number}")
         times_ns.append(max(known_ns))
     if not times_ns:
         return BackupStatus(0, 0, "no group has responded")

@@ -1,5 +1,6 @@
 """Parses the fields of the console's forms, and builds the links that keep those fields."""
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import urlencode
@@ -8,12 +9,32 @@ from postingengine.metadata import metadata_fault
 
 PAIR_SEPARATOR: Final = " & "
 """Separates the pairs of metadata or annotations that a visitor types."""
+_GROUPED_AMOUNT: Final = re.compile(r"-?[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
 
 
 def build_link(path: str, fields: Mapping[str, object], **changes: object) -> str:
     """Return the URL of `path` with a form's fields and the given changes. Empty fields are left out."""
     parameters = {name: value for name, value in {**fields, **changes}.items() if value != ""}
     return f"{path}?{urlencode(parameters)}" if parameters else path
+
+
+def split_pairs(text: str) -> list[str]:
+    """Split typed pairs at `PAIR_SEPARATOR`. A part without "=" continues a value, as in "shop=Marks & Spencer"."""
+    pairs = list[str]()
+    for part in text.split(PAIR_SEPARATOR) if text else ():
+        pairs.append(part if "=" in part or not pairs else pairs.pop() + PAIR_SEPARATOR + part)
+    return pairs
+
+
+def strip_pair(text: str) -> str:
+    """Remove the spaces around the key and the value of a typed pair."""
+    return "".join(part.strip() for part in text.partition("="))
+
+
+def normalize_amount(text: str, ledger_code: str) -> str:
+    """Remove the thousands separators and the ledger's code with which pages print an amount."""
+    number = text.removesuffix(f" {ledger_code}")
+    return number.replace(",", "") if _GROUPED_AMOUNT.fullmatch(number) else number
 
 
 def parse_pairs(texts: Iterable[str]) -> dict[str, str]:

@@ -5,15 +5,18 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NamedTuple
 
-from apps.console.queries import PageQueries
+from apps.console.gaps import Gaps, describe_outage
+from apps.console.paging import PAGE_SIZE, Pager
+from apps.console.reading import READS_TIMEOUT_S, PageReader
+from apps.console.visitors import UNRESTRICTED_VISITOR
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.cluster_watch.history import MetricsHistory, PlotPoint
-from operations.cluster_watch.snapshot import ClusterSnapshot
+from operations.cluster_watch.snapshot import ClusterSnapshot, OpenList
 from operations.cluster_watch.watch import POLL_TIMEOUT_S, ClusterPoller
 from operations.common.connection import Server
 from postingengine.certificates import Shown
@@ -23,7 +26,7 @@ POLL_INTERVAL_S: Final = 1.5
 """Interval between poll starts. With the one-second timeout, an outage is shown within three seconds."""
 PAUSE_S_MIN: Final = 0.2
 HOT_ACCOUNTS: Final = 10
-OPEN_ITEMS_MAX: Final = 100
+OPEN_ITEMS_MAX: Final = PAGE_SIZE + 1
 DETAILED_POLLING_S: Final = 15.0
 """Time for which polls keep reading hot accounts, open transactions and open reservations after a page last requested
 them.
@@ -45,8 +48,8 @@ class PollResult(NamedTuple):
     """The hot accounts and the payers and payees of open transfers, by id. Pages use them to show account names."""
 
 
-ReadAccounts = Callable[[ClusterSnapshot, Set[bytes]], Mapping[bytes, Account]]
-"""A blocking function that reads accounts by id, and omits any that cannot be read now."""
+ReadAccounts = Callable[[ClusterSnapshot, Set[bytes]], Awaitable[Mapping[bytes, Account]]]
+"""A function that reads accounts by id, and omits any that cannot be read now."""
 
 
 class LiveFeed:
@@ -64,6 +67,11 @@ class LiveFeed:
         """The reason that the last poll failed, or "" if it succeeded."""
         self._detailed_until_s, self._is_stopped = 0.0, False
         self._details_requested, self._polled = asyncio.Event(), asyncio.Event()
+
+    @property
+    def snapshot(self) -> ClusterSnapshot | None:
+        """The cluster's state at the latest poll, or None before the first poll."""
+        return None if self.latest is None else self.latest.snapshot
 
     async def run(self) -> None:
         """Poll the cluster until the feed is stopped or the task is cancelled."""
@@ -83,16 +91,13 @@ class LiveFeed:
             await self._wait_for_poll()
         return self.latest
 
-    async def detailed_result(self) -> PollResult | None:
-        """Return a poll result that includes hot accounts, open transactions and open reservations, if the cluster
-        provides them in time.
-        """
+    async def wait_for_details(self, start_s: float) -> None:
+        """Wait for a poll with hot accounts and open items, for a page that was requested at an event loop time."""
         self._request_details()
-        for _ in range(2):  # The poll in progress may have started without these details.
-            if self._only_health or (self.latest is not None and self.latest.is_detailed):
-                break
-            await self._wait_for_poll()
-        return self.latest
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(start_s + READS_TIMEOUT_S):
+                while not (self._is_stopped or (self.latest is not None and self.latest.is_detailed)):
+                    await self._polled.wait()
 
     def stop(self) -> None:
         """Stop polling, and end all `stream_results` iterators."""
@@ -155,19 +160,21 @@ class LiveFeed:
             return {}
         accounts = {id: account for id, account in self.latest.accounts.items() if id in ids} if self.latest else {}
         if not self._is_stopped:
-            accounts |= await asyncio.get_running_loop().run_in_executor(
-                self._thread, self._read_accounts, snapshot, ids
-            )
+            accounts |= await self._read_accounts(snapshot, ids)
         return accounts
 
 
 def _account_ids(snapshot: ClusterSnapshot) -> Iterator[bytes]:
     yield from (hot.account for group in snapshot.heat or () for hot in group.accounts)
-    if snapshot.opened is not None:
-        for reservation in snapshot.opened.holds:
-            yield from (reservation.own.debit_account, reservation.own.credit_account)
-        for leg in (leg for transaction in snapshot.opened.transactions for leg in transaction.own.legs):
-            yield from (leg.debit_account, leg.credit_account)
+    yield from list_open_parties(snapshot.opened) if snapshot.opened else ()
+
+
+def list_open_parties(items: OpenList) -> Iterator[bytes]:
+    """Yield the ids of the payers and payees of open transactions and reservations."""
+    for reservation in items.holds:
+        yield from (reservation.own.debit_account, reservation.own.credit_account)
+    for leg in (leg for transaction in items.transactions for leg in transaction.own.legs):
+        yield from (leg.debit_account, leg.credit_account)
 
 
 # The console's connections to routers.
@@ -192,6 +199,8 @@ class ServerPool:
 
     def router(self, snapshot: ClusterSnapshot | None) -> Server:
         """Return a connection to a serving router. Raises `EngineStopped` if no router is serving."""
+        if snapshot is not None and snapshot.is_blind:
+            raise EngineStopped(ExitCode.UNREACHABLE, describe_outage(snapshot))
         if self._fixed_address is not None:
             return self._connect(self._fixed_address)
         serving_addresses = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
@@ -203,15 +212,14 @@ class ServerPool:
             raise EngineStopped(ExitCode.UNREACHABLE, message)
         return self._connect(serving_addresses[0])
 
-    def read_accounts(
-        self, queries: PageQueries, snapshot: ClusterSnapshot, ids: Set[bytes]
-    ) -> Mapping[bytes, Account]:
+    async def read_accounts(self, snapshot: ClusterSnapshot, ids: Set[bytes]) -> Mapping[bytes, Account]:
         """Read accounts through a router; return none if no router serves."""
         try:
             router = self.router(snapshot)
         except EngineStopped:
             return {}
-        return queries.read_accounts(router, ids, is_partial=any(group.fault for group in snapshot.groups))
+        now_s, outage = asyncio.get_running_loop().time(), describe_outage(snapshot)
+        return await PageReader(router, UNRESTRICTED_VISITOR, Pager(""), Gaps(), outage, now_s).read_names(ids)
 
     def _connect(self, address: str) -> Server:
         with self._lock:

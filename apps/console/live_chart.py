@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from apps.console.gaps import TOO_SLOW, Gaps
 from operations.common.chart import ChartEntry, ChartOfAccounts
 from operations.common.connection import Server
 from postingengine import AsyncClient, BookSettings, Fault
@@ -13,6 +14,7 @@ from postingengine import AsyncClient, BookSettings, Fault
 CHART_AGE_S_MAX: Final = 10.0
 """The age after which a page that only shows the names of codes reads the chart again."""
 READ_TIMEOUT_S: Final = 2.0
+OUTAGE_READ_TIMEOUT_S: Final = 1.0
 
 
 class LiveChart:
@@ -31,19 +33,23 @@ class LiveChart:
         """Return a code's account number."""
         return self.current.format_code(code)
 
-    async def refresh(self, server: Server, age_s_max: float = CHART_AGE_S_MAX) -> BookSettings | None:
+    async def refresh(self, server: Server, gaps: Gaps, age_s_max: float = CHART_AGE_S_MAX) -> BookSettings | None:
         """Read the cluster's settings if the chart is older than `age_s_max`, and return them if they were read.
 
         The last chart stays in use if the read fails, because pages must also work during an outage.
         """
-        if time.monotonic() - self._read_at_s < age_s_max:
+        has_read = math.isfinite(self._read_at_s)
+        if time.monotonic() - self._read_at_s < age_s_max or (gaps and has_read):
             return None
-        self._read_at_s = time.monotonic()
+        timeout_s = OUTAGE_READ_TIMEOUT_S if gaps else READ_TIMEOUT_S
         with suppress(Fault):
-            async with AsyncClient(server.address, credentials=server.identity, timeout_s=READ_TIMEOUT_S) as client:
+            async with AsyncClient(server.address, credentials=server.identity, timeout_s=timeout_s) as client:
                 settings = await client.book_settings()
             if not self._prefers_file:
                 chart = await asyncio.to_thread(ChartOfAccounts.from_settings, settings)
                 self.current = chart if chart.entries else self._file_chart
+            self._read_at_s = time.monotonic()
             return settings
+        if not (has_read or self._prefers_file):
+            gaps.add("the chart of accounts", TOO_SLOW)
         return None

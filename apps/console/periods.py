@@ -1,5 +1,6 @@
 """Converts the dates in a visitor's form to times, for reports, statements and lists of transfers."""
 
+import time
 from collections.abc import Mapping
 from datetime import date, timedelta
 from typing import Final, NamedTuple
@@ -8,6 +9,7 @@ from apps.console.forms import parse_choice
 from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
 from operations.common.report_calendar import CALENDAR_NAMES, ReportCalendar
+from postingengine.periods import parse_period
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 DATE_MAX: Final = date(2261, 12, 31)
@@ -25,9 +27,15 @@ class Period(NamedTuple):
     description: str = ""
     """A sentence without a period that says how the dates were read."""
 
-    def end_at(self, to_ns: int) -> Period:
-        """Return the part of the period before `to_ns`, or the entire period for 0."""
-        return self._replace(to_ns=min(to_ns, self.to_ns or to_ns)) if to_ns else self
+    @property
+    def is_empty(self) -> bool:
+        """Whether the period has no length, as a weekend of the business calendar."""
+        return 0 < self.to_ns <= self.from_ns
+
+    @property
+    def closing_label(self) -> str:
+        """The name of the balance after the period's last line, which is final only after the period has ended."""
+        return "closing balance" if 0 < self.to_ns <= time.time_ns() else "balance so far"
 
 
 class PeriodQuery(NamedTuple):
@@ -39,11 +47,22 @@ class PeriodQuery(NamedTuple):
     """The last day of the period, inclusive."""
     calendar: str = ""
     """The name of the calendar. The default is the business calendar."""
+    period: str = ""
+    """A month, quarter or year, in place of `start` and `end`."""
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> PeriodQuery:
         """Return the dates of a URL, without validating them."""
-        return cls(*(parameters.get(name, "") for name in cls._fields))
+        return cls(*(parameters.get(name, "").strip() for name in cls._fields))
+
+    @property
+    def days(self) -> tuple[date | None, date | None]:
+        """The first and the last day. Raises ValueError for an invalid query."""
+        if self.period and (self.start or self.end):
+            raise ValueError("a period sets the start and the end: clear either the period or the dates")
+        if self.period:
+            return parse_period(self.period.strip().upper())
+        return _parse_date(self.start) if self.start else None, _parse_date(self.end) if self.end else None
 
     def resolve(self, server: Server, basis: str = "booked", *, starts_with_year: bool = False) -> Period:
         """Return the period. This blocks while it reads the business days.
@@ -52,7 +71,7 @@ class PeriodQuery(NamedTuple):
         Raises ValueError for an invalid query, and `EngineStopped` if the business days cannot be read.
         """
         parse_choice(self.calendar, "calendar", CALENDAR_NAMES)
-        first, last = (_parse_date(text) if text else None for text in (self.start, self.end))
+        first, last = self.days
         if first and last and first > last:
             raise ValueError(f"the period starts on {first}, after its end on {last}: swap the dates")
         if not (first or last or starts_with_year):

@@ -1,42 +1,39 @@
 """Renders the console's templates. Markup in user text is escaped, and invisible characters are made visible."""
 
-from collections.abc import Mapping
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from uuid import UUID
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
+from apps.console import outcomes
 from apps.console.backups import find_backup_status
 from apps.console.forms import build_link
+from apps.console.outcomes import humanize
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
 from operations.common.account_changes import describe_changes
 from operations.common.account_display import flag_names, reserved_amounts, velocity_limits
 from operations.common.chart import on_side
 from operations.common.cluster_reader import DECISIONS
+from operations.common.cluster_warnings import list_replica_events
 from operations.common.connection import enum_value_name
-from operations.common.output import read_member_docstrings
 from operations.common.reconciliation import is_bucket_move
 from operations.common.references import format_reference
 from operations.common.transfer_display import (
-    describe_chain,
+    describe_condition,
     display_amount,
     expiry_time_ns,
-    explain_unknown_reversed_amount,
-    is_empty_leg,
-    is_refused_for_unknown_reason,
     kind_name,
-    outcome_name,
     reservation_state_name,
 )
 from operations.common.transfer_history import describe_wait, is_prepare_refusal
 from operations.common.values import NS_PER_S, NS_PER_US, format_amount, format_timestamp, id_text
 from postingengine import AccountRevision
 from postingengine.amounts import signed, uint128, unsigned
-from postingengine.v1 import outcome_pb2, outcomes
 from postingengine.v1.account_pb2 import AccountFlag, AccountState
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
@@ -44,26 +41,6 @@ from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 
 TEMPLATE_FOLDER: Final = Path(__file__).parent / "pages"
-UNDECIDED_TEXTS: Final = (
-    "not decided yet",
-    "The transfer is in flight between groups, and may still be posted or refused.",
-)
-REFUSED_TEXTS: Final = "refused", "The group that knows the reason is not responding."
-EMPTY_LEG_TEXTS: Final = "posted", "This transfer moved nothing."
-POSTED_TEXTS: Final = {
-    "POST": ("posted", "The money has moved."),
-    "RESERVE": ("held", "The money is set aside, and has not moved."),
-    "COMMIT": ("committed", "This part of the reserved amount has moved."),
-    "RELEASE": ("released", "The reserved amount is available again."),
-    "REVERSE": ("refund", "The money of an earlier payment went back to its payer."),
-    "ADJUST": ("adjusted", "The reservation now has this total. No money moved."),
-}
-"""The label and explanation for each kind of transfer that took effect."""
-ENDED_RESERVATION_TEXTS: Final = {
-    "COMMITTED": ("committed", "The committed part of the reserved amount has moved."),
-    "RELEASED": ("released", "The reserved amount is available again; no money moved."),
-    "EXPIRED": ("expired", "The reservation was not committed in time, so its amount is available again."),
-}
 KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "refund", "ADJUST": "adjustment"}
 OVERRIDE_TEXTS: Final = {
     TransferFlag.TRANSFER_FLAG_FORCE: ("FORCE", "This flag skips all limits and blocks, even a court order."),
@@ -98,7 +75,7 @@ class Renderer:
     """Loads the Jinja templates, and renders them with the shared filters and variables."""
 
     def __init__(self, **shared: Any) -> None:
-        self.ledgers: Mapping[int, Ledger] = {}
+        self.ledgers = dict[int, Ledger]()
         """The ledgers by number, used to format amounts."""
         self._environment = Environment(
             loader=FileSystemLoader(TEMPLATE_FOLDER),
@@ -111,7 +88,7 @@ class Renderer:
         )
         self._environment.filters |= FILTERS | {
             "amount": self._format_amount,
-            "chain_summary": lambda legs: describe_chain(legs, self._format_amount),
+            "condition": self._describe_condition,
             "code": self._ledger_code,
             "changes": self._describe_changes,
         }
@@ -139,6 +116,9 @@ class Renderer:
         details = self.ledgers.get(int(revision.request.ledger))
         code = self._ledger_code(int(revision.request.ledger))
         return describe_changes(revision, details.scale if details else 0, lambda text: f"{Decimal(text):,f} {code}")
+
+    def _describe_condition(self, stored: StoredTransfer) -> str:
+        return describe_condition(stored, lambda bound: self._format_amount(bound, stored.transfer.ledger))
 
     def _ledger_code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"
@@ -177,25 +157,6 @@ def _as_text(value: Any) -> Any:
     return escape_for_terminal(value) if isinstance(value, str) and not isinstance(value, Markup) else value
 
 
-def _load_outcome_descriptions() -> dict[int, str]:
-    docstrings = read_member_docstrings(outcomes.Outcome)
-    return {int(outcome): docstrings.get(outcome.name, "") for outcome in outcomes.Outcome}
-
-
-OUTCOME_DESCRIPTIONS: Final = _load_outcome_descriptions()
-
-
-def _describe_outcome(stored: StoredTransfer) -> tuple[str, str]:
-    """Return a short label and a plain-language explanation of a transfer's outcome."""
-    if not stored.outcome:
-        return REFUSED_TEXTS if is_refused_for_unknown_reason(stored) else UNDECIDED_TEXTS
-    if int(stored.outcome) != outcomes.Outcome.POSTED:
-        return _humanize(outcome_name(stored)), OUTCOME_DESCRIPTIONS.get(int(stored.outcome), "")
-    if is_empty_leg(stored) and kind_name(stored) == "POST":
-        return EMPTY_LEG_TEXTS
-    return ENDED_RESERVATION_TEXTS.get(reservation_state_name(stored)) or POSTED_TEXTS[kind_name(stored)]
-
-
 def _get_payer_and_payee(stored: StoredTransfer) -> tuple[bytes, bytes]:
     """Return a transfer's accounts in the direction of its money. A reversal stores them in the original's order."""
     debit, credit = stored.transfer.debit_account, stored.transfer.credit_account
@@ -230,21 +191,15 @@ def _list_statuses(state: AccountState) -> list[str]:
     return [label for label, applies in applies_by_label.items() if applies]
 
 
-def _humanize(name: str) -> str:
-    return name.replace("_", " ").lower()
-
-
-def _event_outcome_label(event: TransferEvent) -> str:
-    kind = enum_value_name(EventKind, event.kind)
-    if int(event.outcome) == outcomes.Outcome.POSTED and kind in POSTED_TEXTS:
-        return POSTED_TEXTS[kind][0]
-    return _humanize(enum_value_name(outcome_pb2.Outcome, event.outcome))
+def _name_kind(kind: TransferKind) -> str:
+    name = enum_value_name(TransferKind, kind)
+    return KIND_NOUNS.get(name) or humanize(name)
 
 
 def _describe_step(event: TransferEvent) -> str:
     kind = enum_value_name(EventKind, event.kind)
     template = "refused its part of the {}" if is_prepare_refusal(event) else STEP_DESCRIPTIONS[event.step]
-    return template.format(KIND_NOUNS.get(kind) or _humanize(kind))
+    return template.format(KIND_NOUNS.get(kind) or humanize(kind))
 
 
 def _format_time(time_ns: int) -> str:
@@ -262,28 +217,33 @@ FILTERS: Final = {
     "bytes": format_size,
     "count": lambda count, noun: f"{count:,} {noun}{'' if count == 1 else 's'}",
     "did": _describe_step,
-    "ending": _describe_outcome,
+    "ending": outcomes.describe_transfer,
     "expiry": _format_expiry,
     "flags": lambda flags: [name.replace("-", " ") for name in flag_names(flags)],
     "has_balance_limit": lambda account: not BALANCE_LIMITS.isdisjoint(account.flags),
+    "headline": outcomes.describe_payment,
     "heard": lambda age: "Never heard by this console" if age is None else f"Last heard {format_duration(age)} ago",
     "id": lambda value: id_text(bytes(value)),
+    "id_bytes": lambda text: UUID(text).bytes,
     "is_refund": lambda record: record.kind == TransferKind.TRANSFER_KIND_REVERSE,
+    "kind": _name_kind,
     "limits": lambda account: [(name, uint128(most)) for name, most in velocity_limits(account).items()],
+    "major": outcomes.format_major_units,
     "moved": display_amount,
     "ms": lambda value: _format_measurement(value, " ms"),
     "number": format_number,
     "on_side": lambda balance, side: on_side(to_minor_units(balance), side),
-    "outcome": _event_outcome_label,
+    "outcome": outcomes.label_event,
     "overrides": _list_overrides,
     "payer_and_payee": _get_payer_and_payee,
     "peer": lambda name: name.removeprefix("ipv4:"),
     "percent": lambda value: _format_measurement(value, " %"),
     "rate": lambda value: _format_measurement(value, "/s"),
     "reference": format_reference,
-    "reservation": lambda one: _humanize(reservation_state_name(one)),
+    "replica_events": list_replica_events,
+    "requirement": outcomes.describe_condition,
+    "reservation": lambda one: humanize(reservation_state_name(one)),
     "reserved_in": reserved_amounts,
-    "reversed_not_told": explain_unknown_reversed_amount,
     "roles": _name_account_roles,
     "seconds": format_duration,
     "sentence": lambda text: text[:1].upper() + text[1:],
@@ -292,5 +252,5 @@ FILTERS: Final = {
     "units": to_minor_units,
     "waits": partial(describe_wait, format_time=_format_time),
     "whole": lambda value: f"{int(value):,}",
-    "words": _humanize,
+    "words": humanize,
 }

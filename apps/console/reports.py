@@ -7,6 +7,7 @@ from typing import Final, NamedTuple, cast
 from unicodedata import normalize
 
 from apps.console.forms import build_link, parse_choice, parse_number
+from apps.console.gaps import Gaps
 from apps.console.live_chart import LiveChart
 from apps.console.periods import Period, PeriodQuery
 from apps.console.visitors import Visitor
@@ -15,8 +16,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_reads import is_statement_ledger
 from operations.common.connection import Server
 from operations.common.totals_report import LedgerReport, ReportGrouping, build_reports, read_totals, reporting_faults
+from operations.common.values import NS_PER_S, format_timestamp
 from postingengine import AsyncClient, Basis, BookSettings, FinancialStatements
-from postingengine.periods import parse_period
 from postingengine.total_lines import LEVEL_SEPARATOR
 from postingengine.totals import WILDCARD
 
@@ -26,10 +27,9 @@ REPORT_TIMEOUT_S: Final = 120.0
 """Time limit for a report, including the wait for its turn."""
 REQUEST_TIMEOUT_S: Final = 15.0
 """Time limit for current totals, and for each request of a report with a line per account."""
+_MONTH_NS: Final = 31 * 86_400 * NS_PER_S
 CONCURRENT_REPORTS_MAX: Final = 2
 """Reports that are read at once, so that visitors cannot overload the cluster. Further reports wait."""
-DISPLAYED_LINES_MAX: Final = 500
-"""The most lines per ledger on a page. The totals always cover all accounts."""
 
 
 class ReportPage(NamedTuple):
@@ -64,6 +64,8 @@ class ReportQuery(NamedTuple):
     """A month, quarter or year, in place of `start` and `end`."""
     key: str = ""
     """A key of the accounts' metadata, whose values replace the lines that `by` selects."""
+    children: str = ""
+    """Any text if `code` stands for its child codes too, as on a line of the financial statements."""
 
     @classmethod
     def from_parameters(cls, page: ReportPage, parameters: Mapping[str, str]) -> ReportQuery:
@@ -72,7 +74,7 @@ class ReportQuery(NamedTuple):
         if page is FINANCIAL_STATEMENTS:
             query = query._replace(by="", key="")
         if page is not ACCOUNT_BROWSER:  # A trial balance of some accounts would not balance.
-            return query._replace(prefix="", code="")
+            return query._replace(prefix="", code="", children="")
         return query._replace(prefix=normalize("NFC", query.prefix).removesuffix(WILDCARD))
 
     def link(self, path: str, **changes: object) -> str:
@@ -81,11 +83,8 @@ class ReportQuery(NamedTuple):
 
     @property
     def dates(self) -> PeriodQuery:
-        """The first and the last day. Raises ValueError if `period` is invalid."""
-        if self.period and (self.start or self.end):
-            raise ValueError("a period sets the start and the end: clear either the period or the dates")
-        start, end = map(str, parse_period(self.period)) if self.period else (self.start, self.end)
-        return PeriodQuery(start, end, self.calendar)
+        """The fields that select the period."""
+        return PeriodQuery(self.start, self.end, self.calendar, self.period)
 
     @property
     def branches(self) -> list[tuple[str, str]]:
@@ -108,6 +107,11 @@ class Report(NamedTuple):
     settings: BookSettings | None = None
     """The chart and the lock, or None if they could not be read."""
 
+    @property
+    def year_start(self) -> str:
+        """The first day of the year in which a period without a start begins, give or take a holiday or time zone."""
+        return f"{format_timestamp(self.period.from_ns + _MONTH_NS)[:4]}-01-01"
+
 
 class ReportReader:
     """Reads reports for visitors, a few at a time. Use it only on the event loop."""
@@ -115,7 +119,7 @@ class ReportReader:
     def __init__(self, chart: LiveChart) -> None:
         self._chart, self._turns = chart, asyncio.Semaphore(CONCURRENT_REPORTS_MAX)
 
-    async def read(self, page: ReportPage, query: ReportQuery, visitor: Visitor, server: Server) -> Report:
+    async def read(self, page: ReportPage, query: ReportQuery, visitor: Visitor, server: Server, gaps: Gaps) -> Report:
         """Read a report. Raises ValueError for an invalid query, and `EngineStopped` for any other failure."""
         grouping = cast(ReportGrouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
         grouping = "metadata" if query.key else grouping
@@ -129,8 +133,10 @@ class ReportReader:
         from_ns = min(period.from_ns, at_ns or period.from_ns)  # A weekend starts and ends at the same time.
         reports, has_more_lines = list[LedgerReport](), False
         reads_names = bool(query.prefix) or grouping in ("level", "metadata")
-        statements, settings = list[FinancialStatements](), await self._chart.refresh(server, 0)
+        statements, settings = list[FinancialStatements](), await self._chart.refresh(server, gaps, 0)
         codes = [self._chart.current.parse_code(query.code)] if query.code else []
+        for code in codes if query.children else ():  # The list grows by each generation of children.
+            codes += [child for child, entry in self._chart.current.entries.items() if entry.parent == code]
         is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
         try:
             with reporting_faults("or show one line per code or level"):

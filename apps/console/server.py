@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import uvicorn
@@ -16,7 +15,6 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from apps.console.application import Console
 from apps.console.live import LiveFeed, ServerPool
 from apps.console.live_chart import LiveChart
-from apps.console.queries import PageQueries
 from apps.console.visitors import VISITOR_SCOPE_KEY, VisitorAuthenticator
 from engine.access.callers import AUTHORIZATION
 from engine.config import ClusterConfig, SecurityConfig
@@ -130,8 +128,8 @@ def parse_host(address: str) -> str:
 
 
 CONNECTIONS_MAX: Final = 1024
-CONCURRENT_PAGES_MAX: Final = 32
-"""Maximum number of pages that can wait for the cluster at the same time."""
+CONCURRENT_REQUESTS_MAX: Final = 64
+"""Maximum number of concurrent requests to the cluster, across all visitors."""
 SHUTDOWN_TIMEOUT_S: Final = 3
 """Time that requests in progress get to finish during shutdown."""
 
@@ -166,12 +164,12 @@ async def serve(
         sockets = await bind_sockets(endpoint.host, endpoint.port)
     except OSError as error:
         raise address_in_use(f"{endpoint.host}:{endpoint.port}") from error
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(CONCURRENT_PAGES_MAX, "page"))
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(CONCURRENT_REQUESTS_MAX, "page"))
     with open_poller(target) as poller:
-        servers, queries = ServerPool(target.server, identity), PageQueries()
-        live = LiveFeed(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
+        servers = ServerPool(target.server, identity)
+        live = LiveFeed(poller, only_health=only_health, read_accounts=servers.read_accounts)
         live_chart = LiveChart(chart, prefers_file=prefers_file)
-        console = Console(live, poller.reader, servers, queries, only_health=only_health, chart=live_chart)
+        console = Console(live, poller, servers, only_health=only_health, chart=live_chart)
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
@@ -195,7 +193,7 @@ async def serve(
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            console.close()
+            servers.close()
 
 
 class _Server(uvicorn.Server):

@@ -4,10 +4,10 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from apps.console.forms import PAIR_SEPARATOR, parse_choice, parse_pairs
+from apps.console.forms import parse_choice, parse_pairs, split_pairs, strip_pair
 from apps.console.periods import Period
 from engine.core.roles import check_owner
-from operations.common.values import parse_id
+from operations.common.values import id_of_name, parse_id
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 
@@ -35,12 +35,6 @@ class TransferListQuery(NamedTuple):
     caller: str = ""
     owner: str = ""
     account: str = ""
-    start: str = ""
-    """The first day of the period. `PeriodQuery` describes this field and the next two."""
-    end: str = ""
-    calendar: str = ""
-    after: str = ""
-    """The engine's token for the page to show."""
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> TransferListQuery:
@@ -49,11 +43,6 @@ class TransferListQuery(NamedTuple):
             pair=parameters.get("pair", "")
         )
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether the visitor has chosen no filter yet."""
-        return not any(self._replace(calendar="", after=""))
-
     def build_request(self, period: Period) -> ListTransfersRequest:
         """Build the search, which includes refused transfers. Raises ValueError for an invalid query."""
         if self.flag:
@@ -61,14 +50,20 @@ class TransferListQuery(NamedTuple):
         if self.owner and (problem := check_owner(self.owner)):
             raise ValueError(problem)
         return ListTransfersRequest(
-            annotations=parse_pairs(filter(None, (*self.annotation.split(PAIR_SEPARATOR), self.pair))),
+            annotations=parse_pairs(filter(None, (*map(strip_pair, split_pairs(self.annotation)), self.pair))),
             flags=FLAG_CHOICES[self.flag][1],
             caller=f"ipv4:{self.caller}" if _IPV4_ADDRESS.fullmatch(self.caller) else self.caller,
-            account=parse_id(self.account) if self.account else b"",
+            account=_parse_account(self.account) if self.account else b"",
             owners=[self.owner] if self.owner else [],
             from_time=period.from_ns,
             to_time=period.to_ns,
             with_refusals=True,
             newest_first=True,
-            page_token=self.after,
         )
+
+
+def _parse_account(text: str) -> bytes:
+    try:
+        return parse_id(text)
+    except ValueError:
+        return id_of_name(text)

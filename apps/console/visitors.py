@@ -39,8 +39,8 @@ _POLICIES: Final = frozenset(map(str, Policy))
 LOG: Final = logging.getLogger(__name__)
 
 
-class OwnerDenial(EngineStopped):
-    """Raised if a visitor's grants for owners do not cover a read. It does not say whether the data exists."""
+class ReadDenied(EngineStopped):
+    """Raised if a visitor's roles do not cover a read."""
 
 
 class Visitor(NamedTuple):
@@ -102,7 +102,7 @@ class Visitor(NamedTuple):
             response = call(request.FromString(scope.check_request(request.SerializeToString())))
             return response.FromString(scope.check_response(response.SerializeToString()))
         except CallFailed as error:
-            raise EngineStopped(ExitCode.REFUSED, str(error)) from error
+            raise ReadDenied(ExitCode.REFUSED, str(error)) from error
 
     def _read_for_owners[M: Message](
         self, rpc: str, request: Message, call: Callable[[Message], M], server: Server
@@ -124,7 +124,7 @@ class Visitor(NamedTuple):
             return response.FromString(run_without_loop(check.check_response(response.SerializeToString())))
         except CallFailed as error:
             if scope.has_denied:
-                raise OwnerDenial(ExitCode.REFUSED, str(error)) from error
+                raise ReadDenied(ExitCode.REFUSED, str(error)) from error
             raise EngineStopped(ExitCode.INCOMPLETE, str(error)) from error
 
     def require_roles_loaded(self) -> None:

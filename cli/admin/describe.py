@@ -5,13 +5,12 @@ from typing import Final
 
 import click
 
-from engine.config import (
-    LEDGERS_ADDED_PREFIX,
-)
 from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import ExitCode, require
 from operations.common.cluster_reader import ClusterReader
+from operations.common.cluster_warnings import list_capacities, list_warnings, rank_capacities
 from operations.common.connection import (
+    enum_value_name,
     format_age,
     format_fault,
     format_unreachable_group,
@@ -19,7 +18,6 @@ from operations.common.connection import (
     unreachable_group_json,
 )
 from operations.common.output import json_option, print_json, print_line, print_table
-from operations.common.reversible_upgrade import describe_pin
 from operations.common.values import format_timestamp
 from operations.options.common import with_cluster
 from postingengine.v1.admin_service_pb2 import (
@@ -29,6 +27,7 @@ from postingengine.v1.admin_service_pb2 import (
     ReadSettingsRequest,
     ReadSettingsResponse,
     ReplicaDescription,
+    ReplicaEventKind,
     ReplicaRole,
     StandbyPlace,
 )
@@ -51,9 +50,6 @@ COLUMNS: Final = (
 UNREACHABLE_LABEL: Final = "unreachable"
 STARTING_LABEL: Final = "starting"
 STANDBY_LABEL: Final = "standby"
-LAG_MS_MAX: Final = 10_000
-FILLING_PERCENT: Final = 80
-"""The use of a resource from which `describe` adds a note, and above which `PostingEngineCapacityFilling` fires."""
 REPLICA_STATUS_FIELDS: Final = (
     "term",
     "first_log_index",
@@ -117,28 +113,11 @@ def _print_description(description: DescribeClusterResponse, cluster: ClusterRea
             "Account counts include the engine's own, which `audit` omits. Cross-group reservations count in "
             "each group."
         )
-    for line in _describe_capacities(description):
-        print_line(line)
+    for _, usage in rank_capacities(list_capacities(description))[:1]:
+        print_line(f"fullest: {usage}")
     for unreachable_group in description.unreachable:
         print_line(f"missing: {format_unreachable_group(unreachable_group)}")
     _print_notes(description, cluster)
-
-
-def _describe_capacities(description: DescribeClusterResponse) -> Iterator[str]:
-    """Yield a line for the fullest resource, and a note for each other resource that is filling."""
-    places = [(capacity, "the router") for capacity in description.router_capacities] + [
-        (capacity, f"replica {replica.replica} of group {group.group}")
-        for group in description.groups
-        for replica in group.replicas
-        for capacity in replica.capacities
-    ]
-    shown_resources = set[str]()
-    for capacity, place in sorted(places, key=lambda entry: -entry[0].used / max(1, entry[0].limit)):
-        percent = 100 * capacity.used // max(1, capacity.limit)
-        if not shown_resources or (percent >= FILLING_PERCENT and capacity.resource not in shown_resources):
-            usage = f"{capacity.resource} at {percent}% ({capacity.used} of {capacity.limit}) in {place}"
-            yield f"note: {usage}" if shown_resources else f"fullest: {usage}"
-            shown_resources.add(capacity.resource)
 
 
 def _capacities_to_json(capacities: Iterable[Capacity]) -> dict[str, object]:
@@ -153,15 +132,12 @@ def _print_notes(description: DescribeClusterResponse, cluster: ClusterReader) -
             if replica.HasField("last") or (replica.HasField("fault") and _has_status(group)):
                 print_line(f"note: {_describe_unreachable_replica(replica)}")
     for group in description.groups:
-        for note in (*_describe_standbys(group), *_collect_warnings(group)):
+        for note in _describe_standbys(group):
             print_line(f"note: {note}")
-    if pin_note := describe_pin(description):
-        print_line(f"note: {pin_note}")
+    for warning in list_warnings(description):
+        print_line(f"note: {warning.text}")
     for address in (router for router, is_serving in cluster.routers.items() if not is_serving):
         print_line(f"note: the router at {address} does not serve requests")
-    for difference in description.differences:
-        if not difference.startswith(LEDGERS_ADDED_PREFIX):  # `up` and `settings` report these differences.
-            print_line(f"note: {difference}")
 
 
 def _has_status(group: GroupDescription) -> bool:
@@ -189,8 +165,6 @@ def _describe_standbys(group: GroupDescription) -> Iterator[str]:
             yield f"{replica_name} has all that was logged until {last_applied}"
         else:
             yield f"{replica_name} has not applied any of its archive yet"
-        if progress.stays:
-            yield f"{replica_name} stays there: {progress.stays}"
 
 
 def _describe_unreachable_replica(replica: ReplicaDescription) -> str:
@@ -202,82 +176,6 @@ def _describe_unreachable_replica(replica: ReplicaDescription) -> str:
         f"{_format_role(last_report)} in term {last_report.term}, with log index {last_report.applied_index} applied"
     )
     return f"{replica.fault.message} (last response {format_age(replica.last_heard_ms)}: {last_status})"
-
-
-def _collect_warnings(group: GroupDescription) -> list[str]:
-    """Return warnings about a group: problems that replicas report, lag, mixed versions and voter mismatches."""
-    warnings = []
-    for replica in group.replicas:
-        replica_name = f"replica {replica.replica} of group {group.group}"
-        warnings += [replica.clock_warning] if replica.clock_warning else []
-        problems = replica.shortage, replica.damage, replica.balance_error, replica.copying
-        warnings += [f"{replica_name}: {problem}" for problem in problems if problem]
-        if replica.sync_stall_ms:
-            warnings.append(
-                f"{replica_name}: its disk has not finished a sync for {replica.sync_stall_ms // 1000} s: check the "
-                "disk and its I/O quota, and restart no other replica of the group"
-            )
-    if reused_ids := max((member.reused_ids for member in group.replicas), default=0):
-        warnings.append(
-            f"group {group.group} and another group have posted different transfers under one id (ids: {reused_ids}): "
-            "list them with `posting-engine reconcile`, and make sure that cluster.yml has `unique_ids: true`"
-        )
-    versions = sorted({member.version for member in group.replicas} - {""})
-    version_warnings = [f"group {group.group} runs versions {' and '.join(versions)}: finish its upgrade"] * (
-        len(versions) > 1
-    )
-    return (
-        warnings
-        + _warn_lagging_replicas(group)
-        + version_warnings
-        + _warn_non_voters(group)
-        + _warn_unconfigured_voters(group)
-    )
-
-
-def _warn_lagging_replicas(group: GroupDescription) -> list[str]:
-    """Return a warning for each reachable replica that has lagged behind a reachable leader for too long."""
-    if not any(replica.role == ReplicaRole.REPLICA_ROLE_LEADER for replica in group.replicas):
-        return []
-    return [
-        f"replica {replica.replica} of group {group.group} has been behind its leader for "
-        f"{replica.stale_ms // 1000} s: if it makes no progress, check the network between their `peer` addresses"
-        for replica in group.replicas
-        if replica.stale_ms > LAG_MS_MAX
-        and not replica.sync_stall_ms
-        and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
-    ]
-
-
-def _warn_non_voters(group: GroupDescription) -> list[str]:
-    """Return a warning for each replica that the leader does not list as a voter.
-
-    The suggested command names every replica, because `replicas` removes the vote of any replica that it omits.
-    """
-    voters = get_voters(group)
-    non_voters = [replica.replica for replica in group.replicas if voters and replica.replica not in {"", *voters}]
-    return [
-        f"replica {name} of group {group.group} has no vote: make it a voter with `posting-engine replicas "
-        f"{' '.join([*voters, *non_voters])} --group {group.group}`"
-        for name in non_voters
-    ]
-
-
-def _warn_unconfigured_voters(group: GroupDescription) -> list[str]:
-    """Return a warning for each voter that is missing from cluster.yml. The quorum counts such a voter as down."""
-    names = [replica.replica for replica in group.replicas]
-    configured_voters = " ".join(name for name in names if name in get_voters(group))
-    return [
-        f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
-        f"`posting-engine replicas {configured_voters} --group {group.group}`"
-        for voter in get_voters(group)
-        if voter not in names
-    ]
-
-
-def get_voters(group: GroupDescription) -> list[str]:
-    """Return the group's voters according to its leader, or an empty list if the leader is unknown."""
-    return next((list(replica.voters) for replica in group.replicas if replica.replica == group.leader), [])
 
 
 def _format_replica_row(group: GroupDescription, replica: ReplicaDescription, has_leader: bool) -> list[str]:
@@ -353,6 +251,11 @@ def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
         "copying": replica.copying,
         "standby": _standby_to_json(replica.standby) if replica.HasField("standby") else None,
         "voters": list(replica.voters),
+        "backup_as_of": format_timestamp(replica.backup_as_of) if replica.backup_as_of else None,
+        "events": [
+            {"kind": enum_value_name(ReplicaEventKind, event.kind).lower(), "age_ms": event.age_ms}
+            for event in replica.events
+        ],
         "last": _last_status_to_json(replica) if replica.HasField("last") else None,
     }
 

@@ -9,7 +9,6 @@ from typing import Final
 
 import grpc
 
-from cli.admin.describe import get_voters
 from engine.config import (
     ClusterConfig,
     ColdHistoryConfig,
@@ -27,6 +26,7 @@ from engine.service.health.data_marker import has_data
 from engine.storage.cold.object_stores import open_object_store
 from engine.storage.environment import disk_bytes_free
 from operations.common.cluster_file import is_port_free
+from operations.common.cluster_warnings import get_voters
 from operations.common.connection import check_health
 from operations.local_cluster.up_state import POLL_INTERVAL_S, RunningCluster
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse

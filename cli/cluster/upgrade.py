@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.admin.describe import get_voters
 from cli.admin.replicas import transfer_leadership
 from cli.cluster.preflight import find_omitted_members, find_restart_problems, wait_until_spare
 from cli.cluster.up import reload_cluster
@@ -26,6 +25,7 @@ from engine.service.health.store_size import is_store_limit
 from engine.upgrade_gate.levels import FORMAT_LEVEL
 from operations.common.cluster_file import load_folder_config
 from operations.common.cluster_reader import cluster_reader
+from operations.common.cluster_warnings import get_voters
 from operations.common.connection import Server, wait_until_serving
 from operations.common.output import print_line
 from operations.common.reversible_upgrade import (

@@ -1,5 +1,6 @@
 """Calls a server's own handlers on behalf of the caller of a payment, so that each step passes its usual checks."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from itertools import batched
 from typing import cast
@@ -46,20 +47,12 @@ def to_server_fault(fault: client_faults.Fault) -> Fault:
     )
 
 
-class CallerSession:
-    """The handlers of a server, bound to one call's credentials and deadline. Implements `LedgerReader`.
+class LedgerReads(ABC):
+    """Implements `LedgerReader` with the requests that `call` sends. Its reads raise the client's `Fault`."""
 
-    Its reads raise the client's `Fault`, and `call` raises `CallFailed`.
-    """
-
-    def __init__(self, handlers: Mapping[str, UnaryHandler], context: Context, deadline_s: float) -> None:
-        """Bind the handlers that check roles, by RPC name. `deadline_s` is in event loop time."""
-        self._handlers, self._context = handlers, cast(Context, NestedCall(context, deadline_s))
-        self.deadline_s = deadline_s
-
+    @abstractmethod
     async def call[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
         """Return the response of an RPC. Raises `CallFailed`."""
-        return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), self._context))
 
     async def _read[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
         try:
@@ -94,6 +87,19 @@ class CallerSession:
             for item in (await self._read("GetAccounts", request, api.GetAccountsResponse)).accounts:
                 accounts.append(account_state(item.state, item.read_at, 0) if _is_found(item) else None)
         return accounts
+
+
+class CallerSession(LedgerReads):
+    """The handlers of a server, bound to one call's credentials and deadline."""
+
+    def __init__(self, handlers: Mapping[str, UnaryHandler], context: Context, deadline_s: float) -> None:
+        """Bind the handlers that check roles, by RPC name. `deadline_s` is in event loop time."""
+        self._handlers, self._context = handlers, cast(Context, NestedCall(context, deadline_s))
+        self.deadline_s = deadline_s
+
+    async def call[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
+        """Return the response of an RPC. Raises `CallFailed`."""
+        return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), self._context))
 
 
 def _divide_ids(ids: Iterable[Id]) -> Iterable[tuple[bytes, ...]]:

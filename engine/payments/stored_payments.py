@@ -22,7 +22,9 @@ CHANGES_MAX: Final = 100
 _CHANGE_KINDS: Final = (EventKind.COMMIT, EventKind.RELEASE, EventKind.ADJUST, EventKind.REVERSE)
 
 
-async def read_payment(id: bytes, reader: LedgerReader, find_ledger: FindLedger) -> api.GetPaymentResponse:
+async def read_payment(
+    id: bytes, reader: LedgerReader, find_ledger: FindLedger, changes_max: int = CHANGES_MAX
+) -> api.GetPaymentResponse:
     """Return the payment that a transfer belongs to. Raises the client's `Fault`."""
     chain = await reader.chain(id)
     legs = [leg for leg in chain if not is_condition(leg.transfer)] or list(chain)
@@ -50,9 +52,9 @@ async def read_payment(id: bytes, reader: LedgerReader, find_ledger: FindLedger)
     own_legs = [leg for leg in legs if is_posted and leg.transfer.ledger == ledger.ledger]
     commits = await read_commits(reader, own_legs)
     _set_amounts(payment, own_legs, commits, ledger)
-    changes = await _read_changes(reader, own_legs, commits, ledger)
-    payment.changes.extend(changes[:CHANGES_MAX])
-    payment.has_more_changes = len(changes) > CHANGES_MAX
+    changes = await _read_changes(reader, own_legs, commits, ledger, changes_max)
+    payment.changes.extend(changes[:changes_max])
+    payment.has_more_changes = len(changes) > changes_max
     return payment
 
 
@@ -104,7 +106,11 @@ def _has_changed(leg: StoredTransfer) -> bool:
 
 
 async def _read_changes(
-    reader: LedgerReader, legs: Sequence[StoredTransfer], commits: Sequence[StoredTransfer], ledger: Ledger
+    reader: LedgerReader,
+    legs: Sequence[StoredTransfer],
+    commits: Sequence[StoredTransfer],
+    ledger: Ledger,
+    changes_max: int,
 ) -> list[api.PaymentChange]:
     """Return the first requests that took effect on these legs and commits, with one more if there are further ones."""
     originals, times_ns = {leg.transfer.id for leg in (*legs, *commits)}, dict[bytes, int]()
@@ -116,7 +122,7 @@ async def _read_changes(
                 times_ns.setdefault(event.transfer_id, event.timestamp)
     changes, seen_ids = list[api.PaymentChange](), set[bytes]()
     for id in sorted(times_ns, key=times_ns.__getitem__):
-        if len(changes) > CHANGES_MAX:
+        if len(changes) > changes_max:
             break
         if id not in seen_ids:
             chain = [leg for leg in await reader.chain(id) if not is_condition(leg.transfer)]

@@ -70,7 +70,13 @@ class OpenList(NamedTuple):
     holds: list[MergedReservation]
     missing: tuple[int, ...]
     """The groups whose open transactions and reservations could not be read."""
-    more_follow: bool
+    more_transactions: bool
+    more_holds: bool
+
+    @property
+    def more_follow(self) -> bool:
+        """Whether either list is cut off."""
+        return self.more_transactions or self.more_holds
 
 
 class ClusterSnapshot(NamedTuple):
@@ -87,6 +93,8 @@ class ClusterSnapshot(NamedTuple):
     """The hot accounts of the responding groups. None if they were not requested or could not be read."""
     opened: OpenList | None = None
     """The open transactions and reservations. None if they were not requested or could not be read."""
+    is_blind: bool = False
+    """Whether the only server that the user named does not respond, so that nothing is known about the replicas."""
 
     @property
     def processes(self) -> Iterator[ProcessStatus]:

@@ -33,7 +33,7 @@ from operations.common.cluster_reader import (
     merge_reservations,
     merge_transactions,
 )
-from operations.common.connection import Server, check_routers
+from operations.common.connection import Server, check_routers, underlying_fault
 from operations.common.direct_nodes import DirectNodeClient
 from operations.common.target import ClusterTarget
 from postingengine.certificates import Shown
@@ -308,12 +308,15 @@ class ClusterPoller:
         call_admin: AdminCall,
         topology: ConfiguredTopology,
         reload_topology: Callable[[], ConfiguredTopology | None] = lambda: None,
+        only_server: str = "",
     ) -> None:
         """Create a poller that sends admin requests through `call_admin`, which must time out after
         `REQUEST_TIMEOUT_S`.
 
         `reload_topology` returns the new topology if cluster.yml has changed since its last call, and otherwise None.
+        `only_server` is the address to which `call_admin` sends all requests, unless it reaches the nodes directly.
         """
+        self._only_server, self._is_blind = only_server, False
         self._call_admin, self._reload_topology, (self._description, self._routers) = (
             call_admin,
             reload_topology,
@@ -364,7 +367,7 @@ class ClusterPoller:
         addresses = self._metrics_addresses()
         scrape_future = self._pool.submit(scrape, addresses, self._routers.tls, self._failed_scrapes)
         heat_future = self._pool.submit(self._read_hot_accounts, hot_accounts_max) if hot_accounts_max else None
-        open_future = self._pool.submit(self._read_open_items, open_items_max) if open_items_max else None
+        open_future = self._pool.submit(self.read_open_items, open_items_max) if open_items_max else None
         (description, missing_groups), scrapes, is_serving = (
             description_future.result(),
             scrape_future.result(),
@@ -394,6 +397,7 @@ class ClusterPoller:
             tuple(self._last_known.update_process(*router, scrapes) for router in routers),
             _result_or_none(heat_future, deadline_s),
             _result_or_none(open_future, deadline_s),
+            self._is_blind,
         )
 
     def _describe_cluster(self) -> tuple[DescribeClusterResponse, list[UnreachableGroup]]:
@@ -407,8 +411,11 @@ class ClusterPoller:
         except EngineStopped as error:
             if error.code is not ExitCode.UNREACHABLE:
                 raise
-            self._last_poll_description = _mark_all_unresponsive(self._description)
+            self._is_blind = bool(self._only_server) and underlying_fault(error) is None
+            silent_server = self._only_server if self._is_blind else ""
+            self._last_poll_description = _mark_all_unresponsive(self._description, silent_server)
             return self._last_poll_description, list(self._last_poll_description.unreachable)
+        self._is_blind = False
         self._add_names(self._description)
         return self._description, [*self._description.unreachable, *reader.unknown_groups]
 
@@ -432,12 +439,23 @@ class ClusterPoller:
     def _read_hot_accounts(self, accounts: int) -> list[GroupHeat]:
         return ClusterReader(self._call_admin, REQUEST_TIMEOUT_S).read_hot_accounts(accounts)
 
-    def _read_open_items(self, limit: int) -> OpenList:
-        reader = ClusterReader(self._call_admin, REQUEST_TIMEOUT_S)
-        items = reader.list_open(limit, [group.group for group in self._description.groups if group.replicas])
-        missing_groups = tuple(group.group for group in reader.missing)
+    def read_open_items(self, limit: int, ledgers: Collection[int] = ()) -> OpenList:
+        """Read up to `limit` open transactions, and as many reservations. Any thread may call this.
+
+        `ledgers` limits both to some ledgers. Raises `EngineStopped`.
+        """
+        groups = [group.group for group in self._description.groups if group.replicas]
+        first, second = (ClusterReader(self._call_admin, REQUEST_TIMEOUT_S) for _ in range(2))
+        with ThreadPoolExecutor(1) as pool:
+            future = pool.submit(first.list_open, limit, groups, with_reservations=False, ledgers=ledgers)
+            reservations = second.list_open(limit, groups, with_transactions=False, ledgers=ledgers)
+            transactions = future.result()
         return OpenList(
-            merge_transactions(items.chains), merge_reservations(items.reservations), missing_groups, items.more_follow
+            merge_transactions(transactions.chains),
+            merge_reservations(reservations.reservations),
+            tuple(sorted({group.group for group in (*first.missing, *second.missing)})),
+            transactions.more_follow,
+            reservations.more_follow,
         )
 
     def _metrics_addresses(self) -> list[str]:
@@ -456,7 +474,9 @@ def open_poller(target: ClusterTarget) -> Iterator[ClusterPoller]:
     if target.server is not None:
         with Server(target.server, REQUEST_TIMEOUT_S, identity) as server:
             topology = ConfiguredTopology(DescribeClusterResponse(), RouterEndpoints({target.server: None}, identity))
-            yield from _yield_and_close(ClusterPoller(build_cluster_reader(server).call, topology))
+            yield from _yield_and_close(
+                ClusterPoller(build_cluster_reader(server).call, topology, only_server=target.server)
+            )
         return
     version, config = _config_file_version(target.folder), load_folder_config(target.folder)
 
@@ -523,8 +543,12 @@ def _build_topology(config: ClusterConfig, identity: Shown | None) -> Configured
     )
 
 
-def _mark_all_unresponsive(description: DescribeClusterResponse) -> DescribeClusterResponse:
-    """Return a copy of a cluster description with every replica marked unresponsive and every group unreachable."""
+def _mark_all_unresponsive(description: DescribeClusterResponse, silent_server: str) -> DescribeClusterResponse:
+    """Return a copy of a cluster description with every replica marked unresponsive and every group unreachable.
+
+    With a `silent_server`, the faults blame that server, because the replicas may be healthy.
+    """
+    unknown = silent_server and f"is not known, because the server at {silent_server} does not answer"
     result = DescribeClusterResponse.FromString(description.SerializeToString())
     del result.unreachable[:]
     for group in result.groups:
@@ -533,8 +557,11 @@ def _mark_all_unresponsive(description: DescribeClusterResponse) -> DescribeClus
                 replica=replica.replica, address=replica.address, metrics_address=replica.metrics_address
             )
             replica.CopyFrom(identity)
-            replica.fault.CopyFrom(Status(code=UNAVAILABLE, message=unresponsive_message(replica.address)))
+            message = f"its state {unknown}" if unknown else unresponsive_message(replica.address)
+            replica.fault.CopyFrom(Status(code=UNAVAILABLE, message=message))
         fault = diagnose_no_leader(group.group, dict.fromkeys(replica.address for replica in group.replicas))
+        if unknown:
+            fault = fault._replace(message=f"the state of group {group.group} {unknown}")
         result.unreachable.add(group=group.group, fault=fault_to_status(fault))
     return result
 

@@ -191,13 +191,13 @@ def test_support_finds_a_customer_by_number_and_sees_the_dispute_and_the_refund_
         page.get_by_role("button", name="Show").click()
         page.wait_for_url("**/account/*?start=2020-01-01*")
         check_page("account", "owner cards", "refund of the original payment", "FORCE", "business calendar")
-        assert f"Café {number}x" in page.locator("#reservations").inner_text()
+        assert f"Café {number}x" in page.locator("#outgoing").inner_text()
 
         page.get_by_role("link", name=str(payment.id)).click()
         page.wait_for_url(f"**/transfer/{payment.id}")
         check_page("payment", "Dinner <b>for two</b>", "refunded 25.00 EUR", "Set dispute=open", "note=<img src=x>")
         assert "dispute=refunded" in page.locator(".facts").inner_text()
-        assert str(refund.id) in page.locator("#refunds").inner_text()
+        assert str(refund.id) in page.locator("#changes").inner_text()
 
         page.get_by_role("link", name=f"case=D-{number}").click()
         page.wait_for_url("**/transfers?*")

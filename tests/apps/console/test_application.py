@@ -16,18 +16,22 @@ from urllib.parse import urlencode
 import grpc
 import msgspec
 import pytest
+from google.protobuf.message import Message
 
-from apps.console import live, queries
+from apps.console import live, paging
 from apps.console.application import make_links_relative
+from apps.console.reading import PageReader
+from apps.console.visitors import Visitor
 from engine.config import HOT_WINDOW_S_MAX, HotAccountsConfig
 from engine.core.outcomes import Outcome
+from engine.exit_codes import EngineStopped, ExitCode
 from operations.cluster_watch.history import MetricsHistory
 from operations.cluster_watch.snapshot import ClusterSnapshot
 from operations.common.values import id_text, parse_id
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
-from postingengine.v1.posting_service_pb2 import ListLedgersRequest
+from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListLedgersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.support.apps.console_server import console
 from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
@@ -105,13 +109,11 @@ async def test_each_console_page_shows_its_expected_content(tmp_path: Path, monk
             "exact beside the curve"
         )
         assert [f"As of {datetime.now(UTC).year}-" in page for page in (account, life, health)] == [True, True, False]
-        assert "<h2>Open reservations <small>1</small>" in account
+        assert '<h2>Incoming reservations <small class="count">1</small>' in account
         another = cluster.pay(*map(parse_id, (ids["here"], ids["there"])), kind=TransferKind.TRANSFER_KIND_RESERVE)
         assert await cluster.post(another) == [1]
-        monkeypatch.setattr(queries, "RESERVATIONS_MAX", 1)
-        assert (
-            "<h2>Open reservations <small>1, the oldest</small>" in (await browser.get(f"/account/{ids['here']}")).text
-        )
+        monkeypatch.setattr(paging, "PAGE_SIZE", 1)
+        assert "1 to 1, more may follow" in (await browser.get(f"/account/{ids['here']}")).text
         lost = await browser.get("/nothing")
         assert (lost.status, "There is no page /nothing." in lost.text, "<nav" in lost.text) == (404, True, True)
 
@@ -122,12 +124,18 @@ async def test_unavailable_statement_is_not_shown_as_empty(tmp_path: Path, monke
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
         ids = await posted(cluster)
-        monkeypatch.setattr(queries, "read_latest_entries", lambda *_: ([], False))
-        assert "Not known." in (await browser.get(f"/account/{ids['here']}")).text
+        send = PageReader._send
+
+        def fail_statements(reader: PageReader, visitor: Visitor, request: Message) -> Message:
+            if isinstance(request, ListEntriesRequest):
+                raise EngineStopped(ExitCode.INCOMPLETE, "the read models lag")
+            return send(reader, visitor, request)
+
+        monkeypatch.setattr(PageReader, "_send", fail_statements)
+        page = (await browser.get(f"/account/{ids['here']}?start=2020-01-01")).text
+        assert ("Not known." in page, "No lines" in page, page.count(">not known<")) == (True, False, 2)
+        assert "the statement" in page and "The read models lag" in page
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 503
-        monkeypatch.setattr(queries, "read_latest_entries", lambda *_: ([], True))
-        assert "No lines." in (await browser.get(f"/account/{ids['here']}")).text
-        assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 200
 
 
 @pytest.mark.long
@@ -144,7 +152,7 @@ async def test_search_box_finds_transfer_ids_references_and_accounts(tmp_path: P
         assert "may still arrive" in (await browser.get("/find?q=99")).text
         worded = (await browser.get("/find?q=invoice+7")).text
         assert (ids["worded"] in worded, "Rent &amp; heating" in worded) == (True, True)
-        assert (await browser.get(f"/find?q={'x' * 65}")).status == 400
+        assert (await browser.get(f"/find?q={'x' * 257}")).status == 400
         assert (await browser.get("/transfer/99")).status == 404
         assert (await browser.get("/account/99")).status == 404
 
@@ -177,9 +185,10 @@ async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monke
         assert await find("q=order%3D18") == [False, False, False]
         assert (await browser.get("/find?pair=order")).status == 400
         header, row, _ = csv.reader((await browser.get(f"/account/{id_text(shop)}/statement.csv")).text.splitlines())
-        assert (header[-1], json.loads(row[-1])) == ("metadata", payments[0].metadata)
-        monkeypatch.setattr(queries, "SEARCH_RESULTS_MAX", 1)
-        assert "More transfers or accounts may have" in (await browser.get("/find?q=order%3D17")).text
+        assert (header[-2], json.loads(row[-2])) == ("metadata", payments[0].metadata)
+        monkeypatch.setattr(paging, "PAGE_SIZE", 1)
+        assert "more may follow" in (await browser.get("/find?q=order%3D17")).text
+        monkeypatch.setattr(paging, "PAGE_SIZE", 100)
         assert "value date" not in (await browser.get(f"/account/{id_text(shop)}")).text
         async with AsyncClient(cluster.node.address) as client:
             await client.post(payer, shop, 1, ledger=1, reference="old", effective_at=760_406_400 * 10**9)
@@ -243,7 +252,10 @@ async def test_pages_name_an_unavailable_group_and_show_the_remaining_data(tmp_p
             assert "no data" in health
             assert '<span class="state good">leader</span>' in health
             books = (await browser.get("/books")).text
-            assert ("The responding groups are balanced" in books, "between groups match" in books) == (True, False)
+            assert ("not known whether the books are balanced" in books, "between groups match" in books) == (
+                True,
+                False,
+            )
             assert 'in flight">not known' in books
             here, there = parse_id(ids["here"]), parse_id(ids["there"])
             with contextlib.suppress(grpc.aio.AioRpcError):

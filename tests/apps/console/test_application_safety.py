@@ -8,9 +8,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from apps.console.gaps import Gaps
+from apps.console.paging import Pager
 from apps.console.rendering import Renderer
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
+from operations.common.subscription_status import SubscriptionStatus
+from postingengine.v1.admin_service_pb2 import Consumer
 from tests.support.apps.console_server import console
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import write_cluster
@@ -69,7 +73,8 @@ async def test_health_only_mode_exposes_no_accounts_or_amounts(tmp_path: Path) -
 def test_user_supplied_names_are_html_escaped() -> None:
     renderer = Renderer(only_health=False, pages=())
     name = "<img src=x onerror=alert(1)>\u202e\"'&"
-    shown = renderer.render("live/subscriptions", subscriptions=[(name, [None])], seen=type("Seen", (), {"groups": []}))
+    subscriptions = Pager("/").slice("list", [SubscriptionStatus(name, {}, Consumer(problem=name), True)])
+    shown = renderer.render("live/subscriptions", subscriptions=subscriptions, section_gaps=Gaps())
     assert "<img" not in shown
     assert "\u202e" not in shown, "nothing turns the direction of what follows"
     assert "&lt;img src=x onerror=alert(1)&gt;\\u202e&#34;&#39;&amp;" in shown

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from apps.console import application, reports
+from apps.console import paging, reports
 from engine.config import SecurityConfig
 from engine.rpc.tls.certificates import client_name
 from operations.common.credentials import OPERATOR
@@ -41,7 +41,6 @@ async def test_console_reports_use_the_chart_of_accounts_and_explain_their_error
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     (tmp_path / "chart.toml").write_text('100 = { name = "Cash", normal = "debit" }')
-    monkeypatch.setattr(application, "DISPLAYED_LINES_MAX", 2)
     async with running(config) as cluster, console(tmp_path) as browser:
         await post_examples(cluster)
         await browser.until("/trial-balance", "Debits equal credits")
@@ -56,7 +55,9 @@ async def test_console_reports_use_the_chart_of_accounts_and_explain_their_error
         assert 'value="/Assets:"' in (await browser.get("/accounts?prefix=/Assets:")).text
         assert "No account matches" in (await browser.get("/accounts?prefix=sellers:")).text
         assert "No account matches" not in (await browser.get("/accounts?prefix=Sellers:*")).text
-        assert "first 2 of 3 lines" in (await browser.get("/accounts?by=account")).text
+        with monkeypatch.context() as patches:
+            patches.setattr(paging, "PAGE_SIZE", 2)
+            assert "1 to 2 of 3" in (await browser.get("/accounts?by=account")).text
         assert len((await browser.get("/accounts.csv?by=account")).text.splitlines()) == 1 + 5
 
         for path in (f"/account/{id_text(CASH)}", "/find?q=cas"):

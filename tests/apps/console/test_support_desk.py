@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from apps.console import queries
+from apps.console import accounts, paging
 from engine.config import SecurityConfig
 from engine.rpc.tls.certificates import client_name, spiffe_uri
 from operations.common.credentials import OPERATOR
@@ -72,18 +72,23 @@ async def test_support_finds_a_customer_by_number_and_sees_refunds_reservations_
         assert expiry_year > created_year and re.search(r"from Bank 23780 \S+ \S+ never", account)
         assert f"expires {expiry_year}" in await read_text(browser, f"/transfer/{id_text(holds[0].id)}")
         page = await read_text(browser, f"/transfer/{id_text(payment.id)}")
-        assert "refunded 3.00 EUR" in page and f"{id_text(refund.id)} refund Shop Wallet 2378 3.00 EUR" in page
+        assert "refunded 3.00 EUR" in page and f"{id_text(refund.id)} refund 3.00 EUR" in page
 
-        for period in ("end=2020-01-01", "start=2200-01-01", "start=2020-01-01&until=5"):
+        for period in ("end=2020-01-01", "start=2200-01-01"):
             assert "No lines in this period" in await read_text(browser, f"{path}?{period}")
         for period in ("start=soon", "start=2021-01-01&end=2020-01-01"):
             await read_text(browser, f"{path}?{period}", 400)
-        for name in ("DISPLAYED_ENTRIES", "STATEMENT_PAGE_SIZE", "STATEMENT_ENTRIES_MIN"):
-            monkeypatch.setattr(queries, name, 1)
-        assert "?start=2020-01-01&amp;until=" in (await browser.get(f"{path}?start=2020-01-01")).text
+        monkeypatch.setattr(paging, "PAGE_SIZE", 1)
+        monkeypatch.setattr(accounts, "ENTRIES_PER_REQUEST", 1)
+        assert "?start=2020-01-01&amp;statement=1." in (await browser.get(f"{path}?start=2020-01-01")).text
         rows = csv.DictReader((await browser.get(f"{path}/statement.csv?start=2020-01-01")).text.splitlines())
-        assert [(row["description"], row["refund of"]) for row in rows] == [("'=1+1", ""), ("", id_text(payment.id))]
-        monkeypatch.setattr(queries, "DOWNLOADED_ENTRIES_MAX", 1)
+        assert [(row["description"], row["refund of"]) for row in rows] == [
+            ("opening balance", ""),
+            ("'=1+1", ""),
+            ("", id_text(payment.id)),
+            ("balance so far", ""),
+        ]
+        monkeypatch.setattr(accounts, "DOWNLOADED_ENTRIES_MAX", 1)
         assert "choose a shorter period" in await read_text(browser, f"{path}/statement.csv?start=2020-01-01", 400)
 
 
@@ -109,8 +114,16 @@ async def test_pages_show_and_search_overrides_callers_annotations_and_redaction
         caller = re.findall(r'"caller">([^<]*)', (await browser.get("/transfers?flag=force")).text)[0]
         assert forced.id in await list_transfer_ids(browser, caller=caller)
         assert await list_transfer_ids(browser, caller="client/nobody") == await list_transfer_ids(browser) == []
-        for query in ("flag=x", "annotation=x", "annotation=%3Dx", "account=x", "flag=force&after=x", "start=x"):
+        for query in (
+            "flag=x",
+            "annotation=x",
+            "annotation=%3Dx",
+            "flag=force&after=x",
+            "flag=force&after=1.x",
+            "start=x",
+        ):
             await read_text(browser, f"/transfers?{query}", 400)
+        await read_text(browser, "/transfers?account=nobody", 404)
 
         note = '"><script>Ann & b=c '
         async with AsyncClient(cluster.node.address, timeout_s=CALL_S) as client:
@@ -164,7 +177,7 @@ async def test_visitor_limited_to_an_owner_gets_clear_pages_and_no_data_of_other
             assert set(await list_transfer_ids(operator, caller=f"client/{OPERATOR}")) >= {own.id, foreign.id}
             for path, status, expected in (
                 ("/find?q=2378", 200, "owner cards"),
-                ("/find?q=dispute%3Dopen", 200, "Transfers with this annotation 1, newest first"),
+                ("/find?q=dispute%3Dopen", 200, "Transfers with this annotation 1 "),
                 (f"/find?q={id_text(foreign.id)}", 200, "Nothing that you may read"),
                 (f"/account/{id_text(WALLET)}?start=2020-01-01", 200, "dispute=open"),
                 (f"/transfer/{id_text(own.id)}", 200, f"Set dispute=open spiffe://{CLUSTER_ID}/client/{OPERATOR}"),

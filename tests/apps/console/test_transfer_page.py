@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from apps.console import queries
+from apps.console import paging
 from engine.config import SecurityConfig
 from engine.rpc.tls.certificates import client_name
 from operations.common.credentials import OPERATOR
@@ -50,10 +50,10 @@ async def test_console_transfer_page_lists_linked_transfers_up_to_a_display_limi
         rows = ["posted Buyer Shop 10.00 EUR", "posted Shop Fees 0.50 EUR"]
         assert [list_rows(page) for page in pages] == [rows, rows, []]
 
-        monkeypatch.setattr(queries, "SEARCH_RESULTS_MAX", 1)
+        monkeypatch.setattr(paging, "PAGE_SIZE", 1)
         page = (await browser.get(f"/transfer/{id_text(legs[1].id)}")).text
         assert list_rows(page) == rows[:1]
-        assert "2 legs, of which the first 1 are shown" in page
+        assert "1 to 1 of 2" in page
 
 
 async def test_console_shows_a_reversal_in_the_opposite_direction_and_labels_refused_transfers(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ async def test_console_hides_linked_transfers_in_ledgers_the_user_may_not_read(t
             await served.shown(operator.context).until(path, id_text(dollars.id))
             page = await served.shown(reader.context).get(path)
             assert (page.status, list_rows(page.text)) == (200, [])
-            assert "The other legs are not shown" in page.text
+            assert "Your role does not cover all accounts of this payment" in page.text
             assert id_text(dollars.id) not in page.text
 
 
@@ -110,7 +110,7 @@ async def test_console_heads_a_chain_with_its_amount_and_omits_legs_that_moved_n
         empty = cluster.pay(FEES, SHOP, 4000, flags=[*LINKED, TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT])
         paid = cluster.pay(BUYER, SHOP, 4000, flags=[TransferFlag.TRANSFER_FLAG_REMAINDER])
         assert await cluster.post(empty, paid) == [Outcome.POSTED] * 2
-        await browser.until(f"/transfer/{id_text(empty.id)}", "The chain moved 40.00 EUR")
+        await browser.until(f"/transfer/{id_text(empty.id)}", "40.00 EUR has moved")
         page = (await browser.get(f"/transfer/{id_text(empty.id)}")).text
         assert "The money has moved" not in page
         assert list_rows(page) == ["posted Buyer Shop 40.00 EUR"]

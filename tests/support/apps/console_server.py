@@ -24,7 +24,10 @@ SHORT_TIMEOUTS = (
     "operations.common.connection.HEALTH_CHECK_TIMEOUT_S",
     "apps.console.live.POLL_TIMEOUT_S",
     "apps.console.live.REQUEST_TIMEOUT_S",
-    "apps.console.queries.NAME_LOOKUP_TIMEOUT_S",
+    "apps.console.live.READS_TIMEOUT_S",
+    "apps.console.reading.NAME_LOOKUP_TIMEOUT_S",
+    "apps.console.reading.READS_TIMEOUT_S",
+    "apps.console.application.PAGE_TIMEOUT_S",
     "router.admin.cluster_status.REPLICA_TIMEOUT_S",
     "router.reading.fan_out.REPLICA_TIMEOUT_S",
 )
