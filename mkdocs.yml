@@ -132,6 +132,7 @@ nav:
       - internals/split-accounts.md
       - internals/resharding.md
       - internals/restores.md
+      - internals/approvals.md
       - internals/matching.md
       - internals/optimizations.md
       - internals/releases.md

@@ -102,6 +102,7 @@ COMMANDS_BY_TASK: Final = {
     "Security": {
         "certs": ("cli.security.certs", "certs"),
         "roles": ("cli.security.roles", "roles"),
+        "proposals": ("cli.security.proposals", "proposals"),
     },
     "Test and troubleshoot": {
         "bench": ("bench.commands.command", "bench"),
@@ -132,7 +133,7 @@ WINDOWS_COMMANDS: Final = frozenset(
     {
         *COMMANDS_BY_TASK["Accounts and transfers"],
         *("day", "events", "subscriptions", "audit", "reconcile", "describe", "hot", "settings", "targets", "probe"),
-        *("split", "merge", "route-chains", "lead", "accept-time", "roles", "errors"),
+        *("split", "merge", "route-chains", "lead", "accept-time", "roles", "proposals", "errors"),
     }
 )
 """The commands that only call a cluster. The others serve requests or lock files, which needs Unix."""

@@ -34,7 +34,7 @@ from engine.core.bounds import (
     SHARED_RECORD_BYTES_MAX,
     SLOTS,
 )
-from engine.core.roles import Grant, Policy, Role, Roles
+from engine.core.roles import APPROVAL_ROLES, Grant, Policy, Role, Roles
 from engine.core.settings import NEWEST_HASH_VERSION, ChainRouting, Ledger, Settings, SlotRange, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -760,7 +760,8 @@ def _build_initial_roles(cluster_id: str, *, is_enforced: bool) -> Roles:
     operator = f"spiffe://{cluster_id}/client/{OPERATOR}"
     if not is_enforced:
         return Roles(grants=(Grant(operator, Role.ADMIN),))
-    grants = (Grant(operator, role) for role in Role if role is not Role.MANAGE)  # `accounts` allows more.
+    # `accounts` allows more than `manage`, and a replica of the previous release cannot read the roles of approvals.
+    grants = (Grant(operator, role) for role in Role if role not in (Role.MANAGE, *APPROVAL_ROLES))
     return Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
 
 

@@ -20,7 +20,7 @@ from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import DependentTransfer, Input
 from apps.gateway.monitoring import OTHER_OPERATION, GatewayMetrics, Readiness
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
-from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
+from apps.gateway.operations import FAIL_FAST, Call, Operation, parse_path_id
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
 from apps.gateway.resources import (
@@ -31,11 +31,12 @@ from apps.gateway.resources import (
     events,
     payments,
     posting,
+    proposals,
     totals,
     transfers,
 )
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
-from apps.gateway.values import NAMED_PREFIXES, parse_id
+from apps.gateway.values import NAMED_PREFIXES
 from postingengine import Fault, NotAllowed
 
 LOG: Final = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ OPERATIONS: Final = (
     *totals.OPERATIONS,
     *days.OPERATIONS,
     *books.OPERATIONS,
+    *proposals.OPERATIONS,
     *events.OPERATIONS,
 )
 """All operations. Routes are tried in this order, so the most frequent request comes first."""
@@ -228,7 +230,7 @@ def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> Pr
 
 async def _run_handler(operation: Operation, session: Session, request: IncomingRequest) -> Any:
     """Return the output of an operation. Raises `ProblemError`, which describes a failure in the request's terms."""
-    call, fields = Call(session, request, _path_id(request)), await _input(request, operation)
+    call, fields = Call(session, request, parse_path_id(request)), await _input(request, operation)
     try:
         return await operation.handler(call, fields)
     except Fault as fault:
@@ -247,17 +249,6 @@ async def _run_handler(operation: Operation, session: Session, request: Incoming
             if isinstance(fields, DependentTransfer):
                 error.problem.detail += f". {_STORED_REFUSAL_ADVICE}"
     raise error
-
-
-def _path_id(request: IncomingRequest) -> bytes:
-    for name, encoded_id in request.scope["path_params"].items():
-        if name == DAY_PARAMETER:
-            continue
-        try:
-            return parse_id(unquote(encoded_id, errors="strict"), name)
-        except UnicodeDecodeError:
-            raise invalid_field(name, f"must be percent-encoded UTF-8; got {quote_value(encoded_id)}") from None
-    return b""
 
 
 async def _input(request: IncomingRequest, operation: Operation) -> msgspec.Struct:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from apps.gateway import inputs, outputs, payment_outputs, problems
+from apps.gateway import inputs, outputs, payment_outputs, problems, proposal_types
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, IDEMPOTENCY_KEY, Operation
 from apps.gateway.problem_codes import PROBLEM_CODES
@@ -37,6 +37,7 @@ TAGS: Final = (
     "totals",
     "days",
     "books",
+    "proposals",
     "ledgers",
 )
 INTRODUCTION: Final = """\
@@ -49,13 +50,14 @@ is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A qu
 In a commit or a reversal, a missing amount means the whole remaining amount. `null` is rejected wherever it could \
 move a whole amount, lift a block or remove a limit.
 
-Every POST outside `/v1/days` and `/v1/books` needs an id that you choose, in the field `id` or in the header \
-`Idempotency-Key`. After a timeout, a lost connection, or the status 429, 500, 503 or 504, resend the same request: it \
+Every POST outside `/v1/days`, `/v1/books` and the decisions on proposals needs an id that you choose, in the field \
+`id` or in the header `Idempotency-Key`. \
+After a timeout, a lost connection, or the status 429, 500, 503 or 504, resend the same request: it \
 takes effect once, and the response says `replayed` if it is the stored outcome. Ids never expire."""
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
 _WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
-_TYPE_MODULES: Final = {module.__name__: module for module in (inputs, outputs, payment_outputs)}
+_TYPE_MODULES: Final = {module.__name__: module for module in (inputs, outputs, payment_outputs, proposal_types)}
 _EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
 _EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
@@ -106,6 +108,14 @@ _EXAMPLES: Final[dict[str, Json]] = {
         "remainder_to": "name:bakery",
     },
     "refund_chain": {"id": "name:sale-1-refund-2", "amount": "1.00"},
+    "create_proposal": {
+        "id": "name:proposal-1",
+        "reason": "goodwill, ticket 4711",
+        "path": "/v1/transfers",
+        "body": {"id": "name:goodwill-1", **_EXAMPLE_TRANSFER},
+    },
+    "approve_proposal": {"digest": proposal_types.EXAMPLE_DIGEST},
+    "reject_proposal": {"digest": proposal_types.EXAMPLE_DIGEST},
     "create_batch": {
         "transfers": [{"id": "name:sale-3", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-3", **_EXAMPLE_FEE}]
     },
@@ -115,6 +125,7 @@ _EXAMPLE_PATH_IDS: Final = {
     "transfer": "name:sale-1",
     "hold": "name:deposit-1",
     "payment": "name:sale-5",
+    "proposal": "name:proposal-1",
 }
 _EXAMPLE_PARAMETERS: Final[dict[str, Json]] = {
     "release_payment": {"payment": "name:sale-6"},

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 from msgspec import Struct
 
@@ -54,6 +55,18 @@ class Call(NamedTuple):
             if text and text.startswith(NAMED_PREFIXES):
                 return parse_named_id(text)
         return id
+
+
+def parse_path_id(request: IncomingRequest) -> bytes:
+    """Return the id in a request's path, or no bytes if the path has none. Raises `ProblemError`."""
+    for name, encoded_id in request.scope["path_params"].items():
+        if name == DAY_PARAMETER:
+            continue
+        try:
+            return parse_id(unquote(encoded_id, errors="strict"), name)
+        except UnicodeDecodeError:
+            raise invalid_field(name, f"must be percent-encoded UTF-8; got {quote_value(encoded_id)}") from None
+    return b""
 
 
 def derive_leg_id(request_id: bytes, index: int) -> bytes:

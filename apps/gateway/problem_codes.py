@@ -32,6 +32,7 @@ PROBLEM_CODES: Final = {
     "BODY_TOO_LARGE": ProblemCode(413, "The body exceeds its size limit."),
     "MEDIA_TYPE_UNSUPPORTED": ProblemCode(415, "The body is not `application/json`."),
     "HOST_UNKNOWN": ProblemCode(421, "The gateway does not accept the name in the `Host` header."),
+    "PROPOSAL_REFUSED": ProblemCode(422, "The proposal is approved, but the ledger has refused an item."),
     "OVERLOADED": ProblemCode(429, "Too many requests are in progress."),
     "TOO_MANY_CONNECTIONS": ProblemCode(429, "The gateway has reached its limit of connections."),
     "TOO_MANY_TOKENS": ProblemCode(429, "Too many other tokens are in use or are being checked."),

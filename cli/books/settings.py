@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 
 from apps.jobs.runs.due import list_due_jobs
 from cli.day.day import by_option
+from cli.security.proposing import Proposing, proposal_options
 from engine.exit_codes import EngineStopped, ExitCode, require
 from operations.common.chart import (
     CHART_FILE_NAME,
@@ -175,9 +176,10 @@ def lock(target: ClusterTarget, date: str, dry_run: bool, by: str, as_json: bool
 @period.command()
 @click.argument("date", type=DateType())
 @by_option
+@proposal_options
 @json_option
 @with_cluster
-def unlock(cluster: ClusterReader, date: str, by: str, as_json: bool) -> None:
+def unlock(cluster: ClusterReader, date: str, by: str, proposing: Proposing | None, as_json: bool) -> None:
     """Unlock a day and all later days.
 
     The days before DATE stay locked, and closed days stay closed. The command needs the role unlock, and
@@ -185,6 +187,9 @@ def unlock(cluster: ClusterReader, date: str, by: str, as_json: bool) -> None:
 
     Example: `posting-engine period unlock 2026-11-01`
     """
+    if proposing is not None:
+        proposing.submit(cluster, unlock=UnlockPeriodRequest(date=date), as_json=as_json)
+        return
     settings = cluster.call("UnlockPeriod", UnlockPeriodRequest(date=date, changed_by=by)).settings
     _print_change(settings, _describe_lock(settings), as_json=as_json)
 

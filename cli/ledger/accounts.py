@@ -11,6 +11,7 @@ import click
 
 from cli.ledger.account_controls import add_control_options, choose_block, controls_to_json, list_blocks, list_controls
 from cli.ledger.account_history import history
+from cli.security.proposing import Proposing, proposal_options
 from engine.core.accounts.limit_zones import BUSINESS_DAYS
 from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
@@ -415,6 +416,7 @@ def accounts() -> None:
 )
 @click.option("--frozen", is_flag=True, help="Create the account frozen.")
 @add_control_options
+@proposal_options
 @json_option
 @with_server
 def create(
@@ -433,6 +435,7 @@ def create(
     block_debits: str | None,
     block_credits: str | None,
     limits_time_zone: str,
+    proposing: Proposing | None,
     as_json: bool,
     **limits: str | None,
 ) -> None:
@@ -465,6 +468,9 @@ def create(
         credit_block=block_credits,
         **_parse_control_amounts(limits, ledger_info.scale, is_creation=True),
     )
+    if proposing is not None:
+        proposing.submit(server, new_accounts={"accounts": [new_account]}, as_json=as_json)
+        return
     answer = server.call(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[new_account]))
     _report_outcome(answer.results[0], new_account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
     if not as_json:
@@ -642,6 +648,7 @@ def list_accounts(
     type=ID,
     help="Idempotency key of this update, for retries. Defaults to a new id, which is printed.",
 )
+@proposal_options
 @json_option
 @with_server
 def update(
@@ -663,6 +670,7 @@ def update(
     redact: bool,
     update_id: bytes | None,
     limits_time_zone: str,
+    proposing: Proposing | None,
     as_json: bool,
     **limits: str | None,
 ) -> None:
@@ -712,6 +720,9 @@ def update(
     if not has_balance_limit and unsigned(account_update.overdraft_limit) not in (0, unsigned(limit)):
         message = f"{overdraft} would have no effect, because the account has no balance limit: add one with --limit"
         raise click.BadParameter(message, param_hint="--overdraft")
+    if proposing is not None:
+        proposing.submit(server, account_updates={"updates": [account_update]}, as_json=as_json)
+        return
     # A retry reads a later version than the first attempt did, so try earlier versions until one matches the stored
     # request. This is safe because the id is already recorded, so no attempt can take effect.
     for version in range(state.version, 0, -1)[:RETRY_VERSIONS_MAX]:

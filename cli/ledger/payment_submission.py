@@ -18,6 +18,7 @@ from cli.ledger.submit import (
     print_chain_results,
     require_posted,
 )
+from cli.security.proposing import Proposing
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_names import format_typed_id
 from operations.common.connection import Server
@@ -79,6 +80,7 @@ class Submission(NamedTuple):
     with_balances: bool
     is_dry_run: bool
     as_json: bool
+    proposing: Proposing | None
 
     def parse_amount(self, text: str | None, earlier_payment: bytes, name: str = "AMOUNT") -> int:
         """Return the minor units of an amount in an earlier payment's ledger, or `AMOUNT_ALL` for None."""
@@ -130,6 +132,9 @@ class Submission(NamedTuple):
         if self.given_id is None and not (self.as_json and as_id(legs[0].id) == payment_id):
             click.echo(f"id {id_text(payment_id)}", err=True)
         legs = with_conditions(payment.conditions, legs)
+        if self.proposing is not None:
+            self.proposing.submit_chain(self.server, legs, as_json=self.as_json)
+            return
         results = post_legs(self.server, legs, payment_id, with_balances=self.with_balances)
         if any(result.conflict for result in results) and (new_plan := self._plan_after_conflict(payment, plan)):
             legs = with_conditions(payment.conditions, new_plan.build_legs(payment_id))

@@ -22,6 +22,7 @@ from cli.ledger.submit import (
     resolve_ledger,
     timeout_option,
 )
+from cli.security.proposing import Proposing, proposal_options
 from operations.common.connection import Server
 from operations.common.output import json_option
 from operations.common.references import Reference
@@ -87,9 +88,12 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         keyed_legs: bool,
         balances: bool,
         dry_run: bool,
+        proposing: Proposing | None,
         as_json: bool,
         **arguments: Any,
     ) -> None:
+        if dry_run and proposing:
+            raise click.UsageError("Use only one of --dry-run and --propose.")
         fields = {
             "conditions": conditions,
             "code": code,
@@ -99,7 +103,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
             "keyed_legs": keyed_legs,
         }
         try:
-            command(Submission(server, transfer_id, fields, balances, dry_run, as_json), **arguments)
+            command(Submission(server, transfer_id, fields, balances, dry_run, as_json, proposing), **arguments)
         except InvalidItem as fault:  # Only the planning of the legs raises it, before anything is sent.
             raise click.UsageError(fault.message) from fault
 
@@ -124,7 +128,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         reference_option("Your business reference"),
         description_option,
     )
-    for option in reversed((*options, metadata_option, balances_option, json_option)):
+    for option in reversed((*options, metadata_option, balances_option, proposal_options, json_option)):
         decorated = option(decorated)
     return decorated
 

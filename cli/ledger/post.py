@@ -26,6 +26,7 @@ from cli.ledger.submit import (
     result_to_json,
     timeout_option,
 )
+from cli.security.proposing import Proposing, proposal_options
 from operations.common.connection import LedgerInfo, Server
 from operations.common.output import json_option, print_json
 from operations.common.references import Reference
@@ -107,6 +108,7 @@ class _AmountCommand(click.Command):
 @description_option
 @metadata_option
 @balances_option
+@proposal_options
 @json_option
 @with_server
 def post(
@@ -132,6 +134,7 @@ def post(
     description: str,
     metadata: dict[str, str],
     balances: bool,
+    proposing: Proposing | None,
     as_json: bool,
     **followed: bytes | None,
 ) -> None:
@@ -169,6 +172,9 @@ def post(
     if transfer_id is None and not as_json:
         click.echo(f"id {id_text(id)}", err=True)
     legs = with_conditions(conditions, [transfer])
+    if proposing is not None:
+        proposing.submit_chain(server, legs, as_json=as_json)
+        return
     results = post_legs(server, legs, id, with_balances=balances)
     result = results[-1]
     if conditions and result.refused:  # The reason may be in the result of a condition.

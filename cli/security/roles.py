@@ -1,13 +1,24 @@
 """The `roles` commands, which control what each caller may do in a secure cluster."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import product
 from typing import Any, Final
 
 import click
 
+from cli.security.proposing import Proposing, proposal_options
 from engine.access.callers import encode_granted_name
-from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role, parse_grant
+from engine.core.roles import (
+    ALL_LEDGERS,
+    NEEDING_APPROVAL,
+    PER_LEDGER_ROLES,
+    Grant,
+    Policy,
+    Role,
+    describe_grant,
+    parse_grant,
+)
 from engine.core.roles import OwnerGrant as StoredOwnerGrant
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.tls.certificates import client_name, spiffe_uri
@@ -23,6 +34,7 @@ from postingengine.v1.admin_service_pb2 import (
     ChangeRolesResponse,
     OwnerGrant,
     ReadSettingsRequest,
+    ReadSettingsResponse,
     RoleGrant,
     SettingChange,
 )
@@ -41,7 +53,17 @@ _OVERRIDING_ROLES: Final = {
     Role.FORCE: "pay despite the bank's blocks and limits: do not give it to a tenant",
 }
 
-role_argument = click.argument("role", type=click.Choice([str(item) for item in Role]), nargs=-1, required=True)
+role_argument = click.argument(
+    "role",
+    type=click.Choice([str(item) for item in Role if item not in NEEDING_APPROVAL.values()]),
+    nargs=-1,
+    required=True,
+)
+approval_option = click.option(
+    "--needs-approval",
+    is_flag=True,
+    help="For post, force, accounts, unlock and admin: the caller can only propose, and another caller must approve.",
+)
 ledger_option = click.option(
     "--ledger",
     "ledgers",
@@ -73,9 +95,11 @@ def roles() -> None:
     manage    the same for a tenant: no overdrafts, and the bank's controls stay
     operate   split accounts, move leadership, add ledgers, close days
     audit     audits, open items, settings, backups
+    unlock    unlock a period
     admin     grant and revoke roles
+    approve   approve and reject the proposals of other callers
 
-    A new secure cluster enforces roles, and `client/operator` has all of them. In a cluster whose policy is `off`,
+    A new secure cluster enforces roles, and `client/operator` has all but approve. In a cluster whose policy is `off`,
     start with `roles grant me admin`, grant the roles that your services need, test them with `roles policy trial`, and
     finish with `roles policy enforced`.
     """
@@ -87,22 +111,13 @@ def roles() -> None:
 def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     """List each caller's roles and the change history."""
     response = cluster.call("ReadSettings", ReadSettingsRequest())
-    role_settings = {
-        setting.name: setting.value
-        for setting in response.settings
-        if setting.name == POLICY_SETTING or setting.name.startswith(_CALLER_SETTING_PREFIX)
-    }
-    policy = role_settings.pop(POLICY_SETTING, str(Policy.OFF))
+    policy, callers = _read_roles(cluster, response)
     changes = [
         change
         for change in response.history
         if change.name == POLICY_SETTING or change.name.startswith(_CALLER_SETTING_PREFIX)
     ]
     cluster_prefix = spiffe_uri(cluster.description.cluster_id, "")
-    callers = {
-        name.removeprefix(_CALLER_SETTING_PREFIX).removeprefix(cluster_prefix): value
-        for name, value in role_settings.items()
-    }
     if as_json:
         print_json(
             {
@@ -115,7 +130,8 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     print_line(f"The policy is {policy}.")
     _print_policy_exceptions(cluster)
     print_table(["caller", "roles"], list(callers.items()))
-    grants = (parse_grant(name, text) for name, value in callers.items() for text in value.split(", "))
+    grants = _parse_grants(callers)
+    _print_bypasses(policy, grants)
     _warn_of_overrides(
         {(item.name, item.role) for item in grants if isinstance(item, StoredOwnerGrant) and not item.credit_only}
     )
@@ -133,12 +149,14 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
 @ledger_option
 @owner_option
 @credit_option
+@approval_option
 @click.option(
     "--as-bank",
     is_flag=True,
     help="Grant `accounts` or `force` with --owner. The caller can then override the bank's blocks and limits and "
     "create money, so it must be one of the bank's own services.",
 )
+@proposal_options
 @json_option
 @with_cluster
 def grant(
@@ -148,7 +166,9 @@ def grant(
     ledgers: tuple[str, ...],
     owners: tuple[str, ...],
     credit_only: bool,
+    needs_approval: bool,
     as_bank: bool,
+    proposing: Proposing | None,
     as_json: bool,
 ) -> None:
     """Grant roles to a caller.
@@ -157,17 +177,24 @@ def grant(
     certificate from `posting-engine certs --client shop`, and `me` for yourself.
 
     Grants add up, so a role with --owner limits nothing while the caller also has that role for all accounts. Give a
-    tenant `manage`, because `accounts` and `force` override the bank's blocks and limits.
+    tenant `manage`, because `accounts` and `force` override the bank's blocks and limits. A grant with --needs-approval
+    replaces the same grant without it, and the reverse.
 
     Example: `posting-engine roles grant client/shop read post`
     """
-    grants = _build_grants(cluster, name, role, ledgers)
-    if not (owner_grants := _limit_to_owners(grants, owners, credit_only=credit_only)):
-        _change_roles(cluster, ChangeRolesRequest(grant=grants), as_json)
-        return
+    grants = _build_grants(cluster, name, _choose_form(role, needs_approval=needs_approval), ledgers)
+    owner_grants = _limit_to_owners(grants, owners, credit_only=credit_only)
     if not as_bank:
         _require_tenant_roles(name, owner_grants, cluster.description.ledgers)
-    response = _change_roles(cluster, ChangeRolesRequest(grant_for_owners=owner_grants), as_json)
+    request = ChangeRolesRequest(grant_for_owners=owner_grants) if owners else ChangeRolesRequest(grant=grants)
+    if proposing is not None:
+        proposing.submit(cluster, roles=request, as_json=as_json)
+        return
+    response = _change_roles(cluster, request, as_json)
+    if not owners:
+        if needs_approval:
+            _warn_of_bypasses(cluster)
+        return
     for other in response.grants:
         if other.name == encode_granted_name(grants[0].name) and any(
             other.role == limited.role and other.ledger in (ALL_LEDGERS, limited.ledger) for limited in grants
@@ -184,6 +211,8 @@ def grant(
 @ledger_option
 @owner_option
 @credit_option
+@approval_option
+@proposal_options
 @json_option
 @with_cluster
 def revoke(
@@ -193,6 +222,8 @@ def revoke(
     ledgers: tuple[str, ...],
     owners: tuple[str, ...],
     credit_only: bool,
+    needs_approval: bool,
+    proposing: Proposing | None,
     as_json: bool,
 ) -> None:
     """Revoke roles from a caller.
@@ -200,9 +231,13 @@ def revoke(
     Give NAME, ROLE and the options exactly as they were granted. The command fails if it removes no grant of a role
     that the caller has for an owner.
     """
+    role = _choose_form(role, needs_approval=needs_approval)
     grants = _build_grants(cluster, name, role, ledgers)
     owner_grants = _limit_to_owners(grants, owners, credit_only=credit_only)
     request = ChangeRolesRequest(revoke_for_owners=owner_grants) if owners else ChangeRolesRequest(revoke=grants)
+    if proposing is not None:
+        proposing.submit(cluster, roles=request, as_json=as_json)
+        return
     response = _change_roles(cluster, request, as_json)
     for revoked in owner_grants or grants:
         revoked.name = response.caller if name == SELF_NAME else encode_granted_name(revoked.name)
@@ -211,7 +246,7 @@ def revoke(
     for remaining_grant in response.grants:
         if (
             remaining_grant.name in caller_names
-            and remaining_grant.role in role
+            and not {remaining_grant.role, remaining_grant.role.partition(":")[0]}.isdisjoint(role)
             and (not ledgers or not remaining_grant.ledger)
             and not owners
         ):
@@ -241,17 +276,72 @@ def _was_never_granted(cluster: ClusterReader, callers: set[str]) -> bool:
 
 @roles.command()
 @click.argument("policy", type=click.Choice([str(item) for item in Policy]))
+@proposal_options
 @json_option
 @with_cluster
-def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
+def policy(cluster: ClusterReader, policy: str, proposing: Proposing | None, as_json: bool) -> None:
     """Set how strictly roles are enforced.
 
     With `off`, roles are not checked. With `trial`, a call that lacks a role is served, but logged and counted. With
     `enforced`, it is denied.
     """
+    if proposing is not None:
+        proposing.submit(cluster, roles=ChangeRolesRequest(policy=policy), as_json=as_json)
+        return
     _change_roles(cluster, ChangeRolesRequest(policy=policy), as_json)
     if policy == Policy.ENFORCED and not as_json:
         _print_policy_exceptions(cluster)
+
+
+def _read_roles(cluster: ClusterReader, response: ReadSettingsResponse) -> tuple[str, dict[str, str]]:
+    """Return the policy, and each caller's roles as text by its short name."""
+    settings = {setting.name: setting.value for setting in response.settings}
+    cluster_prefix = spiffe_uri(cluster.description.cluster_id, "")
+    return settings.get(POLICY_SETTING, str(Policy.OFF)), {
+        name.removeprefix(_CALLER_SETTING_PREFIX).removeprefix(cluster_prefix): value
+        for name, value in settings.items()
+        if name.startswith(_CALLER_SETTING_PREFIX)
+    }
+
+
+def _parse_grants(callers: Mapping[str, str]) -> list[Grant | StoredOwnerGrant]:
+    grants = (parse_grant(name, text) for name, value in callers.items() for text in value.split(", "))
+    return list(filter(None, grants))
+
+
+def _choose_form(roles: tuple[str, ...], *, needs_approval: bool) -> tuple[str, ...]:
+    """Return the roles in the form that `--needs-approval` selects. Raises `EngineStopped` if one has no such form."""
+    if not needs_approval:
+        return roles
+    for role in (role for role in roles if role not in NEEDING_APPROVAL):
+        problem = f"only the roles {', '.join(NEEDING_APPROVAL)} can need approval; got {role}"
+        raise EngineStopped(ExitCode.USAGE, f"{problem}: name it in a separate command, without --needs-approval")
+    return tuple(NEEDING_APPROVAL[Role(role)] for role in roles)
+
+
+def _warn_of_bypasses(cluster: ClusterReader) -> None:
+    with suppress(EngineStopped):  # The grant was made, so a failed read must not fail the command.
+        policy, callers = _read_roles(cluster, cluster.call("ReadSettings", ReadSettingsRequest(without_history=True)))
+        _print_bypasses(policy, _parse_grants(callers))
+
+
+def _print_bypasses(policy: str, grants: Sequence[Grant | StoredOwnerGrant]) -> None:
+    """Warn of everything that keeps the grants which need approval from working as intended."""
+    proposing = {(item.name, item.role) for item in grants if item.role in NEEDING_APPROVAL.values()}
+    if not proposing:
+        return
+    warnings = [f"the policy is {policy}, so callers are served without approval"] * (policy != Policy.ENFORCED)
+    if not any(item.role is Role.APPROVE for item in grants):
+        warnings.append("no caller can approve yet: run `posting-engine roles grant NAME approve`")
+    warnings += [
+        f"{item.name} also has the role {describe_grant(item)}, which needs no approval"
+        for item in grants
+        if (item.name, NEEDING_APPROVAL.get(item.role)) in proposing
+    ][:WARNING_NAMES_MAX]
+    if administrators := [item.name for item in grants if item.role is Role.ADMIN][:WARNING_NAMES_MAX]:
+        warnings.append(f"{', '.join(administrators)} can change roles alone, and so can lift the need for approval")
+    for warning in warnings:
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _require_tenant_roles(name: str, grants: Iterable[OwnerGrant], ledgers: Iterable[Ledger]) -> None:

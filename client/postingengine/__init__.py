@@ -69,6 +69,7 @@ from postingengine.payments import (
     StoredPayment,
 )
 from postingengine.periods import parse_period
+from postingengine.proposals import Proposal, ProposalState, Unlock
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
@@ -168,6 +169,8 @@ __all__ = [
     "PaymentResult",
     "PaymentStatus",
     "PostedBalance",
+    "Proposal",
+    "ProposalState",
     "ReadPoint",
     "Refund",
     "Release",
@@ -190,6 +193,7 @@ __all__ = [
     "TransferPage",
     "TrialBalanceLine",
     "Unavailable",
+    "Unlock",
     "amounts_moved",
     "as_id",
     "commit_legs",

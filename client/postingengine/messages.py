@@ -42,7 +42,7 @@ from postingengine.texts import (
     reference_fields,
     reference_told,
 )
-from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, misfit_of
+from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, misfit_of, time_ns
 from postingengine.v1 import account_pb2, posting_service_pb2, statement_pb2, transfer_pb2, types_pb2
 from postingengine.v1.outcomes import Outcome
 
@@ -52,6 +52,8 @@ CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 ZONE_BYTES_MAX: Final = 64
 
+_FLAG_BITS: Final = tuple(map(int, Flag))
+_LINKED: Final = int(Flag.LINKED)
 _ABSENT_ID: Final = IdBytes(NO_ID)
 _new_tuple: Final = tuple.__new__
 # A cache finds an enum's member several times faster than a call of the enum does.
@@ -86,6 +88,32 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         metadata=check_metadata(account.metadata) or None,
         **_encode_controls(account),
         owner=checked(account.owner, "owner", OWNER_BYTES_MAX),
+    )
+
+
+def transfer_message(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
+    """Encode a transfer that has minor units and a ledger number. Raise `InvalidItem`."""
+    reference, reference_text = reference_fields(leg.reference)
+    flags, followed = int(leg.flags) & ~_LINKED | is_linked, as_id(leg.followed)
+    if leg.expected_total is not None:
+        flags |= Flag.EXPECTS_TOTAL.value
+    return transfer_pb2.Transfer(
+        id=as_id(leg.id),
+        debit_account=as_id(leg.debit),
+        credit_account=as_id(leg.credit),
+        amount=uint128(int(leg.amount)),
+        ledger=int(leg.ledger),
+        kind=cast(Any, leg.kind),
+        flags=cast(Any, [bit for bit in _FLAG_BITS if flags & bit] if flags else None),
+        followed=None if followed == NO_ID else followed,
+        reference=reference,
+        reference_text=reference_text,
+        code=leg.code,
+        timeout_s=leg.expires_after_s,
+        effective_at=time_ns(leg.effective_at, "effective_at"),
+        description=leg.description,
+        metadata=leg.metadata,
+        expected_total=None if leg.expected_total is None else uint128(int(leg.expected_total)),
     )
 
 

@@ -391,6 +391,11 @@ class Client:
     set_chart = _run_on_loop(AsyncClient.set_chart)
     lock_period = _run_on_loop(AsyncClient.lock_period)
     unlock_period = _run_on_loop(AsyncClient.unlock_period)
+    propose = _run_on_loop(AsyncClient.propose)
+    approve = _run_on_loop(AsyncClient.approve)
+    reject = _run_on_loop(AsyncClient.reject)
+    proposal = _run_on_loop(AsyncClient.proposal)
+    proposals = _run_on_loop(AsyncClient.proposals)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
     def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event]:

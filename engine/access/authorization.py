@@ -20,12 +20,12 @@ import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
 from engine.access import ledger_filters
-from engine.access.grant_advice import advise_ledger_grant, advise_owner_grant
+from engine.access.grant_advice import advise_ledger_grant, advise_owner_grant, build_approval_fault
 from engine.access.owner_directory import OWNER_SHIFT, Keys, OwnerNumbers
 from engine.core.format_pin import is_pin
 from engine.core.formats.records import LAST_WORD, LEDGER, Flag, Words
 from engine.core.formats.words import LOW_32_MASK
-from engine.core.roles import ALL_LEDGERS, PER_OWNER_ROLES, OwnerGrant, Policy, Role, Roles
+from engine.core.roles import ALL_LEDGERS, NEEDING_APPROVAL, PER_OWNER_ROLES, OwnerGrant, Policy, Role, Roles
 from engine.rpc.faults import (
     PERMISSION_DENIED,
     CallFailed,
@@ -362,6 +362,9 @@ class AccessControl:
         self._count_denial(name, role, problem)
         if policy is not Policy.ENFORCED:
             return None
+        proposable = self.granted_ledgers(name, (NEEDING_APPROVAL[role],)) if role in NEEDING_APPROVAL else _NO_LEDGERS
+        if proposable and (ledger == UNSPECIFIED_LEDGER or not proposable.isdisjoint((ledger, ALL_LEDGERS))):
+            return build_approval_fault(short_name, role)
         if self.has_owner_grants(name):
             advice = advise_owner_grant(short_name, role)
         else:
@@ -672,7 +675,9 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     ADMIN_PREFIX + "SetChart": _OPERATE,
     ADMIN_PREFIX + "LockPeriod": _OPERATE,
     ADMIN_PREFIX + "UnlockPeriod": RoleRequirement((Role.UNLOCK,), require_all_ledgers),
-    ADMIN_PREFIX + "ReadSettings": RoleRequirement((Role.AUDIT, Role.OPERATE, Role.ADMIN), require_all_ledgers),
+    ADMIN_PREFIX + "ReadSettings": RoleRequirement(
+        (Role.AUDIT, Role.OPERATE, Role.ADMIN, Role.PROPOSE_ADMIN), require_all_ledgers
+    ),
     ADMIN_PREFIX + "ReportHeat": RoleRequirement((Role.OPERATE, Role.AUDIT), require_all_ledgers),
     ADMIN_PREFIX + "SplitAccount": RoleRequirement(
         (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.SplitAccountRequest)
@@ -692,5 +697,9 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     ADMIN_PREFIX + "ReadJournal": RoleRequirement((Role.AUDIT,), require_all_ledgers),
     ADMIN_PREFIX + "NoteBackup": RoleRequirement((Role.AUDIT,), require_all_ledgers),
     ADMIN_PREFIX + "ChangeRoles": RoleRequirement((Role.ADMIN,), require_all_ledgers),
+    # The first group checks each proposal against the roles in its log (`engine.core.proposal_rules`).
+    ADMIN_PREFIX + "Propose": RoleRequirement(_ANY_ROLE),
+    ADMIN_PREFIX + "DecideProposal": RoleRequirement(_ANY_ROLE),
+    ADMIN_PREFIX + "ListProposals": RoleRequirement(_ANY_ROLE),
 }
 """The role requirement of each RPC, by method path. Only nodes and routers may call an RPC that is not listed."""

@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 
 import grpc
 
-from engine.access.authorization import ROLE_REQUIREMENTS, RoleRequirement
+from engine.access.authorization import POSTING_PREFIX, ROLE_REQUIREMENTS, RoleRequirement
 from engine.access.caller_limits import CallerLimits, CallerRules
 from engine.access.owner_rules import OWNER_RULES, OwnerCheck, add_caller_owners
 from engine.access.owner_scope import OwnerScope
@@ -24,7 +24,7 @@ from engine.core.roles import Policy, Role
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER
-from engine.rpc.grpc.server import Context, Handlers, Server, deadline_s
+from engine.rpc.grpc.server import Context, Handlers, Server, UnaryHandler, deadline_s
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.tls.certificates import Security, read_certificate_expiry
 from engine.rpc.tls.mixed_tls_port import PEER_ADDRESS_SEPARATOR
@@ -235,6 +235,32 @@ def make_server(
     )
 
 
+class FixedCaller(NamedTuple):
+    """Takes the place of a `CallerAuthenticator` for calls that a server makes under a known name."""
+
+    identity: CallerIdentity
+
+    def is_plain_text_call(self, _: Context) -> bool:
+        """Return False, because every call has the identity."""
+        return False
+
+    def authenticate(self, _: Context) -> CallerIdentity:
+        """Return the identity."""
+        return self.identity
+
+
+def bind_to_caller(handlers: Mapping[str, UnaryHandler], name: str, rules: CallerRules) -> dict[str, UnaryHandler]:
+    """Return PostingService handlers by RPC name that serve each call as the caller `name`, checked by `rules`."""
+    caller, get_accounts = FixedCaller(CallerIdentity(name, is_member=False)), handlers["GetAccounts"]
+    return {
+        rpc: _SecuredMethod(
+            POSTING_PREFIX + rpc, grpc.unary_unary_rpc_method_handler(handler), get_accounts, caller, rules
+        ).call
+        for rpc, handler in handlers.items()
+        if POSTING_PREFIX + rpc in ROLE_REQUIREMENTS
+    }
+
+
 def get_caller_identity(context: object) -> CallerIdentity | None:
     """Return the caller's identity, or None if the call is not authenticated."""
     return context.identity if isinstance(context, _AuthenticatedContext) else None
@@ -390,7 +416,7 @@ class _AuthenticatedContext:
     checked_request: Any = None
     """The request as an `OwnerCheck` has narrowed it. A stream must end if the caller may no longer send that."""
 
-    def __init__(self, context: Context, authenticator: CallerAuthenticator, rules: CallerRules) -> None:
+    def __init__(self, context: Context, authenticator: CallerAuthenticator | FixedCaller, rules: CallerRules) -> None:
         self.authenticate = partial(authenticator.authenticate, context)
         self._context, self.identity = context, (identity := self.authenticate())
         self.access, self.limits, self.owners = rules
@@ -418,7 +444,7 @@ class _SecuredMethod:
         path: str,
         handler: grpc.RpcMethodHandler[bytes, bytes],
         get_accounts: Any,
-        authenticator: CallerAuthenticator,
+        authenticator: CallerAuthenticator | FixedCaller,
         rules: CallerRules,
     ) -> None:
         """Wrap the handler of the RPC at `path`.
@@ -434,12 +460,13 @@ class _SecuredMethod:
     def handler(self) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return a gRPC handler that checks the caller before it runs the method."""
         if self._handler.unary_unary is not None:
-            return grpc.unary_unary_rpc_method_handler(self._call)
+            return grpc.unary_unary_rpc_method_handler(self.call)
         if self._handler.unary_stream is not None:
-            return grpc.unary_stream_rpc_method_handler(self._call)
-        return grpc.stream_stream_rpc_method_handler(self._call)
+            return grpc.unary_stream_rpc_method_handler(self.call)
+        return grpc.stream_stream_rpc_method_handler(self.call)
 
-    async def _call(self, request: Any, context: Context) -> Any:
+    async def call(self, request: Any, context: Context) -> Any:
+        """Check the caller, and run the method."""
         if self._authenticator.is_plain_text_call(context):
             return await self._behaviour(request, _ProxiedContext(context))
         try:

@@ -8,6 +8,7 @@ import shlex
 from typing import Final
 
 from engine.core.roles import Role
+from engine.rpc.faults import PERMISSION_DENIED, Fault, Reason
 
 _TENANT_POWERS: Final = {
     Role.READ: "read",
@@ -43,6 +44,15 @@ def advise_ledger_grant(caller: str, role: Role, ledger_option: str = "", *, may
     if role not in _TENANT_POWERS:
         return f"{advice}. {_warn_against_role(role)}"
     return f"{advice}. That grant covers the accounts of every owner, so limit it with --owner OWNER for a tenant"
+
+
+def build_approval_fault(caller: str, role: Role) -> Fault:
+    """Return the denial for a caller that has `role` only with approval. It advises no grant, which would end that."""
+    message = (
+        f"{caller} has the role {role} only with a second caller's approval: send this request as a proposal, with "
+        "--propose on the command line, with POST /v1/proposals over HTTP, or with the RPC Propose"
+    )
+    return Fault(PERMISSION_DENIED, Reason.APPROVAL_REQUIRED, message)
 
 
 def _warn_against_role(role: Role) -> str:

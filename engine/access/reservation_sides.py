@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from engine.access.authorization import AccessControl
 from engine.access.owner_directory import Keys
-from engine.core.caller_names import RECOVERY_CALLER_PREFIX
+from engine.core.caller_names import APPROVER_SEPARATOR, RECOVERY_CALLER_PREFIX
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Flag, Kind, Words
 from engine.core.outcomes import took_effect
@@ -65,6 +65,8 @@ class ReservationSides:
         """Return the side of a caller in a reservation between two accounts, or None if it may not place one."""
         if (name := self._access.update_name(recorded_name)) == self._name:
             return _OWN
+        if APPROVER_SEPARATOR in name:  # Only roles for whole ledgers allow a proposal.
+            return _OTHER
         rights = self._access.get_owner_rights(name, Role.POST)
         if not (rights.covers_key(payer) and rights.covers_key(payee, for_credits=True)):
             return None

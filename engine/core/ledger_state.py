@@ -115,6 +115,7 @@ from engine.core.kernel.reservations import DEADLINE, rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts, find_sorted_ids
 from engine.core.placement import compute_account_slots
+from engine.core.proposals import Proposals
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, allows_reused_ids, list_slot_owners
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
@@ -331,6 +332,7 @@ class LedgerState:
         """True if a restore or a promotion may have lost id claims. Any thread may read it."""
         self.cursors: tuple[SubscriptionCursor, ...] = ()
         """The cursors of the named subscriptions, in the order of their `sort_key`."""
+        self.proposals: Proposals = ()
         self.pending_cutover: PendingCutover | None = None
         """The resharding cutover that this group is waiting for, if any."""
         self.day_ends: DayEnds | None = None

@@ -10,6 +10,8 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from engine.core.caller_names import PARTY_NAME_BYTES_MAX, is_same_person
+
 GRANTS_MAX: Final = 80_000
 """The maximum number of role grants in a cluster."""
 ROLES_BYTES_MAX: Final = 12 << 20
@@ -51,13 +53,33 @@ class Role(StrEnum):
     """
     UNLOCK = "unlock"
     """Unlock a locked period. Granting it needs format level 11."""
+    APPROVE = "approve"
+    """Approve and reject the proposals of other callers. Granting it or a role below needs format level 12."""
+    PROPOSE_POST = "post:needs-approval"
+    PROPOSE_FORCE = "force:needs-approval"
+    PROPOSE_ACCOUNTS = "accounts:needs-approval"
+    PROPOSE_ADMIN = "admin:needs-approval"
+    PROPOSE_UNLOCK = "unlock:needs-approval"
 
 
-PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role not in (Role.ADMIN, Role.UNLOCK))
-"""The roles that can be limited to one ledger. The others always apply to the whole cluster."""
-LEVEL_11_ROLES: Final = (Role.MANAGE, Role.UNLOCK)
+NEEDING_APPROVAL: Final = {
+    Role.POST: Role.PROPOSE_POST,
+    Role.FORCE: Role.PROPOSE_FORCE,
+    Role.ACCOUNTS: Role.PROPOSE_ACCOUNTS,
+    Role.ADMIN: Role.PROPOSE_ADMIN,
+    Role.UNLOCK: Role.PROPOSE_UNLOCK,
+}
+"""For each role that can need approval, the role that allows only to propose its requests.
+
+These are roles of their own, so that code or a release which knows nothing of approvals denies their holders.
+"""
+APPROVAL_ROLES: Final = (Role.APPROVE, *NEEDING_APPROVAL.values())
+"""The roles that a process of format level 11 cannot decode."""
+LEVEL_11_ROLES: Final = (Role.MANAGE, Role.UNLOCK, *APPROVAL_ROLES)
 """The roles that a process of format level 10 cannot decode."""
-PER_OWNER_ROLES: Final = PER_LEDGER_ROLES - {Role.OPERATE, Role.AUDIT}
+PER_LEDGER_ROLES: Final = frozenset(Role) - {Role.ADMIN, Role.UNLOCK, Role.PROPOSE_ADMIN, Role.PROPOSE_UNLOCK}
+"""The roles that can be limited to one ledger. The others always apply to the whole cluster."""
+PER_OWNER_ROLES: Final = PER_LEDGER_ROLES - {Role.OPERATE, Role.AUDIT, *APPROVAL_ROLES}
 """The roles that can be limited to the accounts of one owner."""
 CREDIT_ROLES: Final = frozenset({Role.POST, Role.FORCE})
 """The roles that can be limited to crediting the accounts of one owner."""
@@ -131,6 +153,11 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(*LEVEL_11_ROLES).grant_count < self.grant_count
         )
 
+    @property
+    def has_approvals(self) -> bool:
+        """Whether a grant has one of the `APPROVAL_ROLES`."""
+        return any(grant.role in APPROVAL_ROLES for grant in self.grants)
+
     def without_role(self, *roles: Role) -> Roles:
         """Return a copy without the grants of these roles."""
         grants = tuple(grant for grant in self.grants if grant.role not in roles)
@@ -148,8 +175,12 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, for_owners=tuple(sorted(grants)) or UNSET)
 
     def administrators(self) -> set[str]:
-        """Return the identities of the callers that have the admin role."""
-        return {grant.name for grant in self.grants if grant.role is Role.ADMIN}
+        """Return the identities of the callers that have the admin role, with or without the need for approval."""
+        return self.list_holders(Role.ADMIN, Role.PROPOSE_ADMIN)
+
+    def list_holders(self, *roles: Role) -> set[str]:
+        """Return the identities of the callers that have one of the roles for all ledgers."""
+        return {grant.name for grant in self.grants if grant.role in roles and grant.ledger == ALL_LEDGERS}
 
 
 class ChangeGrants(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="change grants"):
@@ -237,10 +268,15 @@ def rebind_roles_to_cluster(roles: Roles, old_cluster_id: str, new_cluster_id: s
 
     This is necessary because the identity in a certificate contains the cluster id.
     """
-    replace, old, new = msgspec.structs.replace, f"//{old_cluster_id}/", f"//{new_cluster_id}/"
-    grants = (replace(grant, name=grant.name.replace(old, new, 1)) for grant in roles.grants)
-    owner_grants = (replace(grant, name=grant.name.replace(old, new, 1)) for grant in roles.owner_grants)
+    replace, ids = msgspec.structs.replace, (old_cluster_id, new_cluster_id)
+    grants = (replace(grant, name=rebind_name(grant.name, *ids)) for grant in roles.grants)
+    owner_grants = (replace(grant, name=rebind_name(grant.name, *ids)) for grant in roles.owner_grants)
     return replace(roles, grants=tuple(sorted(grants))).with_owner_grants(owner_grants)
+
+
+def rebind_name(name: str, old_cluster_id: str, new_cluster_id: str) -> str:
+    """Return the name that a caller has in a cluster restored under a new id."""
+    return name.replace(f"//{old_cluster_id}/", f"//{new_cluster_id}/", 1)
 
 
 def check_owner(owner: str) -> str | None:
@@ -268,6 +304,15 @@ def check_roles(roles: Roles) -> str | None:
     for grant in roles.grants:
         if grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES:
             return f"the {grant.role} role cannot be limited to one ledger"
+        if len(grant.name) > PARTY_NAME_BYTES_MAX and grant.role in APPROVAL_ROLES:
+            return (
+                f"the role {grant.role} needs a name of at most {PARTY_NAME_BYTES_MAX} bytes, so that the journal can "
+                f"hold both names of an approval; {grant.name[:40]}... has more"
+            )
+    if not roles.list_holders(Role.ADMIN) and (proposers := roles.list_holders(Role.PROPOSE_ADMIN)):
+        approvers = roles.list_holders(Role.APPROVE)
+        if all(is_same_person(proposer, approver) for proposer in proposers for approver in approvers):
+            return "every administrator would need approval, but no other caller has the role approve for all ledgers"
     return next(filter(None, map(check_owner_grant, roles.owner_grants)), None)
 
 

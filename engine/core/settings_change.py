@@ -21,6 +21,7 @@ from engine.core.accounts.metadata import SetAccountMetadata
 from engine.core.books import PeriodLock, SetChart, SetPeriodLock, apply_books_change, describe_books
 from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
+from engine.core.proposals import ProposalChange
 from engine.core.roles import ChangeGrants, Roles, describe_roles, plan_grant_changes, rebind_roles_to_cluster
 from engine.core.settings import (
     KEYED_HASH_VERSION,
@@ -166,6 +167,13 @@ def plan_role_changes(before: Roles, after: Roles) -> list[SetRoles] | list[Chan
     return plan_grant_changes(before, after) if after.needs_level_11 else [SetRoles(after)]
 
 
+class ApplyProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="apply proposal"):
+    """A logged change of the settings that also marks its approved proposal as applied, so that it runs only once."""
+
+    id: bytes
+    change: SetRoles | ChangeGrants | SetPeriodLock
+
+
 class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="become cluster"):
     """A logged change that gives a cluster restored from an archive its own cluster id.
 
@@ -266,6 +274,8 @@ SettingsChange: TypeAlias = (
     | SetChart
     | SetPeriodLock
     | AddTestedCodes
+    | ProposalChange
+    | ApplyProposal
 )
 
 
@@ -292,7 +302,12 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
 
     Changes to state outside the settings, such as subscription cursors, also return None.
     """
-    if isinstance(change, CursorChange | AwaitCutover | SetAccountMetadata | DayEnds | LimitZone | SuspendDeadlines):
+    if isinstance(change, ApplyProposal):
+        change = change.change
+    if isinstance(
+        change,
+        CursorChange | ProposalChange | AwaitCutover | SetAccountMetadata | DayEnds | LimitZone | SuspendDeadlines,
+    ):
         # The ledger state keeps these values outside the settings, and the store keeps account metadata.
         return None
     if isinstance(change, BecomeCluster):

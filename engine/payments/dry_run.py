@@ -30,12 +30,12 @@ from engine.core.roles import Role
 from engine.core.settings import Settings
 from engine.messages.batch import batch_from_request, find_item_faults
 from engine.payments.caller_session import CallerSession
-from engine.payments.requests import encode_leg
 from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.grpc.server import Context
 from postingengine.accounts import AccountState, Allowance, Limits
 from postingengine.amounts import uint128, unsigned
 from postingengine.ids import as_id
+from postingengine.messages import transfer_message
 from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag as ClientFlag
 from postingengine.v1 import admin_service_pb2 as admin
@@ -96,7 +96,7 @@ class _ScratchLedger(Model):
     def add_chain(self, legs: Sequence[StoredTransfer], sent_events: dict[bytes, Event]) -> None:
         """Load a stored chain. A redacted leg takes its texts from the event that has its id, if there is one."""
         chain = RecordedChain()
-        messages = [encode_leg(leg.transfer, is_linked=ClientFlag.LINKED in leg.transfer.flags) for leg in legs]
+        messages = [transfer_message(leg.transfer, is_linked=ClientFlag.LINKED in leg.transfer.flags) for leg in legs]
         for leg, event in zip(legs, unpack(_convert_to_rows(messages)[0].tobytes()), strict=True):
             if leg.redacted and event.id in sent_events:
                 event = event._replace(reference=sent_events[event.id].reference)  # noqa: PLW2901

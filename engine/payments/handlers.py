@@ -24,7 +24,7 @@ from engine.core.outcomes import is_conflict
 from engine.messages.batch import BALANCES_TRANSFERS_MAX
 from engine.payments.caller_session import CallerSession, to_client_fault, to_server_fault
 from engine.payments.dry_run import DryRun
-from engine.payments.requests import encode_leg, parse_payment
+from engine.payments.requests import parse_payment
 from engine.payments.results import build_result
 from engine.payments.stored_payments import read_payment
 from engine.rpc.faults import (
@@ -48,6 +48,7 @@ from postingengine.amounts import LedgerName
 from postingengine.conditions import with_conditions
 from postingengine.ids import as_id
 from postingengine.ledger_codes import LedgerCodes
+from postingengine.messages import transfer_message
 from postingengine.payment_plans import PaymentPlan, convert_conditions, plan_after_conflict, plan_payment
 from postingengine.payment_turns import PaymentTurns, list_followed_ids
 from postingengine.payments import Payment
@@ -90,7 +91,7 @@ class _Item:
         """Build the payment's transfers. Raises the client's `InvalidItem`."""
         self.plan, payment = plan, cast(Payment, self.payment)
         self.legs = with_conditions(convert_conditions(payment, plan.ledger), plan.build_legs(payment.id))
-        self.transfers = [encode_leg(leg, is_linked=leg is not self.legs[-1]) for leg in self.legs]
+        self.transfers = [transfer_message(leg, is_linked=leg is not self.legs[-1]) for leg in self.legs]
 
 
 class PaymentHandlers:

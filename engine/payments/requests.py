@@ -1,24 +1,20 @@
-"""Parses the message of a payment, and encodes its legs as transfers."""
+"""Parses the message of a payment."""
 
 from collections.abc import Sequence
 from decimal import Decimal
-from typing import Any, Final, cast
+from typing import Final
 
-from postingengine.amounts import AMOUNT_ALL, uint128
+from postingengine.amounts import AMOUNT_ALL
 from postingengine.conditions import Condition
 from postingengine.destinations import Destination
-from postingengine.ids import NO_ID, as_id
 from postingengine.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
 from postingengine.spelling import ALL, MisspelledField, parse_decimal, parse_id, parse_reference, parse_time
-from postingengine.texts import reference_fields
-from postingengine.transfers import Flag, Transfer
+from postingengine.transfers import Flag
 from postingengine.v1 import payment_pb2 as api
-from postingengine.v1 import transfer_pb2
 
 CONDITIONS_MAX: Final = 100
 CODE_MAX: Final = 0xFFFF
 _FLAG_BITS: Final = tuple(map(int, Flag))
-_LINKED: Final = int(Flag.LINKED)
 
 
 def parse_payment(message: api.Payment) -> Payment:
@@ -101,29 +97,3 @@ def _parse_condition(item: api.Payment.Condition, field: str) -> Condition:
         raise MisspelledField(field, "must have either at_least or at_most", "FIELD_MISSING")
     bound: dict[str, Decimal] = {name: parse_decimal(getattr(item, name), f"{field}.{name}", is_signed=True)}
     return Condition(parse_id(item.account, f"{field}.account"), available=item.available, **bound)
-
-
-def encode_leg(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
-    """Return the message of a leg that has minor units and a ledger number. Raises `InvalidItem`."""
-    reference, reference_text = reference_fields(leg.reference)
-    flags, followed = int(leg.flags) & ~_LINKED | is_linked, as_id(leg.followed)
-    if leg.expected_total is not None:
-        flags |= Flag.EXPECTS_TOTAL.value
-    return transfer_pb2.Transfer(
-        id=as_id(leg.id),
-        debit_account=as_id(leg.debit),
-        credit_account=as_id(leg.credit),
-        amount=uint128(int(leg.amount)),
-        ledger=int(leg.ledger),
-        kind=cast(Any, leg.kind),
-        flags=cast(Any, [bit for bit in _FLAG_BITS if flags & bit] if flags else None),
-        followed=None if followed == NO_ID else followed,
-        reference=reference,
-        reference_text=reference_text,
-        code=leg.code,
-        timeout_s=leg.expires_after_s,
-        effective_at=cast(int, leg.effective_at),
-        description=leg.description,
-        metadata=leg.metadata,
-        expected_total=None if leg.expected_total is None else uint128(int(leg.expected_total)),
-    )

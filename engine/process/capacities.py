@@ -11,6 +11,8 @@ from engine.process.metrics import PREFIX
 from engine.process.process import connections_max
 from postingengine.v1 import admin_service_pb2
 
+PROPOSALS_RESOURCE: Final = "open_proposals"
+"""The resource that a replica reports only while its group has proposals that routers must watch."""
 _DESCRIPTOR_FOLDER: Final = PROCESS_FOLDER / "fd"
 
 

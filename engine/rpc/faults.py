@@ -167,6 +167,16 @@ class Reason(StrEnum):
     """The caller presented neither a certificate nor a valid token. The message says why."""
     ROLE_MISSING = "ROLE_MISSING"
     """The caller does not have the role that the message names. Nothing was logged."""
+    APPROVAL_REQUIRED = "APPROVAL_REQUIRED"
+    """The caller's role needs a second caller's approval. Nothing was logged, so send the request as a proposal."""
+    PROPOSAL_NOT_FOUND = "PROPOSAL_NOT_FOUND"
+    """No proposal that the caller may see has that id."""
+    PROPOSAL_DIFFERS = "PROPOSAL_DIFFERS"
+    """The proposal with that id has another content than the request or its digest. Nothing was logged."""
+    PROPOSAL_ENDED = "PROPOSAL_ENDED"
+    """The proposal has expired, or has got the opposite decision. Propose its command again under a new id."""
+    TOO_MANY_PROPOSALS = "TOO_MANY_PROPOSALS"
+    """The caller or the cluster is at its limit of open proposals. Approve or reject some of them first."""
     OWNER_DIFFERS = "OWNER_DIFFERS"
     """The account exists, and does not have the owner in the request. An owner never changes after it is set."""
     NAME_UNPROVEN = "NAME_UNPROVEN"
@@ -294,6 +304,11 @@ def stale_placement(message: str) -> Fault:
 
 IDS_NOT_CLAIMED: Final = stale_placement(
     NEEDS_CLAIMS + "and this group cannot check these ids alone; send the transfers to a router"
+)
+
+
+PROPOSAL_NOT_FOUND: Final = Fault(
+    NOT_FOUND, Reason.PROPOSAL_NOT_FOUND, "no proposal that you have made or may decide has this id", field="id"
 )
 
 

@@ -175,6 +175,10 @@ class BookChanges(SettingsCoordinator):
 
         return messages.UnlockPeriodResponse(settings=await self._change(update))
 
+    async def finish_change(self) -> messages.BookSettings:
+        """Copy the first group's settings to the groups that are missing them."""
+        return await self._change(lambda books: books)
+
     async def _change(self, update: Callable[[Books], Books]) -> messages.BookSettings:
         """Log the result of `update`, which returns its argument if the request is already fulfilled."""
         for _ in range(ROUNDS_MAX):

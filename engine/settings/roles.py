@@ -4,23 +4,27 @@ The first group coordinates. Its log orders concurrent requests from administrat
 result. An unavailable group catches up when an administrator repeats the request or makes the next change.
 
 The caller must be an administrator after the change, and also before it if any administrator exists. The first
-administrator is therefore a name that someone can authenticate as, and no change can lock everyone out.
+administrator is therefore a name that someone can authenticate as, and no change can lock everyone out. For the same
+reason, an approved change must leave its proposer and its approver able to make the next one.
 """
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 import msgspec
 
 from engine.access.callers import CallerIdentity, encode_caller_name, encode_granted_name
+from engine.access.grant_advice import build_approval_fault
 from engine.core.bounds import IDENTITY_BYTES_MAX
+from engine.core.caller_names import name_approved_caller
 from engine.core.roles import (
     ALL_LEDGERS,
     GRANTS_MAX,
     GRANTS_PER_CHANGE_MAX,
     LEVEL_10_GRANTS_MAX,
+    NEEDING_APPROVAL,
     PER_LEDGER_ROLES,
     ROLES_BYTES_MAX,
     ChangeGrants,
@@ -55,7 +59,7 @@ from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesRe
 LOG: Final = get_audit_logger("roles")
 
 GRANT_SELF_COMMAND: Final = "posting-engine roles grant me admin"
-_UNAUTHENTICATED: Final = refused(
+UNAUTHENTICATED_PORT: Final = refused(
     Reason.NAME_UNPROVEN,
     "roles require authenticated callers, and this port does not authenticate them: first secure the "
     "cluster, see `posting-engine certs --help`",
@@ -65,6 +69,17 @@ _PLAIN_TEXT_ACCEPTED: Final = refused(
     "nothing was changed, because callers that use plain text would bypass the roles: use the policy `trial` until "
     "every process runs without `plain` in the `security` section of cluster.yml",
 )
+_OTHER_FORM: Final = NEEDING_APPROVAL | {proposing: role for role, proposing in NEEDING_APPROVAL.items()}
+
+
+class _Plan(NamedTuple):
+    """The effect of a request on one version of the roles."""
+
+    change: ChangeGrants
+    updated: Roles
+    """The roles after the change. They are the given roles themselves if the request changes nothing."""
+    added: set[Grant | OwnerGrant]
+    removed: set[Grant | OwnerGrant]
 
 
 class RoleChanges(SettingsCoordinator):
@@ -73,66 +88,90 @@ class RoleChanges(SettingsCoordinator):
     _needs_roles = True
 
     def __init__(
-        self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, caller: CallerIdentity | None
+        self,
+        cluster_id: str,
+        groups: Sequence[int],
+        send_request: SendSettingsRequest,
+        caller: CallerIdentity | None,
+        approver: str | None = None,
     ) -> None:
         """Store the cluster's `groups`, which must be ascending, and the identity of the caller who changes roles.
 
-        Raises `CallFailed` if the caller is not authenticated.
+        For a proposal, `caller` is its proposer, and `approver` is its approver, or empty while it has none. Raises
+        `CallFailed` if the caller is not authenticated.
         """
         if caller is None:
-            raise CallFailed(_UNAUTHENTICATED)
+            raise CallFailed(UNAUTHENTICATED_PORT)
         super().__init__(cluster_id, groups, send_request)
-        self._caller = caller
+        self._caller, self._approver = caller, approver
+
+    async def check(self, request: ChangeRolesRequest, *, can_enforce: bool) -> None:
+        """Raise `CallFailed` if `change` would refuse a request now."""
+        await self._plan(request, await self._change_first_group(None), can_enforce=can_enforce)
 
     async def change(self, request: ChangeRolesRequest, *, can_enforce: bool = True) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`.
 
         `can_enforce` is False while the server's ports accept plain text.
         """
-        if request.policy == Policy.ENFORCED and not can_enforce:
-            raise CallFailed(_PLAIN_TEXT_ACCEPTED)
-        added = self._parse_grants(request.grant) | self._parse_owner_grants(request.grant_for_owners)
-        removed = self._parse_grants(request.revoke) | self._parse_owner_grants(request.revoke_for_owners)
-        # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
-        removed |= {
-            msgspec.structs.replace(grant, name=unquote(grant.name))
-            for grant in removed
-            if _is_unencoded(unquote(grant.name))
-        }
-        if (count := len(added) + len(removed)) > GRANTS_PER_CHANGE_MAX:
-            message = f"a request can change at most {GRANTS_PER_CHANGE_MAX} grants; got {count}: send several requests"
-            raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="grant"))
-        policy, names = _parse_policy(request.policy), {grant.name for grant in added | removed}
         for _ in range(ROUNDS_MAX):
             current = await self._change_first_group(None)
-            change = ChangeGrants(
-                current.version,
-                current.version + 1,
-                current.policy if policy is None else policy,
-                collect_grants(removed),
-                collect_grants(added - removed),
-            )
-            updated, named = change.apply_to(current), current.select_callers(names)
-            self._require_administrator(current, updated)
-            if (updated.policy, updated.grants, updated.for_owners) == (
-                current.policy,
-                current.grants,
-                current.for_owners,
-            ):
-                updated = current
-            else:
-                _require_valid(updated)
-                if updated.needs_level_11 and not current.needs_level_11:
-                    await self._require_support()
+            change, updated, added, removed = await self._plan(request, current, can_enforce=can_enforce)
+            if updated is not current:
                 # The line comes first, because a change whose response is lost can still take effect.
-                self._log_change(updated.policy, added - removed, removed)
+                self._log_change(updated.policy, added, removed)
                 if await self._change_first_group(change if updated.needs_level_11 else SetRoles(updated)) != updated:
                     continue
-            response = await self._propagate(updated, names if request.only_named_callers else None)
+            response = await self._propagate(updated, change.callers if request.only_named_callers else None)
+            named = current.select_callers(change.callers)
             revoked = removed.intersection((*named.grants, *named.owner_grants))
             response.revoked_roles.extend(sorted({grant.role for grant in revoked}))
             return response
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
+
+    async def finish_change(self) -> ChangeRolesResponse:
+        """Copy the first group's roles to the groups that are missing them. Raises `CallFailed`."""
+        return await self._propagate(await self._change_first_group(None), set())
+
+    async def _plan(self, request: ChangeRolesRequest, current: Roles, *, can_enforce: bool) -> _Plan:
+        """Validate a request against the first group's roles, and return its effect. Raises `CallFailed`."""
+        if request.policy == Policy.ENFORCED and not can_enforce:
+            raise CallFailed(_PLAIN_TEXT_ACCEPTED)
+        added, removed = self._parse_change(request, current)
+        policy = _parse_policy(request.policy) or current.policy
+        change = ChangeGrants(
+            current.version, current.version + 1, policy, collect_grants(removed), collect_grants(added)
+        )
+        updated = change.apply_to(current)
+        self._require_administrator(current, updated)
+        if (updated.policy, updated.grants, updated.for_owners) == (current.policy, current.grants, current.for_owners):
+            return _Plan(change, current, added, removed)
+        _require_valid(updated)
+        if change.added.has_approvals or (updated.needs_level_11 and not current.needs_level_11):
+            await self._require_support(needs_approvals=change.added.has_approvals)
+        return _Plan(change, updated, added, removed)
+
+    def _parse_change(
+        self, request: ChangeRolesRequest, current: Roles
+    ) -> tuple[set[Grant | OwnerGrant], set[Grant | OwnerGrant]]:
+        """Return the grants that a request adds and removes. Raises `CallFailed`.
+
+        A role with approval and the same role without it replace each other, and revoking the latter revokes both.
+        """
+        granted, revoked = self._parse_grants(request.grant), self._parse_grants(request.revoke)
+        replace, held = msgspec.structs.replace, current.select_callers(item.name for item in granted | revoked).grants
+        replaced = {replace(item, role=_OTHER_FORM[item.role]) for item in granted if item.role in _OTHER_FORM}
+        replaced |= {
+            replace(item, role=NEEDING_APPROVAL[item.role]) for item in revoked if item.role in NEEDING_APPROVAL
+        }
+        added = granted | self._parse_owner_grants(request.grant_for_owners)
+        removed = revoked | self._parse_owner_grants(request.revoke_for_owners) | replaced.intersection(held) - granted
+        # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
+        removed |= {replace(grant, name=unquote(grant.name)) for grant in removed if _is_unencoded(unquote(grant.name))}
+        if (count := len(added) + len(removed)) > GRANTS_PER_CHANGE_MAX:
+            message = f"a request can change at most {GRANTS_PER_CHANGE_MAX} grants; got {count}: send several requests"
+            raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="grant"))
+        return added - removed, removed
 
     def _log_change(
         self, policy: Policy, added: Iterable[Grant | OwnerGrant], removed: Iterable[Grant | OwnerGrant]
@@ -140,7 +179,8 @@ class RoleChanges(SettingsCoordinator):
         granted, revoked = (
             sorted(f"{grant.name}: {describe_grant(grant)}" for grant in grants) for grants in (added, removed)
         )
-        fields = {"caller": self._caller.name, "granted": granted, "revoked": revoked, "policy": policy}
+        caller = name_approved_caller(self._caller.name, self._approver) if self._approver else self._caller.name
+        fields = {"caller": caller, "granted": granted, "revoked": revoked, "policy": policy}
         LOG.info("changing the roles", extra=fields)
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
@@ -156,14 +196,28 @@ class RoleChanges(SettingsCoordinator):
             problem = f"{name} is not an administrator, and only administrators can change roles"
             message = f"{problem}: `posting-engine roles list` shows the administrators"
             raise CallFailed(Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message))
+        if self._approver is None and name in administrators - before.list_holders(Role.ADMIN):
+            raise CallFailed(build_approval_fault(name, Role.ADMIN))
         if name not in after.administrators():
             message = f"first make yourself the administrator: `{GRANT_SELF_COMMAND}`"
             if administrators:
                 message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
+        if name in after.list_holders(Role.ADMIN):
+            return
+        if self._approver is None:
+            message = (
+                "nothing was changed, because your own role admin can start to need approval only through a proposal, "
+                "which proves that an approver can sign in: grant another caller the role approve, and repeat this "
+                "request with --propose"
+            )
+            raise CallFailed(refused(Reason.APPROVAL_REQUIRED, message))
+        if self._approver and self._approver not in after.list_holders(Role.APPROVE):
+            message = "you cannot approve the end of your own role approve: have another approver do it"
+            raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
-    async def _require_support(self) -> None:
-        """Raise `CallFailed` unless every group can log the roles that need format level 11.
+    async def _require_support(self, *, needs_approvals: bool) -> None:
+        """Raise `CallFailed` unless every group can log the roles that need format level 11, or those of approvals.
 
         A group that refused them could receive no later change of roles either, including a revocation.
         """
@@ -171,11 +225,12 @@ class RoleChanges(SettingsCoordinator):
             response = await self._send_change(group, None)
             if isinstance(response, Fault):
                 raise CallFailed(response)
-            if not response.supports_grant_changes:
+            if not (response.supports_approvals if needs_approvals else response.supports_grant_changes):
+                feature = f"the role manage or unlock, or more than {LEVEL_10_GRANTS_MAX} grants"
                 message = (
-                    f"nothing was changed, because group {group} does not support the role manage or unlock, or "
-                    f"more than {LEVEL_10_GRANTS_MAX} grants yet: upgrade its replicas and backup processes, run "
-                    "`posting-engine upgrade --finalize`, and retry"
+                    f"nothing was changed, because group {group} does not support "
+                    f"{'approvals' if needs_approvals else feature} yet: upgrade its replicas and backup processes, "
+                    "run `posting-engine upgrade --finalize`, and retry"
                 )
                 raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 

@@ -31,6 +31,7 @@ from engine.core.checks.invariants import require_invariant
 from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
+from engine.core.proposals import Proposals
 from engine.core.settings import Settings
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
 from engine.exit_codes import DerivedDataDamaged
@@ -232,6 +233,7 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     allowance_count: int = 0
     day_ends: DayEnds | None = None
     zones: LimitZones = ()
+    proposals: Proposals = ()
 
 
 class _Chunk(NamedTuple):
@@ -311,7 +313,7 @@ class Checkpoints:
             manifest.awaited,
             manifest.day_ends,
         )
-        ledger_state.zones = manifest.zones
+        ledger_state.zones, ledger_state.proposals = manifest.zones, manifest.proposals
         ledger_state.ids_always_unique = were_ids_always_unique(self._store.journal, manifest.settings)
         ledger_state.was_restored = was_restored(self._store.journal, manifest.settings)
         return ledger_state
@@ -440,6 +442,7 @@ class Checkpoints:
             allowance_count=ledger_state.velocity_row_count,
             day_ends=ledger_state.day_ends,
             zones=ledger_state.zones,
+            proposals=ledger_state.proposals,
         )
         return _CopiedCheckpoint(manifest, chunks)
 

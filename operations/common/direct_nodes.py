@@ -67,6 +67,9 @@ class DirectNodeClient:
 
     def call(self, rpc: str, request: Message) -> Any:
         """Call an AdminService RPC by name. Raises `EngineStopped`."""
+        if rpc not in self._handlers:
+            message = f"nothing was sent, because only a router serves {rpc}: start one, or name one with --server"
+            raise EngineStopped(ExitCode.UNREACHABLE, message)
         if rpc != "DescribeCluster" and not self._is_cluster_verified:
             # A `GroupClient` ignores the nodes of another cluster only after they have described themselves.
             self.call("DescribeCluster", DescribeClusterRequest())

@@ -33,7 +33,7 @@ VERSION: Final = installed_version()
 
 
 class AdminHandlers:
-    """Serves every AdminService method except SplitAccount and MergeAccount."""
+    """Serves every AdminService method except those of split accounts and proposals."""
 
     def __init__(
         self, directory: ClusterDirectory, limits: LimitsConfig, list_capacities: Callable[[], list[Capacity]] = list
@@ -43,11 +43,13 @@ class AdminHandlers:
         self._status_reader = ClusterStatusReader(
             directory.clients, directory.replicas, self._group_client, directory.source_group
         )
+        self.settings = ClusterSettingsHandlers(
+            self._status_reader, directory.config, lambda: directory.replicas.newest_placement
+        )
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        status_reader, directory = self._status_reader, self._directory
-        settings = ClusterSettingsHandlers(status_reader, directory.config, lambda: directory.replicas.newest_placement)
+        status_reader, settings = self._status_reader, self.settings
         by_name: dict[str, MessageHandler] = {
             "DescribeCluster": self._describe,
             "ListOpen": status_reader.list_open,

@@ -37,65 +37,65 @@ class ClusterSettingsHandlers:
 
     async def add_ledger(self, request: messages.AddLedgerRequest, caller: CallerContext) -> messages.AddLedgerResponse:
         """Add a ledger in every group."""
-        return await LedgerChanges(*self._change_arguments(caller), request.changed_by).add(request)
+        return await LedgerChanges(*self.build_change_arguments(caller), request.changed_by).add(request)
 
     async def rename_ledger(
         self, request: messages.RenameLedgerRequest, caller: CallerContext
     ) -> messages.RenameLedgerResponse:
         """Rename a ledger in every group."""
-        return await LedgerChanges(*self._change_arguments(caller), request.changed_by).rename(request)
+        return await LedgerChanges(*self.build_change_arguments(caller), request.changed_by).rename(request)
 
     async def route_chains(
         self, request: messages.RouteChainsRequest, caller: CallerContext
     ) -> messages.RouteChainsResponse:
         """Turn on chain routing in every group."""
-        await ChainRoutingChange(*self._change_arguments(caller), request.changed_by).turn_on()
+        await ChainRoutingChange(*self.build_change_arguments(caller), request.changed_by).turn_on()
         return messages.RouteChainsResponse()
 
     async def change_roles(
         self, request: messages.ChangeRolesRequest, caller: CallerContext, asker: CallerIdentity | None
     ) -> messages.ChangeRolesResponse:
         """Change roles in every group."""
-        changes = RoleChanges(*self._change_arguments(caller), asker)
+        changes = RoleChanges(*self.build_change_arguments(caller), asker)
         return await changes.change(request, can_enforce=requires_tls(self._config))
 
     async def read_days(self, _: messages.ReadDaysRequest, caller: CallerContext) -> messages.ReadDaysResponse:
         """Read the business days of every group."""
-        return messages.ReadDaysResponse(days=await DayChanges(*self._change_arguments(caller)).read())
+        return messages.ReadDaysResponse(days=await DayChanges(*self.build_change_arguments(caller)).read())
 
     async def close_day(self, request: messages.CloseDayRequest, caller: CallerContext) -> messages.CloseDayResponse:
         """Close a business day in every group."""
-        days = await DayChanges(*self._change_arguments(caller), request.changed_by).close(request)
+        days = await DayChanges(*self.build_change_arguments(caller), request.changed_by).close(request)
         return messages.CloseDayResponse(days=days)
 
     async def change_calendar(
         self, request: messages.ChangeCalendarRequest, caller: CallerContext
     ) -> messages.ChangeCalendarResponse:
         """Change the cutoff time of business days in every group."""
-        days = await DayChanges(*self._change_arguments(caller), request.changed_by).change_calendar(request)
+        days = await DayChanges(*self.build_change_arguments(caller), request.changed_by).change_calendar(request)
         return messages.ChangeCalendarResponse(days=days)
 
     async def read_books(
         self, request: messages.ReadBookSettingsRequest, caller: CallerContext
     ) -> messages.ReadBookSettingsResponse:
         """Read the chart of accounts and the period lock of every group."""
-        return await BookChanges(*self._change_arguments(caller)).read(request)
+        return await BookChanges(*self.build_change_arguments(caller)).read(request)
 
     async def set_chart(self, request: messages.SetChartRequest, caller: CallerContext) -> messages.SetChartResponse:
         """Replace the chart of accounts in every group."""
-        return await BookChanges(*self._change_arguments(caller), request.changed_by).set_chart(request)
+        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).set_chart(request)
 
     async def lock_period(
         self, request: messages.LockPeriodRequest, caller: CallerContext
     ) -> messages.LockPeriodResponse:
         """Lock a period in every group."""
-        return await BookChanges(*self._change_arguments(caller), request.changed_by).lock(request)
+        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).lock(request)
 
     async def unlock_period(
         self, request: messages.UnlockPeriodRequest, caller: CallerContext
     ) -> messages.UnlockPeriodResponse:
         """Unlock a period in every group."""
-        return await BookChanges(*self._change_arguments(caller), request.changed_by).unlock(request)
+        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).unlock(request)
 
     async def read(self, request: messages.ReadSettingsRequest, caller: CallerContext) -> messages.ReadSettingsResponse:
         """Return the settings from the first group that responds, because all groups have the same settings."""
@@ -121,7 +121,7 @@ class ClusterSettingsHandlers:
             faults.append(result)
         raise CallFailed(faults[0])
 
-    def _change_arguments(self, caller: CallerContext) -> tuple[str, list[int], SendSettingsRequest]:
+    def build_change_arguments(self, caller: CallerContext) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the groups and the send function that a settings change needs.
 
         Changes carry the placement epoch, which is the version of the assignment of accounts to groups. A group that

@@ -53,7 +53,7 @@ WRITE_RPCS: Final = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "AnnotateTransfers", "KeepPlace"),
     *("SplitAccount", "MergeAccount", "RouteChains", "TransferLeadership", "AcceptTime", "ChangeReplicas", "AddLedger"),
     *("RenameLedger", "ChangeRoles", "CloseDay", "ChangeCalendar", "MarkTime", "NoteBackup"),
-    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments"),
+    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments", "Propose", "DecideProposal"),
 }
 BACKUP_RPC: Final = "ReadJournal"
 """The one read that a redaction does not affect, because backups copy the journal with it."""
@@ -61,6 +61,8 @@ RPCS_WITH_TEXTS: Final = {
     *("GetAccounts", "GetTransfers", "GetTransferHistory", "GetChain", "ListEntries", "ListTransfers", "ListAccounts"),
     *("ListAccountChanges", "GetTotals", "ListOpen", "Subscribe", "GetPayment"),
 }
+ONE_PROPOSAL: Final = "/v1/proposals/{proposal}"
+"""This route needs a secure cluster. A proposal has no texts after its command has run."""
 RELAYS: Final = {"postgres", "parquet", "webhook", "kafka", "nats"}
 STREAMED_KINDS: Final = [kind for kind in EventKind if kind is not EventKind.SETTINGS]
 
@@ -145,6 +147,7 @@ def list_rpc_reads() -> Iterator[Read]:
         "ReadSettings",
         "ReadDays",
         "ReadBookSettings",
+        "ListProposals",
     ):
         yield Read(name, {})
 
@@ -163,7 +166,7 @@ def list_http_reads() -> Iterator[Read]:
         yield Read("/v1/holds/{hold}", {"hold": f"name:{name}"})
     for name in PAYMENT_NAMES:
         yield Read("/v1/payments/{payment}", {"payment": name})
-    for path in ("accounts", "ledgers", "totals", "days", "books"):
+    for path in ("accounts", "ledgers", "totals", "days", "books", "proposals"):
         yield Read(f"/v1/{path}", {})
     yield Read("/v1/totals", {"metadata_key": "tag"})
     yield Read("/v1/days/{day}/report", {"day": CLOSED_DAY})
@@ -345,7 +348,7 @@ def add_group(cluster: Cluster) -> None:
 def test_the_marker_test_covers_every_read_rpc_route_and_relay() -> None:
     assert {read.name for read in list_rpc_reads()} | {"Subscribe", BACKUP_RPC} == METHODS.keys() - WRITE_RPCS
     routes = {operation.path for operation in OPERATIONS if operation.method == "GET"}
-    assert {read.name for read in list_http_reads()} | {"/v1/events"} == routes
+    assert {read.name for read in list_http_reads()} | {"/v1/events", ONE_PROPOSAL} == routes
     assert relay_commands.commands.keys() - {"compare", "dead", "retry"} == RELAYS
 
 

@@ -110,6 +110,8 @@ def test_example_requests_get_the_documented_responses(tmp_path: Path) -> None:
                 responses[name] = (read_first_event if name == "stream_events" else send)(*REQUESTS[name], cluster)
     finally:
         cluster.stop()
+    # Proposals need a secure cluster, so `tests/apps/gateway/test_proposals.py` records and checks their responses.
+    responses |= {name: body for name, body in json.loads(RESPONSES_PATH.read_text()).items() if "proposal" in name}
     if os.environ.get("RECORD_RESPONSES"):
         RESPONSES_PATH.write_text(json.dumps(responses, indent=2) + "\n")
     documented = json.loads(RESPONSES_PATH.read_text())

@@ -66,6 +66,20 @@ type AdminServiceClient interface {
 	// Grants and revokes roles, and sets the policy for callers that lack a role. It is for administrators, and the first
 	// administrator grants the role to themselves. ReadSettings returns the roles and their history.
 	ChangeRoles(ctx context.Context, in *ChangeRolesRequest, opts ...grpc.CallOption) (*ChangeRolesResponse, error)
+	// Stores a command until another caller decides it. The caller needs the command's roles, with or without
+	// ":needs-approval". A retry with the same id returns the same proposal. Only routers serve the calls of proposals.
+	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): another proposal has the id.
+	// - FAILED_PRECONDITION (TOO_MANY_PROPOSALS): the caller has 64 open proposals, or the cluster 256.
+	Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error)
+	// Approves a proposal and runs its command once, or rejects it. The caller needs the role "approve" in the proposal's
+	// ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
+	// - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
+	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
+	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+	DecideProposal(ctx context.Context, in *DecideProposalRequest, opts ...grpc.CallOption) (*DecideProposalResponse, error)
+	// Lists proposals, newest first. A caller sees its own proposals and those that it may decide. With the role "audit"
+	// for all ledgers, it sees all.
+	ListProposals(ctx context.Context, in *ListProposalsRequest, opts ...grpc.CallOption) (*ListProposalsResponse, error)
 	// Reads the business calendar, the closed business days, and the next day to close.
 	ReadDays(ctx context.Context, in *ReadDaysRequest, opts ...grpc.CallOption) (*ReadDaysResponse, error)
 	// Permanently closes a business day in every group. The day consists of everything booked up to its cutoff.
@@ -240,6 +254,33 @@ func (c *adminServiceClient) ChangeRoles(ctx context.Context, in *ChangeRolesReq
 	return out, nil
 }
 
+func (c *adminServiceClient) Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error) {
+	out := new(ProposeResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/Propose", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DecideProposal(ctx context.Context, in *DecideProposalRequest, opts ...grpc.CallOption) (*DecideProposalResponse, error) {
+	out := new(DecideProposalResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/DecideProposal", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListProposals(ctx context.Context, in *ListProposalsRequest, opts ...grpc.CallOption) (*ListProposalsResponse, error) {
+	out := new(ListProposalsResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/ListProposals", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ReadDays(ctx context.Context, in *ReadDaysRequest, opts ...grpc.CallOption) (*ReadDaysResponse, error) {
 	out := new(ReadDaysResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/ReadDays", in, out, opts...)
@@ -401,6 +442,20 @@ type AdminServiceServer interface {
 	// Grants and revokes roles, and sets the policy for callers that lack a role. It is for administrators, and the first
 	// administrator grants the role to themselves. ReadSettings returns the roles and their history.
 	ChangeRoles(context.Context, *ChangeRolesRequest) (*ChangeRolesResponse, error)
+	// Stores a command until another caller decides it. The caller needs the command's roles, with or without
+	// ":needs-approval". A retry with the same id returns the same proposal. Only routers serve the calls of proposals.
+	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): another proposal has the id.
+	// - FAILED_PRECONDITION (TOO_MANY_PROPOSALS): the caller has 64 open proposals, or the cluster 256.
+	Propose(context.Context, *ProposeRequest) (*ProposeResponse, error)
+	// Approves a proposal and runs its command once, or rejects it. The caller needs the role "approve" in the proposal's
+	// ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
+	// - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
+	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
+	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+	DecideProposal(context.Context, *DecideProposalRequest) (*DecideProposalResponse, error)
+	// Lists proposals, newest first. A caller sees its own proposals and those that it may decide. With the role "audit"
+	// for all ledgers, it sees all.
+	ListProposals(context.Context, *ListProposalsRequest) (*ListProposalsResponse, error)
 	// Reads the business calendar, the closed business days, and the next day to close.
 	ReadDays(context.Context, *ReadDaysRequest) (*ReadDaysResponse, error)
 	// Permanently closes a business day in every group. The day consists of everything booked up to its cutoff.
@@ -487,6 +542,15 @@ func (UnimplementedAdminServiceServer) ReadSettings(context.Context, *ReadSettin
 }
 func (UnimplementedAdminServiceServer) ChangeRoles(context.Context, *ChangeRolesRequest) (*ChangeRolesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ChangeRoles not implemented")
+}
+func (UnimplementedAdminServiceServer) Propose(context.Context, *ProposeRequest) (*ProposeResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method Propose not implemented")
+}
+func (UnimplementedAdminServiceServer) DecideProposal(context.Context, *DecideProposalRequest) (*DecideProposalResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method DecideProposal not implemented")
+}
+func (UnimplementedAdminServiceServer) ListProposals(context.Context, *ListProposalsRequest) (*ListProposalsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ListProposals not implemented")
 }
 func (UnimplementedAdminServiceServer) ReadDays(context.Context, *ReadDaysRequest) (*ReadDaysResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ReadDays not implemented")
@@ -789,6 +853,60 @@ func _AdminService_ChangeRoles_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_Propose_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProposeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).Propose(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/Propose",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).Propose(ctx, req.(*ProposeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DecideProposal_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DecideProposalRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DecideProposal(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/DecideProposal",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DecideProposal(ctx, req.(*DecideProposalRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListProposals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListProposalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListProposals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/ListProposals",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListProposals(ctx, req.(*ListProposalsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ReadDays_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReadDaysRequest)
 	if err := dec(in); err != nil {
@@ -1064,6 +1182,18 @@ var _AdminService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ChangeRoles",
 			Handler:    _AdminService_ChangeRoles_Handler,
+		},
+		{
+			MethodName: "Propose",
+			Handler:    _AdminService_Propose_Handler,
+		},
+		{
+			MethodName: "DecideProposal",
+			Handler:    _AdminService_DecideProposal_Handler,
+		},
+		{
+			MethodName: "ListProposals",
+			Handler:    _AdminService_ListProposals_Handler,
 		},
 		{
 			MethodName: "ReadDays",

@@ -2,6 +2,8 @@ from google.rpc import status_pb2 as _status_pb2
 from postingengine.v1 import chart_pb2 as _chart_pb2
 from postingengine.v1 import day_report_pb2 as _day_report_pb2
 from postingengine.v1 import entry_sums_pb2 as _entry_sums_pb2
+from postingengine.v1 import payment_pb2 as _payment_pb2
+from postingengine.v1 import posting_service_pb2 as _posting_service_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
@@ -26,6 +28,22 @@ class ReplicaEventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REPLICA_EVENT_KIND_RESTARTED: _ClassVar[ReplicaEventKind]
     REPLICA_EVENT_KIND_CRASHED: _ClassVar[ReplicaEventKind]
     REPLICA_EVENT_KIND_ELECTED: _ClassVar[ReplicaEventKind]
+
+class ProposalState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PROPOSAL_STATE_UNSPECIFIED: _ClassVar[ProposalState]
+    PROPOSAL_STATE_OPEN: _ClassVar[ProposalState]
+    PROPOSAL_STATE_APPROVED: _ClassVar[ProposalState]
+    PROPOSAL_STATE_DONE: _ClassVar[ProposalState]
+    PROPOSAL_STATE_REFUSED: _ClassVar[ProposalState]
+    PROPOSAL_STATE_REJECTED: _ClassVar[ProposalState]
+    PROPOSAL_STATE_EXPIRED: _ClassVar[ProposalState]
+
+class ProposalDecision(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PROPOSAL_DECISION_UNSPECIFIED: _ClassVar[ProposalDecision]
+    PROPOSAL_DECISION_APPROVE: _ClassVar[ProposalDecision]
+    PROPOSAL_DECISION_REJECT: _ClassVar[ProposalDecision]
 REPLICA_ROLE_UNSPECIFIED: ReplicaRole
 REPLICA_ROLE_LEADER: ReplicaRole
 REPLICA_ROLE_FOLLOWER: ReplicaRole
@@ -34,6 +52,16 @@ REPLICA_EVENT_KIND_UNSPECIFIED: ReplicaEventKind
 REPLICA_EVENT_KIND_RESTARTED: ReplicaEventKind
 REPLICA_EVENT_KIND_CRASHED: ReplicaEventKind
 REPLICA_EVENT_KIND_ELECTED: ReplicaEventKind
+PROPOSAL_STATE_UNSPECIFIED: ProposalState
+PROPOSAL_STATE_OPEN: ProposalState
+PROPOSAL_STATE_APPROVED: ProposalState
+PROPOSAL_STATE_DONE: ProposalState
+PROPOSAL_STATE_REFUSED: ProposalState
+PROPOSAL_STATE_REJECTED: ProposalState
+PROPOSAL_STATE_EXPIRED: ProposalState
+PROPOSAL_DECISION_UNSPECIFIED: ProposalDecision
+PROPOSAL_DECISION_APPROVE: ProposalDecision
+PROPOSAL_DECISION_REJECT: ProposalDecision
 
 class SlotRange(_message.Message):
     __slots__ = ("first", "last")
@@ -228,18 +256,20 @@ class UnreachableGroup(_message.Message):
     def __init__(self, group: _Optional[int] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., last_accounts: _Optional[int] = ..., last_open_reservations: _Optional[int] = ..., last_applied_index: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterRequest(_message.Message):
-    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch", "known_roles_version", "private_suffix")
+    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch", "known_roles_version", "private_suffix", "knows_approvals")
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     KNOWN_ROLES_VERSION_FIELD_NUMBER: _ClassVar[int]
     PRIVATE_SUFFIX_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_APPROVALS_FIELD_NUMBER: _ClassVar[int]
     return_partial_success: bool
     patience_ms: int
     known_placement_epoch: int
     known_roles_version: int
     private_suffix: str
-    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ..., known_roles_version: _Optional[int] = ..., private_suffix: _Optional[str] = ...) -> None: ...
+    knows_approvals: bool
+    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ..., known_roles_version: _Optional[int] = ..., private_suffix: _Optional[str] = ..., knows_approvals: _Optional[bool] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
     __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "roles_with_owners", "roles_summary", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
@@ -835,6 +865,106 @@ class ChangeRolesResponse(_message.Message):
     revoked_roles: _containers.RepeatedScalarFieldContainer[str]
     caller: str
     def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., owner_grants: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., grant_count: _Optional[int] = ..., revoked_roles: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ...) -> None: ...
+
+class ProposedCommand(_message.Message):
+    __slots__ = ("transfers", "payments", "new_accounts", "account_updates", "roles", "unlock")
+    TRANSFERS_FIELD_NUMBER: _ClassVar[int]
+    PAYMENTS_FIELD_NUMBER: _ClassVar[int]
+    NEW_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    UNLOCK_FIELD_NUMBER: _ClassVar[int]
+    transfers: _posting_service_pb2.PostTransfersRequest
+    payments: _payment_pb2.PostPaymentsRequest
+    new_accounts: _posting_service_pb2.CreateAccountsRequest
+    account_updates: _posting_service_pb2.UpdateAccountsRequest
+    roles: ChangeRolesRequest
+    unlock: UnlockPeriodRequest
+    def __init__(self, transfers: _Optional[_Union[_posting_service_pb2.PostTransfersRequest, _Mapping]] = ..., payments: _Optional[_Union[_payment_pb2.PostPaymentsRequest, _Mapping]] = ..., new_accounts: _Optional[_Union[_posting_service_pb2.CreateAccountsRequest, _Mapping]] = ..., account_updates: _Optional[_Union[_posting_service_pb2.UpdateAccountsRequest, _Mapping]] = ..., roles: _Optional[_Union[ChangeRolesRequest, _Mapping]] = ..., unlock: _Optional[_Union[UnlockPeriodRequest, _Mapping]] = ...) -> None: ...
+
+class Proposal(_message.Message):
+    __slots__ = ("id", "digest", "state", "kind", "ledgers", "proposer", "proposed_at", "expires_at", "reason", "command", "decider", "decided_at", "outcomes")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_FIELD_NUMBER: _ClassVar[int]
+    PROPOSED_AT_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    DECIDER_FIELD_NUMBER: _ClassVar[int]
+    DECIDED_AT_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    digest: bytes
+    state: ProposalState
+    kind: str
+    ledgers: _containers.RepeatedScalarFieldContainer[int]
+    proposer: str
+    proposed_at: int
+    expires_at: int
+    reason: str
+    command: ProposedCommand
+    decider: str
+    decided_at: int
+    outcomes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., state: _Optional[_Union[ProposalState, str]] = ..., kind: _Optional[str] = ..., ledgers: _Optional[_Iterable[int]] = ..., proposer: _Optional[str] = ..., proposed_at: _Optional[int] = ..., expires_at: _Optional[int] = ..., reason: _Optional[str] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ..., decider: _Optional[str] = ..., decided_at: _Optional[int] = ..., outcomes: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ProposeRequest(_message.Message):
+    __slots__ = ("id", "reason", "expires_after_s", "command")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AFTER_S_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    reason: str
+    expires_after_s: int
+    command: ProposedCommand
+    def __init__(self, id: _Optional[bytes] = ..., reason: _Optional[str] = ..., expires_after_s: _Optional[int] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ...) -> None: ...
+
+class ProposeResponse(_message.Message):
+    __slots__ = ("proposal",)
+    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    proposal: Proposal
+    def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ...) -> None: ...
+
+class DecideProposalRequest(_message.Message):
+    __slots__ = ("id", "digest", "decision")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    DECISION_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    digest: bytes
+    decision: ProposalDecision
+    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., decision: _Optional[_Union[ProposalDecision, str]] = ...) -> None: ...
+
+class DecideProposalResponse(_message.Message):
+    __slots__ = ("proposal",)
+    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    proposal: Proposal
+    def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ...) -> None: ...
+
+class ListProposalsRequest(_message.Message):
+    __slots__ = ("id", "with_ended", "page_size", "page_token")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WITH_ENDED_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    with_ended: bool
+    page_size: int
+    page_token: str
+    def __init__(self, id: _Optional[bytes] = ..., with_ended: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListProposalsResponse(_message.Message):
+    __slots__ = ("proposals", "next_page_token")
+    PROPOSALS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    proposals: _containers.RepeatedCompositeFieldContainer[Proposal]
+    next_page_token: str
+    def __init__(self, proposals: _Optional[_Iterable[_Union[Proposal, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class MarkTimeRequest(_message.Message):
     __slots__ = ("cluster_id", "group")

@@ -107,6 +107,21 @@ class AdminServiceStub:
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesResponse.FromString,
                 _registered_method=True)
+        self.Propose = channel.unary_unary(
+                '/postingengine.v1.AdminService/Propose',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ProposeRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ProposeResponse.FromString,
+                _registered_method=True)
+        self.DecideProposal = channel.unary_unary(
+                '/postingengine.v1.AdminService/DecideProposal',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.DecideProposalRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.DecideProposalResponse.FromString,
+                _registered_method=True)
+        self.ListProposals = channel.unary_unary(
+                '/postingengine.v1.AdminService/ListProposals',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ListProposalsRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ListProposalsResponse.FromString,
+                _registered_method=True)
         self.ReadDays = channel.unary_unary(
                 '/postingengine.v1.AdminService/ReadDays',
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ReadDaysRequest.SerializeToString,
@@ -292,6 +307,35 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Propose(self, request, context):
+        """Stores a command until another caller decides it. The caller needs the command's roles, with or without
+        ":needs-approval". A retry with the same id returns the same proposal. Only routers serve the calls of proposals.
+        - FAILED_PRECONDITION (PROPOSAL_DIFFERS): another proposal has the id.
+        - FAILED_PRECONDITION (TOO_MANY_PROPOSALS): the caller has 64 open proposals, or the cluster 256.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DecideProposal(self, request, context):
+        """Approves a proposal and runs its command once, or rejects it. The caller needs the role "approve" in the proposal's
+        ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
+        - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
+        - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
+        - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListProposals(self, request, context):
+        """Lists proposals, newest first. A caller sees its own proposals and those that it may decide. With the role "audit"
+        for all ledgers, it sees all.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadDays(self, request, context):
         """Reads the business calendar, the closed business days, and the next day to close.
         """
@@ -462,6 +506,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ChangeRoles,
                     request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesResponse.SerializeToString,
+            ),
+            'Propose': grpc.unary_unary_rpc_method_handler(
+                    servicer.Propose,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ProposeRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.ProposeResponse.SerializeToString,
+            ),
+            'DecideProposal': grpc.unary_unary_rpc_method_handler(
+                    servicer.DecideProposal,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.DecideProposalRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.DecideProposalResponse.SerializeToString,
+            ),
+            'ListProposals': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListProposals,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.ListProposalsRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.ListProposalsResponse.SerializeToString,
             ),
             'ReadDays': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadDays,
@@ -903,6 +962,87 @@ class AdminService:
             '/postingengine.v1.AdminService/ChangeRoles',
             postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesRequest.SerializeToString,
             postingengine_dot_v1_dot_admin__service__pb2.ChangeRolesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Propose(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/Propose',
+            postingengine_dot_v1_dot_admin__service__pb2.ProposeRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.ProposeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DecideProposal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/DecideProposal',
+            postingengine_dot_v1_dot_admin__service__pb2.DecideProposalRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.DecideProposalResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListProposals(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/ListProposals',
+            postingengine_dot_v1_dot_admin__service__pb2.ListProposalsRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.ListProposalsResponse.FromString,
             options,
             channel_credentials,
             insecure,

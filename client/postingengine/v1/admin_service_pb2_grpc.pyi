@@ -26,6 +26,9 @@ class AdminServiceStub:
     RenameLedger: grpc.UnaryUnaryMultiCallable[messages.RenameLedgerRequest, messages.RenameLedgerResponse]
     ReadSettings: grpc.UnaryUnaryMultiCallable[messages.ReadSettingsRequest, messages.ReadSettingsResponse]
     ChangeRoles: grpc.UnaryUnaryMultiCallable[messages.ChangeRolesRequest, messages.ChangeRolesResponse]
+    Propose: grpc.UnaryUnaryMultiCallable[messages.ProposeRequest, messages.ProposeResponse]
+    DecideProposal: grpc.UnaryUnaryMultiCallable[messages.DecideProposalRequest, messages.DecideProposalResponse]
+    ListProposals: grpc.UnaryUnaryMultiCallable[messages.ListProposalsRequest, messages.ListProposalsResponse]
     ReadDays: grpc.UnaryUnaryMultiCallable[messages.ReadDaysRequest, messages.ReadDaysResponse]
     CloseDay: grpc.UnaryUnaryMultiCallable[messages.CloseDayRequest, messages.CloseDayResponse]
     ReportDay: grpc.UnaryUnaryMultiCallable[messages.ReportDayRequest, messages.ReportDayResponse]
@@ -55,6 +58,9 @@ class AdminServiceAsyncStub:
     RenameLedger: grpc.aio.UnaryUnaryMultiCallable[messages.RenameLedgerRequest, messages.RenameLedgerResponse]
     ReadSettings: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSettingsRequest, messages.ReadSettingsResponse]
     ChangeRoles: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeRolesRequest, messages.ChangeRolesResponse]
+    Propose: grpc.aio.UnaryUnaryMultiCallable[messages.ProposeRequest, messages.ProposeResponse]
+    DecideProposal: grpc.aio.UnaryUnaryMultiCallable[messages.DecideProposalRequest, messages.DecideProposalResponse]
+    ListProposals: grpc.aio.UnaryUnaryMultiCallable[messages.ListProposalsRequest, messages.ListProposalsResponse]
     ReadDays: grpc.aio.UnaryUnaryMultiCallable[messages.ReadDaysRequest, messages.ReadDaysResponse]
     CloseDay: grpc.aio.UnaryUnaryMultiCallable[messages.CloseDayRequest, messages.CloseDayResponse]
     ReportDay: grpc.aio.UnaryUnaryMultiCallable[messages.ReportDayRequest, messages.ReportDayResponse]
@@ -111,6 +117,15 @@ class AdminServiceServicer:
     def ChangeRoles(
         self, request: messages.ChangeRolesRequest, context: grpc.aio.ServicerContext[messages.ChangeRolesRequest, messages.ChangeRolesResponse]
     ) -> Awaitable[messages.ChangeRolesResponse]: ...
+    def Propose(
+        self, request: messages.ProposeRequest, context: grpc.aio.ServicerContext[messages.ProposeRequest, messages.ProposeResponse]
+    ) -> Awaitable[messages.ProposeResponse]: ...
+    def DecideProposal(
+        self, request: messages.DecideProposalRequest, context: grpc.aio.ServicerContext[messages.DecideProposalRequest, messages.DecideProposalResponse]
+    ) -> Awaitable[messages.DecideProposalResponse]: ...
+    def ListProposals(
+        self, request: messages.ListProposalsRequest, context: grpc.aio.ServicerContext[messages.ListProposalsRequest, messages.ListProposalsResponse]
+    ) -> Awaitable[messages.ListProposalsResponse]: ...
     def ReadDays(
         self, request: messages.ReadDaysRequest, context: grpc.aio.ServicerContext[messages.ReadDaysRequest, messages.ReadDaysResponse]
     ) -> Awaitable[messages.ReadDaysResponse]: ...

@@ -49,6 +49,7 @@ from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
+from engine.core.proposal_rules import update_proposals
 from engine.core.settings import Settings, check_change
 from engine.core.settings_change import (
     AwaitCutover,
@@ -220,6 +221,8 @@ def apply_change(ledger_state: LedgerState, change: SettingsChange, timestamp_ns
     if isinstance(change, SuspendDeadlines):
         ledger_state.suspend_deadlines(change)
     settings = None if ledger_state.settings is None else apply_settings_change(ledger_state.settings, change, time_ns)
+    if (before := ledger_state.settings) is not None:
+        ledger_state.proposals = update_proposals(ledger_state.proposals, change, before, settings, time_ns)
     if isinstance(change, MoveSlots) and settings is not None:
         if not can_apply_cutover(ledger_state, change.cut):
             return advance_time(ledger_state, timestamp_ns)

@@ -180,6 +180,7 @@ def _apply_as_new_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns
     ledger_state.cursors = tuple(
         msgspec.structs.replace(cursor, position=first_position, before_ns=time_ns) for cursor in ledger_state.cursors
     )
+    ledger_state.proposals = ()  # They stay with the first group.
     ledger_state.assume_group(cutover.group, ledger_state.future_groups[1:])
     ledger_state.replace_reservations(reservations)
 

@@ -86,6 +86,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.FromString,
                 _registered_method=True)
+        self.ChangeProposals = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ChangeProposals',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.FromString,
+                _registered_method=True)
         self.ReadSnapshot = channel.unary_unary(
                 '/engine.peer.v1.PeerService/ReadSnapshot',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
@@ -188,6 +193,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ChangeProposals(self, request, context):
+        """Applies an optional change of the proposals in the first group, and returns some of them. A retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadSnapshot(self, request, context):
         """Reads a piece of a snapshot from which a new group can start, instead of replaying this group's history.
         """
@@ -268,6 +280,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ChangeLedgers,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.SerializeToString,
+            ),
+            'ChangeProposals': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeProposals,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.SerializeToString,
             ),
             'ReadSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadSnapshot,
@@ -562,6 +579,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/ChangeLedgers',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeProposals(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ChangeProposals',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.FromString,
             options,
             channel_credentials,
             insecure,

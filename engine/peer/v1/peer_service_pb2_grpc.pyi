@@ -22,6 +22,7 @@ class PeerServiceStub:
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     LogAnnotations: grpc.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
+    ChangeProposals: grpc.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ReadCallers: grpc.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
@@ -39,6 +40,7 @@ class PeerServiceAsyncStub:
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     LogAnnotations: grpc.aio.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
+    ChangeProposals: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ReadCallers: grpc.aio.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
@@ -75,6 +77,9 @@ class PeerServiceServicer:
     def ChangeLedgers(
         self, request: messages.ChangeLedgersRequest, context: grpc.aio.ServicerContext[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ) -> Awaitable[messages.ChangeLedgersResponse]: ...
+    def ChangeProposals(
+        self, request: messages.ChangeProposalsRequest, context: grpc.aio.ServicerContext[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
+    ) -> Awaitable[messages.ChangeProposalsResponse]: ...
     def ReadSnapshot(
         self, request: messages.ReadSnapshotRequest, context: grpc.aio.ServicerContext[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     ) -> Awaitable[messages.ReadSnapshotResponse]: ...

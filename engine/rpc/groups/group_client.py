@@ -724,7 +724,9 @@ class GroupClient:
     async def _round_trip(self, address: str, timeout_s: float) -> bytes:
         sent_s = time.monotonic()
         request = DescribeClusterRequest(
-            known_placement_epoch=self.known_placement_epoch, known_roles_version=self.known_roles_version
+            known_placement_epoch=self.known_placement_epoch,
+            known_roles_version=self.known_roles_version,
+            knows_approvals=True,
         ).SerializeToString()
         response = await self.call_replica(address, DESCRIBE_CLUSTER, request, timeout_s)
         self._round_trips[address].record_response(time.monotonic() - sent_s)

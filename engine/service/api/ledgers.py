@@ -18,6 +18,7 @@ from engine.core.settings import Settings
 from engine.core.settings_change import (
     AdvanceChainRouting,
     AnnounceLedger,
+    ApplyProposal,
     AwaitCutover,
     MoveSlots,
     OpenLedger,
@@ -26,10 +27,12 @@ from engine.core.settings_change import (
     SettingsChange,
     apply_settings_change,
     decode_change,
+    encode_change,
 )
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
+from engine.service.api.proposals import require_unapplied
 from engine.service.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -80,7 +83,10 @@ async def change_ledgers(
     consistency = Consistency(stale=Consistency.Stale()) if is_standby_read else Consistency()
     settings = await replica.read(consistency, deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
-        version = _choose_version(replica, change)
+        version, payload = _choose_version(replica, change), request.change
+        if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock):
+            require_unapplied(replica, request.proposal, request.proposal_digest)
+            version, payload = PAYMENT_RULES, encode_change(ApplyProposal(request.proposal, change))
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         turn = replica.settings_turn if isinstance(change, SetCalendar | SetChart | SetPeriodLock) else nullcontext()
         try:
@@ -90,7 +96,7 @@ async def change_ledgers(
                 elif request.needs_open_books and replica.settings().books.lock.through.day:
                     raise CallFailed(_LOCKED_MEANWHILE)
                 identity = _format_identity(request.changed_by, address)
-                await replica.pipeline.log_change(request.change, identity, version=version)
+                await replica.pipeline.log_change(payload, identity, version=version)
         except TimeoutError:
             raise CallFailed(
                 outcome_unknown(
@@ -119,6 +125,7 @@ async def change_ledgers(
         supports_limit_exempt=True,
         supports_pinned_accounts=True,
         supports_grant_changes=True,
+        supports_approvals=replica.gate.allows(LEVEL_12),
     )
 
 
@@ -130,6 +137,9 @@ def _choose_version(replica: Replica, change: SettingsChange) -> int:
             return PAYMENT_RULES
         case SetChart(chart) if chart.needs_level_12:
             replica.gate.require("account numbers and closing entries in the chart of accounts", LEVEL_12)
+            return PAYMENT_RULES
+        case ChangeGrants(added=added) | SetRoles(added) if added.has_approvals:
+            replica.gate.require("the role approve and roles that need approval", LEVEL_12)
             return PAYMENT_RULES
         case SetChart() | SetPeriodLock():
             return BOOKS_RULES

@@ -10,6 +10,8 @@ from engine.messages.texts import read_texts
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
     ChangeLedgersResponse,
+    ChangeProposalsRequest,
+    ChangeProposalsResponse,
     ClaimIdsRequest,
     ClaimIdsResponse,
     ExchangeClocksRequest,
@@ -38,6 +40,7 @@ from engine.peer.v1.peer_service_pb2 import (
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.service.api.ledgers import change_ledgers
+from engine.service.api.proposals import change_proposals
 from engine.service.api.step_requests import StepRequestHandler
 from engine.service.callers import (
     caller_identity,
@@ -65,6 +68,7 @@ _Request: TypeAlias = (
     | LogAnnotationsRequest
     | ClaimIdsRequest
     | ChangeLedgersRequest
+    | ChangeProposalsRequest
     | SumAccountsRequest
     | ReadCallersRequest
     | ExchangeClocksRequest
@@ -167,6 +171,12 @@ class PeerServicer:
         self._require_same_cluster(request)
         epoch, deadline = parse_request_metadata(context).epoch, deadline_s(context, self._default_timeout_s)
         return await change_ledgers(self._replica, request, caller_identity(context), deadline, epoch)
+
+    async def ChangeProposals(self, request: ChangeProposalsRequest, context: Context) -> ChangeProposalsResponse:  # noqa: N802
+        """Log an optional change of the proposals, and return some of them."""
+        self._require_same_cluster(request)
+        deadline = deadline_s(context, self._default_timeout_s)
+        return await change_proposals(self._replica, request, caller_identity(context), deadline)
 
     async def ReadSnapshot(self, request: ReadSnapshotRequest, _: Context) -> ReadSnapshotResponse:  # noqa: N802
         """Return the next piece of a snapshot to a replica of a new group."""

@@ -11,7 +11,7 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.reshard_history import extend_cutover_positions
 from engine.core.roles import ChangeGrants
 from engine.core.settings import Settings, allows_reused_ids, decode_settings
-from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
+from engine.core.settings_change import ApplyProposal, apply_settings_change, decode_change, describe_settings
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 
@@ -48,8 +48,11 @@ def _list_changed_callers(block: Block, before: Settings | None, after: Settings
     """Return the callers whose roles a block has changed, or None if all callers must be compared."""
     if before is not None and before.roles is after.roles:
         return set()
-    is_change = before is not None and read_record_kind(block.preamble) == RecordKind.CHANGE
-    return change.callers if is_change and isinstance(change := decode_change(block.extra), ChangeGrants) else None
+    if before is None or read_record_kind(block.preamble) != RecordKind.CHANGE:
+        return None
+    if isinstance(change := decode_change(block.extra), ApplyProposal):
+        change = change.change
+    return change.callers if isinstance(change, ChangeGrants) else None
 
 
 def _describe(settings: Settings | None, callers: set[str] | None, *, omits_books: bool) -> dict[str, str]:

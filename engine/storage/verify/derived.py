@@ -40,6 +40,7 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerS
     expect(
         saved_state.cursors == ledger_state.cursors, f"{subject} differs from the journal in its subscription cursors"
     )
+    expect(saved_state.proposals == ledger_state.proposals, f"{subject} differs from the journal in its proposals")
     expect(
         saved_state.pending_cutover == ledger_state.pending_cutover,
         f"{subject} differs from the journal in its pending cutover",

@@ -84,17 +84,30 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "AdminService/SetChart": (admin.SetChartRequest(), {Role.OPERATE}),
     "AdminService/LockPeriod": (admin.LockPeriodRequest(date="2200-01-01"), {Role.OPERATE}),
     "AdminService/UnlockPeriod": (admin.UnlockPeriodRequest(date="2200-01-01"), {Role.UNLOCK}),
-    "AdminService/ReadSettings": (admin.ReadSettingsRequest(), {Role.AUDIT, Role.OPERATE, Role.ADMIN}),
+    "AdminService/ReadSettings": (
+        admin.ReadSettingsRequest(),
+        {Role.AUDIT, Role.OPERATE, Role.ADMIN, Role.PROPOSE_ADMIN},
+    ),
     "AdminService/MarkTime": (admin.MarkTimeRequest(), {Role.AUDIT}),
     "AdminService/ReadJournal": (admin.ReadJournalRequest(), {Role.AUDIT}),
     "AdminService/NoteBackup": (admin.NoteBackupRequest(), {Role.AUDIT}),
     "AdminService/ChangeRoles": (admin.ChangeRolesRequest(), {Role.ADMIN}),
+    "AdminService/Propose": (admin.ProposeRequest(id=identity(9)), set(Role)),
+    "AdminService/DecideProposal": (admin.DecideProposalRequest(id=identity(9), decision=1), set(Role)),  # type: ignore[arg-type]
+    "AdminService/ListProposals": (admin.ListProposalsRequest(), set(Role)),
 }
 """Each call of the public contract, and who may make it."""
 
 
-ROUTERS_ONLY = {"AdminService/SplitAccount", "AdminService/MergeAccount", "PostingService/GetTransferBalances"}
+OF_PROPOSALS = {"AdminService/Propose", "AdminService/DecideProposal", "AdminService/ListProposals"}
+ROUTERS_ONLY = {
+    "AdminService/SplitAccount",
+    "AdminService/MergeAccount",
+    "PostingService/GetTransferBalances",
+    *OF_PROPOSALS,
+}
 FOR_ANYBODY = {
+    *OF_PROPOSALS,
     *("PostingService/ListLedgers", "PostingService/MakeIds"),
     *("AdminService/DescribeCluster", "AdminService/ReadDays", "AdminService/ReadBookSettings"),
 }

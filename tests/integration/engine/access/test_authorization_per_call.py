@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.access.authorization import ROLE_REQUIREMENTS
 from engine.config import ClusterConfig, SecurityConfig
-from engine.core.roles import PER_LEDGER_ROLES, PER_OWNER_ROLES, Role
+from engine.core.roles import NEEDING_APPROVAL, PER_LEDGER_ROLES, PER_OWNER_ROLES, Role
 from engine.exit_codes import ExitCode
 from engine.peer.v1 import peer_service_pb2
 from engine.rpc.faults import Reason, fault_from_status
@@ -152,12 +152,16 @@ async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Runnin
     managers = {str(Role.MANAGE), here(Role.MANAGE), elsewhere(Role.MANAGE)}
     if at == "router" and Role.ACCOUNTS in allowed:  # `test_tenant_bounds` has the requests that this role allows.
         everybody -= managers - {elsewhere(Role.MANAGE)}
+    proposing = [NEEDING_APPROVAL[role] for role in CALLS[call][1] & NEEDING_APPROVAL.keys()]
+    # A post is denied before its batch is parsed, so the denial cannot depend on its ledgers.
+    proposers = {*map(str, proposing), *map(here, proposing), *map(elsewhere, set(proposing) & {Role.PROPOSE_POST})}
     before = await cluster.journal_rows()
     for who in everybody - served:
         # The ledger of a chain or a history is known only from the response, which a node of several groups withholds.
         is_withheld = at == "node" and call in READS_OF_ALL_GROUPS and who in map(elsewhere, allowed)
         is_withheld |= at == "node" and who in managers and not PER_OWNER_ROLES.isdisjoint(allowed)
         expected = Reason.ROUTER_REQUIRED if is_withheld else Reason.ROLE_MISSING
+        expected = Reason.APPROVAL_REQUIRED if who in proposers else expected
         assert await reason(config, address, who, call, request) == expected, who
     assert await cluster.journal_rows() == before, "what is denied is not logged"
     for who in everybody & served:
@@ -241,7 +245,7 @@ async def test_forced_transfer_requires_the_force_role(cluster: Running) -> None
 @pytest.mark.asyncio(loop_scope="module")
 async def test_caller_with_post_but_no_read_permission_gets_the_outcome_without_balances(cluster: Running) -> None:
     name = spiffe_uri(cluster.config.cluster_id, client_name(here(Role.POST)))
-    request = posting.PostTransfersRequest(transfers=[transfer(102, ALICE, BOB, 3)], with_balances=True)
+    request = posting.PostTransfersRequest(transfers=[transfer(202, ALICE, BOB, 3)], with_balances=True)
 
     async def post(address: str) -> TransferResult:
         async with channel_to(address, shown_by(cluster.config, client_name(here(Role.POST))).credentials) as channel:

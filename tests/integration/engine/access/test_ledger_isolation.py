@@ -48,7 +48,7 @@ WRITES = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "SplitAccount", "MergeAccount"),
     *("TransferLeadership", "ChangeReplicas", "AddLedger", "RenameLedger", "ChangeRoles", "CloseDay"),
     *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains", "AnnotateTransfers", "AcceptTime"),
-    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments"),
+    *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments", "Propose", "DecideProposal"),
 }
 SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
@@ -144,7 +144,7 @@ def generate_reads(rng, visible_ledgers):
     for fields, ledger in product(names, (0, HIDDEN)):
         yield GetTotalsRequest(ledger=ledger, with_accounts=True, accounts_max=2 * ACCOUNTS, **fields)
         yield GetTotalsRequest(ledger=ledger, by_code=True, by_level=True, levels_max=2, **fields)
-    yield GetTotalsRequest(accounts_max=2 * ACCOUNTS)
+    yield from (GetTotalsRequest(accounts_max=2 * ACCOUNTS), admin.ListProposalsRequest(with_ended=True))
     yield from (GetTotalsRequest(with_statements=True, metadata_key="order"), admin.ReadBookSettingsRequest())
     for fields in ({"statuses": ["ACCOUNT_STATUS_ACTIVE"]}, {"balance_min": {"low": 1}}):
         yield ListAccountsRequest(page_size=1, **fields)

@@ -72,7 +72,7 @@ OPERATOR_RPCS = (
     "AcceptTime",
     *("RenameLedger", "CloseDay", "ReportDay", "SumEntries", "ChangeCalendar", "ReadSettings", "MarkTime"),
     *("ReadJournal", "NoteBackup"),
-    *("SetChart", "LockPeriod", "UnlockPeriod"),
+    *("SetChart", "LockPeriod", "UnlockPeriod", "Propose", "DecideProposal", "ListProposals"),
 )
 LEAKS = re.compile(f"{SECRET}|{SECRET.encode().hex()}|{SECRET.encode().hex()[:8]}-|76,?543\\.?21", re.IGNORECASE)
 
@@ -298,6 +298,15 @@ def list_http_requests(target):
         "POST /v1/books/chart": ("", {"chart": []}),
         "POST /v1/books/lock": ("", {"date": "2026-01-01"}),
         "POST /v1/books/unlock": ("", {"date": "2026-01-01"}),
+        "POST /v1/proposals": (
+            "",
+            {"id": new, "path": "/v1/transfers", "body": leg},
+            {"id": new, "path": f"/v1/holds/{hold}/commit", "body": {"id": new}},
+        ),
+        "GET /v1/proposals": ("", {}),
+        "GET /v1/proposals/{proposal}": (payment, {}),
+        "POST /v1/proposals/{proposal}/approve": (payment, {"digest": "0" * 32}),
+        "POST /v1/proposals/{proposal}/reject": (payment, {"digest": "0" * 32}),
         "GET /v1/days": ("", {}),
         "POST /v1/days/{day}/close": ("2026-01-01", {}),
         "GET /v1/days/{day}/report": ("2026-01-01", {}),

@@ -19,7 +19,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from engine.access.authorization import DESCRIBE_CLUSTER
 from engine.config import GroupConfig, ReplicaConfig, RouterConfig, split_address
-from engine.core.roles import PER_LEDGER_ROLES, Role
+from engine.core.roles import NEEDING_APPROVAL, PER_LEDGER_ROLES, Role
 from engine.process.process import ProcessLifetime
 from engine.replication.transport.frames import encode_frame
 from engine.rpc.faults import Reason, fault_from_status
@@ -55,6 +55,7 @@ from tests.support.security.public_calls import (
     HERE,
     HOT,
     IN_PARTS,
+    OF_PROPOSALS,
 )
 from tests.support.security.roles import NODES_ONLY
 from tests.support.security.secure_calls import SCRAPE, heard
@@ -108,7 +109,7 @@ class Method(NamedTuple):
 
 def describe_public_method(name: str) -> Method:
     request, roles = CALLS[name]
-    is_for_routers = name in ("AdminService/SplitAccount", "AdminService/MergeAccount")
+    is_for_routers = name in ("AdminService/SplitAccount", "AdminService/MergeAccount", *OF_PROPOSALS)
     servers = ("node",) if name in NODES_ONLY else ("router",) if is_for_routers else ("node", "router")
     senders = ROLE_HOLDERS_OF_ANY_LEDGER if name in FOR_ANYBODY | IN_PARTS else ROLE_HOLDERS
     return Method(senders, servers, request.SerializeToString(), roles)
@@ -124,6 +125,7 @@ PEER_METHODS = (
     *("ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
     "ReadCallers",
     "LogAnnotations",
+    "ChangeProposals",
 )
 GRPC_METHODS = {
     **{f"/postingengine.v1.{name}": describe_public_method(name) for name in CALLS},
@@ -161,6 +163,8 @@ ROUTER_METADATA = (
 TRACE = ("traceparent", f"00-{'1' * 32}-{'2' * 16}-01")
 REFERENCE = identity(77)
 NO_FLAGS = Flag(0)
+PLAIN_ROLES = set(Role) - set(NEEDING_APPROVAL.values())
+"""The roles without those that need approval, whose holders get another denial."""
 TRANSFER_NUMBERS = count(1000)
 
 
@@ -175,11 +179,11 @@ def name_caller(sender: Sender, roles: Collection[Role]) -> str:
 
 def list_grants() -> dict[str, list[tuple[Role, int]]]:
     """Return each caller's roles, with their ledgers."""
-    grants = {"elsewhere": [(role, ELSEWHERE) for role in PER_LEDGER_ROLES]}
+    grants = {"elsewhere": [(role, ELSEWHERE) for role in PER_LEDGER_ROLES & PLAIN_ROLES]}
     for roles in [(Role.FORCE,), *(method.roles for method in GRPC_METHODS.values())]:
         grants[name_caller(Sender.WITH_ROLE, roles)] = [(min(roles), 0)]
         accepted = {*roles, Role.MANAGE} if Role.ACCOUNTS in roles else roles
-        grants[name_caller(Sender.WITHOUT_ROLE, roles)] = [(role, 0) for role in Role if role not in accepted]
+        grants[name_caller(Sender.WITHOUT_ROLE, roles)] = [(role, 0) for role in PLAIN_ROLES if role not in accepted]
     grants["only-force"].append((Role.POST, 0))
     return grants
 

@@ -1,0 +1,179 @@
+"""Operations on proposals, which are requests that wait for a second caller's approval.
+
+A proposal contains an ordinary request. That request's own handler parses it and builds its legs, but with a client
+that stops the handler at its write, so that every write has only one parser.
+"""
+
+import copy
+from collections.abc import Sequence
+from typing import Any, Final, NoReturn, cast
+
+import msgspec
+from starlette.routing import compile_path
+
+from apps.gateway import inputs, proposal_types
+from apps.gateway.decoding import decode_body
+from apps.gateway.incoming import IncomingRequest
+from apps.gateway.operations import Call, Operation, parse_path_id
+from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value
+from apps.gateway.resources import accounts, books, payments, posting
+from apps.gateway.values import format_id, format_time
+from postingengine import AsyncClient, Proposal, ProposalState, Transfer, Unlock
+
+_PROPOSABLE: Final = [
+    (compile_path(operation.path)[0], operation)
+    for module in (posting, payments, accounts, books)
+    for operation in module.OPERATIONS
+    if operation.role in ("post", "accounts", "unlock") and not operation.path.startswith("/v1/dry-runs/")
+]
+_READS: Final = frozenset({"accounts", "book_settings", "chain", "history", "ledgers", "transfers"})
+
+
+class _WriteReached(Exception):
+    """Ends a handler with the write that it would have sent."""
+
+    def __init__(self, command: Any, *, is_batch: bool = False) -> None:
+        self.command, self.is_batch = command, is_batch
+
+
+class _StoppingClient:
+    """Takes the place of a client. It forwards the reads that it knows, and never sends a write."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in _READS:
+            raise AttributeError(f"a proposed request cannot call {name}")
+        return getattr(self._client, name)
+
+    async def post(self, *arguments: Any, balances: bool, **fields: Any) -> NoReturn:
+        raise _WriteReached(Transfer(*arguments, **fields))
+
+    async def post_batch(self, transfers: Sequence[Transfer], *, strict_order: bool, **_: object) -> NoReturn:
+        if strict_order:
+            raise invalid_field("strict_order", "cannot be proposed: propose a chain instead")
+        raise _WriteReached(transfers, is_batch=True)
+
+    async def unlock_period(self, first_day: Any, **_: object) -> NoReturn:
+        raise _WriteReached(Unlock(first_day))
+
+    async def post_chain(self, command: object, **_: object) -> NoReturn:
+        raise _WriteReached(command)
+
+    post_transfer = create_account = create_accounts = update_account = post_chain
+
+
+async def create_proposal(call: Call, body: proposal_types.NewProposal) -> proposal_types.Proposal:
+    """Propose a request.
+
+    Nothing changes until another caller approves the proposal. The caller needs the request's roles, with or without
+    approval. A payment or refund is stored as the transfers that it would post now.
+    """
+    id = call.choose_id(body.id)
+    try:
+        write = await _parse_request(call, body.path, msgspec.json.encode(body.body))
+    except ProblemError as error:
+        if error.problem.field != "path":
+            error.problem.field = f"body.{error.problem.field}" if error.problem.field else "body"
+        raise
+    proposal = await call.session.client.propose(
+        write.command, id=id, reason=body.reason, expires_after_s=body.expires_after_s, independent=write.is_batch
+    )
+    return _render_proposal(proposal)
+
+
+async def _parse_request(call: Call, path: str, body: bytes) -> _WriteReached:
+    for pattern, operation in _PROPOSABLE:
+        if (match := pattern.fullmatch(path)) is not None:
+            session = copy.copy(call.session)
+            session.client = cast(AsyncClient, _StoppingClient(call.session.client))
+            request = IncomingRequest({"headers": (), "path_params": match.groupdict()}, call.request.receive)
+            try:
+                await operation.handler(
+                    Call(session, request, parse_path_id(request)), decode_body(body, operation.input_type)
+                )
+            except _WriteReached as write:
+                return write
+    advice = "must be the path of a POST that posts, changes accounts or unlocks a period, such as /v1/transfers"
+    raise invalid_field("path", f"{advice}; got {quote_value(path)}")
+
+
+async def list_proposals(call: Call, query: proposal_types.ProposalQuery) -> proposal_types.ProposalList:
+    """List the open proposals.
+
+    A caller sees its own proposals and those that it may decide. With the `audit` role for all ledgers, it sees all.
+    """
+    listed = await call.session.client.proposals(with_ended=query.with_ended)
+    return proposal_types.ProposalList(list(map(_render_proposal, listed)), has_more=False)
+
+
+async def get_proposal(call: Call, _: inputs.Input) -> proposal_types.Proposal:
+    """Read a proposal."""
+    return _render_proposal(await call.session.client.proposal(call.path_id))
+
+
+async def approve_proposal(call: Call, body: proposal_types.Decision) -> proposal_types.Proposal:
+    """Approve another caller's proposal.
+
+    Its request then runs once. If the ledger refuses any item, the status is 422. The request needs the `approve`
+    role, and no id, because repeating it returns the same outcomes.
+    """
+    proposal = await call.session.client.approve(call.path_id, body.digest)
+    if proposal.state is not ProposalState.DONE:
+        detail = f"The proposal is approved, and its items have the outcomes {', '.join(proposal.outcomes)}."
+        raise ProblemError(build_problem(422, "PROPOSAL_REFUSED", detail))
+    return _render_proposal(proposal)
+
+
+async def reject_proposal(call: Call, body: proposal_types.Decision) -> proposal_types.Proposal:
+    """Reject a proposal.
+
+    The request needs the `approve` role, unless the proposer withdraws its own proposal.
+    """
+    return _render_proposal(await call.session.client.reject(call.path_id, body.digest))
+
+
+def _render_proposal(proposal: Proposal) -> proposal_types.Proposal:
+    return proposal_types.Proposal(
+        format_id(proposal.id),
+        proposal.digest,
+        cast(Any, str(proposal.state)),
+        proposal.kind,
+        proposal.proposer,
+        format_time(proposal.proposed_at),
+        format_time(proposal.expires_at),
+        proposal.reason or None,
+        list(map(dict, proposal.items)),
+        proposal.decider or None,
+        format_time(proposal.decided_at) if proposal.decider else None,
+        list(proposal.outcomes),
+    )
+
+
+OPERATIONS: Final = (
+    Operation("POST", "/v1/proposals", create_proposal, proposal_types.NewProposal, proposal_types.Proposal, 201),
+    Operation(
+        "GET",
+        "/v1/proposals",
+        list_proposals,
+        proposal_types.ProposalQuery,
+        proposal_types.ProposalList,
+        own_role="approve",
+    ),
+    Operation(
+        "GET", "/v1/proposals/{proposal}", get_proposal, inputs.Input, proposal_types.Proposal, own_role="approve"
+    ),
+    *(
+        Operation(
+            "POST",
+            f"/v1/proposals/{{proposal}}/{name}",
+            handler,
+            proposal_types.Decision,
+            proposal_types.Proposal,
+            takes_key=False,
+            own_role="approve",
+        )
+        for name, handler in (("approve", approve_proposal), ("reject", reject_proposal))
+    ),
+)

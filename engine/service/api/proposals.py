@@ -1,0 +1,200 @@
+"""Logs and reads the proposals of the first group, on behalf of routers."""
+
+import asyncio
+from operator import attrgetter
+from typing import Final
+
+from engine.access.grant_advice import advise_ledger_grant
+from engine.core.formats.log_record import PAYMENT_RULES
+from engine.core.proposal_rules import (
+    Refusal,
+    find_missing_right,
+    find_refusal,
+    list_approver_rights,
+    list_due,
+    may_see,
+)
+from engine.core.proposals import (
+    PENDING_MAX,
+    PENDING_PER_PROPOSER_MAX,
+    AddProposal,
+    DecideProposal,
+    ExpireProposals,
+    FinishProposal,
+    Proposal,
+    ProposalChange,
+    Proposals,
+    ProposalState,
+    Right,
+    encode_proposals,
+    find_proposal,
+)
+from engine.core.roles import ALL_LEDGERS, NEEDING_APPROVAL
+from engine.core.settings import Settings
+from engine.core.settings_change import decode_change, encode_change
+from engine.peer.v1.peer_service_pb2 import ChangeProposalsRequest, ChangeProposalsResponse
+from engine.process.logs import get_audit_logger
+from engine.rpc.faults import (
+    PERMISSION_DENIED,
+    PROPOSAL_NOT_FOUND,
+    CallFailed,
+    Fault,
+    Reason,
+    invalid,
+    outcome_unknown,
+    overloaded,
+    refused,
+)
+from engine.service.replica import Replica
+from engine.upgrade_gate.levels import LEVEL_12
+from postingengine.v1.types_pb2 import Consistency
+
+LOG: Final = get_audit_logger("approvals")
+
+_UNCONFIRMED: Final = outcome_unknown(
+    "the request was not confirmed before the deadline, and may still take effect; retry it with the same id"
+)
+_FAULTS: Final = {
+    Refusal.NOT_FOUND: PROPOSAL_NOT_FOUND,
+    Refusal.ID_IN_USE: refused(Reason.PROPOSAL_DIFFERS, "another proposal has this id: choose a new id"),
+    Refusal.DIGEST_DIFFERS: refused(
+        Reason.PROPOSAL_DIFFERS,
+        "nothing was decided, because the proposal has another digest: read the proposal again, and check its content",
+    ),
+    Refusal.TOO_MANY: refused(
+        Reason.TOO_MANY_PROPOSALS,
+        f"a caller can have {PENDING_PER_PROPOSER_MAX} open proposals, and a cluster {PENDING_MAX}: have some of them "
+        "approved or rejected, and retry",
+    ),
+    Refusal.SAME_PERSON: Fault(
+        PERMISSION_DENIED,
+        Reason.APPROVAL_REQUIRED,
+        "you cannot approve your own proposal: have another caller with the role approve do it",
+    ),
+}
+
+
+async def change_proposals(
+    replica: Replica, request: ChangeProposalsRequest, identity: str, deadline_s: float
+) -> ChangeProposalsResponse:
+    """Log a change of proposals unless it repeats an earlier one, and return the selected proposals.
+
+    Raises `CallFailed`, also if the rules refuse the change. `deadline_s` is in event loop time.
+    """
+    change = decode_change(request.change) if request.change else None
+    if change is not None and not isinstance(change, ProposalChange):
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, "the change is not a change of proposals", field="change"))
+    proposals, settings = await _read_current(replica, deadline_s)
+    if due := list_due(proposals, replica.now_ns()):  # No caller may see as open or expired what a later leader won't.
+        for proposal in due:
+            _write_audit_line("expiring a proposal", proposal, "")
+        proposals, settings = await _log_change(replica, ExpireProposals(), "", deadline_s)
+    is_logged = change is not None and _is_new(proposals, settings, change)
+    if change is not None and is_logged:
+        replica.gate.require("proposals", LEVEL_12)
+        _audit_change(proposals, change, identity)
+        proposals, settings = await _log_change(replica, change, identity, deadline_s)
+        if _is_new(proposals, settings, change):  # The record had no effect, although the rules allow it now.
+            raise CallFailed(overloaded("other requests are changing proposals or roles right now; retry shortly"))
+    return ChangeProposalsResponse(proposals=encode_proposals(_select(proposals, settings, request)), is_new=is_logged)
+
+
+def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
+    """Raise `CallFailed` unless a proposal is approved, and its change of settings has not been logged.
+
+    The sender has read the version of the settings before this check, and its change applies only to that version. A
+    concurrent run of the same proposal therefore either fails this check or makes the change void.
+    """
+    proposal = find_proposal(replica.machine.ledger_state.proposals, id)
+    if proposal is None or (proposal.digest, proposal.state, proposal.is_applied) != (
+        digest,
+        ProposalState.APPROVED,
+        False,
+    ):
+        raise CallFailed(overloaded("the proposal has changed meanwhile; retry to get its state"))
+
+
+async def _read_current(replica: Replica, deadline_s: float) -> tuple[Proposals, Settings]:
+    return await replica.read(
+        Consistency(), deadline_s, lambda: (replica.machine.ledger_state.proposals, replica.settings())
+    )
+
+
+async def _log_change(
+    replica: Replica, change: ProposalChange, identity: str, deadline_s: float
+) -> tuple[Proposals, Settings]:
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            frees = not isinstance(change, AddProposal)
+            await replica.pipeline.log_change(encode_change(change), identity, frees=frees, version=PAYMENT_RULES)
+    except TimeoutError:
+        raise CallFailed(_UNCONFIRMED) from None
+    try:
+        return await _read_current(replica, deadline_s)
+    except CallFailed:
+        raise CallFailed(_UNCONFIRMED) from None
+
+
+def _is_new(proposals: Proposals, settings: Settings, change: ProposalChange) -> bool:
+    """Return whether a change would take effect, or False if it has done so before. Raises `CallFailed` otherwise."""
+    refusal = find_refusal(proposals, settings, change)
+    if refusal is None or refusal is Refusal.REPEATED:
+        return refusal is None
+    if refusal in _FAULTS:
+        raise CallFailed(_FAULTS[refusal])
+    proposal = _get_subject(proposals, change)
+    if refusal is Refusal.ENDED:
+        message = f"the proposal is no longer open, because it is {proposal.state}: a new proposal needs a new id"
+        raise CallFailed(refused(Reason.PROPOSAL_ENDED, message))
+    if isinstance(change, DecideProposal) and refusal is Refusal.DECIDER_LACKS_ROLE:
+        raise CallFailed(_describe_denial(settings, change.decider, list_approver_rights(proposal)))
+    fault = _describe_denial(settings, proposal.name_proposer(settings.cluster_id), list(proposal.rights))
+    if isinstance(change, DecideProposal):
+        fault = fault._replace(message=f"the proposer has lost a role, so reject the proposal: {fault.message}")
+    raise CallFailed(fault)
+
+
+def _get_subject(proposals: Proposals, change: ProposalChange) -> Proposal:
+    if isinstance(change, AddProposal):
+        return change.proposal
+    if isinstance(change, ExpireProposals) or (proposal := find_proposal(proposals, change.id)) is None:
+        raise CallFailed(PROPOSAL_NOT_FOUND)
+    return proposal
+
+
+def _describe_denial(settings: Settings, name: str, rights: list[Right]) -> Fault:
+    role, ledger = find_missing_right(settings.roles, name, rights) or rights[0]
+    name = name.removeprefix(f"spiffe://{settings.cluster_id}/")
+    scope, options = ("all ledgers", "") if ledger == ALL_LEDGERS else (f"ledger {ledger}", f" --ledger {ledger}")
+    options += " --needs-approval" * (role in NEEDING_APPROVAL)
+    advice = advise_ledger_grant(name, role, options, may_be_tenant=False)
+    return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{name} lacks the role {role} in {scope}: {advice}")
+
+
+def _audit_change(proposals: Proposals, change: ProposalChange, caller: str) -> None:
+    """Write a change to the audit log. The line comes first, because a change can take effect without a response."""
+    proposal = _get_subject(proposals, change)
+    match change:
+        case AddProposal():
+            _write_audit_line("adding a proposal", proposal, caller)
+        case DecideProposal(approves=approves):
+            _write_audit_line(f"{'approving' if approves else 'rejecting'} a proposal", proposal, caller)
+        case FinishProposal(outcomes=outcomes):
+            _write_audit_line("finishing a proposal", proposal, caller, outcomes=sorted(set(outcomes)))
+
+
+def _write_audit_line(message: str, proposal: Proposal, caller: str, **fields: object) -> None:
+    fields |= {"proposal": proposal.id.hex(), "kind": proposal.kind, "digest": proposal.digest.hex()}
+    LOG.info(message, extra=fields | {"proposer": proposal.proposer, "caller": caller})
+
+
+def _select(proposals: Proposals, settings: Settings, request: ChangeProposalsRequest) -> Proposals:
+    selected = (
+        proposal
+        for proposal in sorted(proposals, key=attrgetter("number"), reverse=True)
+        if proposal.id == (request.id or proposal.id)
+        and (not request.states or proposal.state in request.states)
+        and (not request.before_number or proposal.number < request.before_number)
+        and (not request.viewer or may_see(settings, request.viewer, proposal))
+    )
+    return tuple(selected)[: request.count_max]

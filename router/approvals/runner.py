@@ -1,0 +1,153 @@
+"""Runs the command of an approved proposal through the router's own handlers."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, cast
+
+from google.protobuf.message import Message
+
+from engine.access.authorization import AccessControl
+from engine.access.caller_limits import CallerLimits, CallerRules
+from engine.access.callers import CallerIdentity, bind_to_caller
+from engine.config import requires_tls
+from engine.core.caller_names import name_approved_caller
+from engine.core.outcomes import Outcome, took_effect
+from engine.core.proposals import FinishProposal, Proposal, ProposalKind, Right
+from engine.core.roles import Grant, Policy, Role, Roles
+from engine.payments.handlers import PaymentHandlers
+from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
+from engine.rpc.faults import (
+    FAILED_PRECONDITION,
+    INVALID_ARGUMENT,
+    NOT_FOUND,
+    PERMISSION_DENIED,
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    fault_from_status,
+    outcome_unknown,
+)
+from engine.rpc.groups.group_client import CALLER_KEY
+from engine.rpc.grpc.server import Context, UnaryHandler
+from engine.rpc.read_batches.internal_reads import InternalContext
+from engine.settings.books import BookChanges
+from engine.settings.roles import RoleChanges
+from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1 import posting_service_pb2 as posting
+from postingengine.v1.payment_pb2 import PostPaymentsRequest, PostPaymentsResponse
+from router.admin.settings import ClusterSettingsHandlers
+from router.directory import ClusterDirectory
+from router.reading.fan_out import CallerContext
+
+APPLIED: Final = "APPLIED"
+"""The outcome of a change of settings that has taken effect."""
+_RPCS: Final[Mapping[ProposalKind, tuple[str, Any]]] = {
+    ProposalKind.TRANSFERS: ("PostTransfers", posting.PostTransfersResponse),
+    ProposalKind.PAYMENTS: ("PostPayments", PostPaymentsResponse),
+    ProposalKind.NEW_ACCOUNTS: ("CreateAccounts", posting.CreateAccountsResponse),
+    ProposalKind.ACCOUNT_UPDATES: ("UpdateAccounts", posting.UpdateAccountsResponse),
+}
+_FINAL_CODES: Final = frozenset({INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION, PERMISSION_DENIED})
+
+
+class CommandRunner:
+    """Checks and runs proposed commands. Its methods raise `CallFailed`. Use it only on the event loop."""
+
+    def __init__(
+        self, directory: ClusterDirectory, settings: ClusterSettingsHandlers, handlers: Mapping[str, UnaryHandler]
+    ) -> None:
+        """Take the router's PostingService handlers by RPC name, without their checks of the caller."""
+        self._directory, self._settings, self._handlers = directory, settings, handlers
+
+    async def read_ledger_numbers(self, deadline_s: float) -> dict[str, int]:
+        """Return the number of each ledger by its code."""
+        data = await self._handlers["ListLedgers"](b"", cast(Context, InternalContext(deadline_s)))
+        return {ledger.code: ledger.ledger for ledger in posting.ListLedgersResponse.FromString(data).ledgers}
+
+    async def check(self, proposal: Proposal, command: admin.ProposedCommand, approver: str, deadline_s: float) -> None:
+        """Fail if a command could get no outcome now. `approver` is empty for a new proposal."""
+        proposer = proposal.name_proposer(self._directory.config.cluster_id)
+        if proposal.kind is ProposalKind.ROLES:
+            arguments = self._settings.build_change_arguments(CallerContext(deadline_s))
+            changes = RoleChanges(*arguments, CallerIdentity(proposer, is_member=False), approver)
+            await changes.check(command.roles, can_enforce=requires_tls(self._directory.config))
+        elif proposal.kind is ProposalKind.PAYMENTS and not approver:
+            request = PostPaymentsRequest(payments=command.payments.payments, dry_run=True)
+            for result in await self._post(proposal, request, proposer, deadline_s):
+                if result.HasField("fault") and (fault := fault_from_status(result.fault)):
+                    raise CallFailed(fault)
+
+    async def run(
+        self, proposal: Proposal, command: admin.ProposedCommand, deadline_s: float, *, is_first_attempt: bool
+    ) -> FinishProposal:
+        """Run an approved command, and return its outcomes. Fail if any outcome is still unknown."""
+        proposer = proposal.name_proposer(self._directory.config.cluster_id)
+        name = name_approved_caller(proposer, proposal.name_decider(self._directory.config.cluster_id))
+        request = getattr(command, proposal.kind)
+        try:
+            if proposal.kind not in _RPCS:
+                await self._change_settings(proposal, command, CallerContext(deadline_s, ((CALLER_KEY, name),)))
+                return FinishProposal(proposal.id, proposal.digest, True, (APPLIED,))
+            request.attempt = 1 if is_first_attempt else 2
+            results = await self._post(proposal, request, name, deadline_s)
+        except CallFailed as error:
+            return FinishProposal(proposal.id, proposal.digest, False, (_name_final_fault(error.fault),))
+        outcomes = tuple(
+            Outcome(result.outcome).name if result.outcome else _name_final_fault(fault_from_status(result.fault))
+            for result in results
+        )
+        return FinishProposal(
+            proposal.id, proposal.digest, all(took_effect(item.outcome) for item in results), outcomes
+        )
+
+    async def _post(self, proposal: Proposal, request: Message, name: str, deadline_s: float) -> Sequence[Any]:
+        """Send a request as a caller that has only the proposal's rights, and return the result of each item."""
+        config = self._directory.config
+        roles = _build_roles(name, proposal.rights)
+        rules = CallerRules(AccessControl(config.cluster_id, lambda: roles), CallerLimits(config.limits))
+        payments = PaymentHandlers(config.limits)
+        handlers = bind_to_caller({**self._handlers, **payments.handlers()}, name, rules)
+        payments.connect(self._handlers, handlers)
+        rpc, response_type = _RPCS[proposal.kind]
+        response = await handlers[rpc](request.SerializeToString(), cast(Context, InternalContext(deadline_s)))
+        return list(response_type.FromString(response).results)
+
+    async def _change_settings(self, proposal: Proposal, command: admin.ProposedCommand, caller: CallerContext) -> None:
+        """Have every group log a change of roles or an unlock."""
+        cluster_id, groups, send = self._settings.build_change_arguments(caller)
+
+        async def send_for_proposal(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
+            if group == groups[0]:
+                request.proposal, request.proposal_digest = proposal.id, proposal.digest
+            return await send(group, request)
+
+        result: admin.ChangeRolesResponse | admin.BookSettings
+        if proposal.kind is ProposalKind.UNLOCK:
+            books = BookChanges(cluster_id, groups, send_for_proposal)
+            result = (
+                await books.finish_change() if proposal.is_applied else (await books.unlock(command.unlock)).settings
+            )
+        else:
+            proposer = CallerIdentity(proposal.name_proposer(cluster_id), is_member=False)
+            roles = RoleChanges(cluster_id, groups, send_for_proposal, proposer, proposal.name_decider(cluster_id))
+            result = await (roles.finish_change() if proposal.is_applied else roles.change(command.roles))
+            await self._directory.refresh()
+        for group in result.unreachable:
+            message = f"group {group.group} does not have the change yet: {group.fault.message}"
+            raise CallFailed(outcome_unknown(message)._replace(group=group.group))
+
+
+def _build_roles(name: str, rights: Iterable[Right]) -> Roles:
+    """Return roles that give one caller some rights, and the reads that a payment needs in their ledgers."""
+    grants = {Grant(name, granted, ledger) for role, ledger in rights for granted in (role, Role.READ)}
+    return Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
+
+
+def _name_final_fault(fault: Fault | None) -> str:
+    """Return the reason of a fault that no retry can change. Raises `CallFailed` for any other fault."""
+    if fault is None:
+        raise CallFailed(outcome_unknown("an item has no outcome yet"))
+    is_final = fault.code in _FINAL_CODES and fault.logged is Logged.NO and fault.retry_after_ms is None
+    if not is_final or fault.reason in (Reason.CLUSTER_DIFFERS, Reason.STANDBY, Reason.NOT_A_MEMBER):
+        raise CallFailed(fault)
+    return fault.reason
