@@ -36,6 +36,7 @@ from apps.console.live_chart import LiveChart
 from apps.console.paging import Pager
 from apps.console.payments import read_transfer
 from apps.console.periods import Period, PeriodQuery
+from apps.console.proposals import build_proposals_context
 from apps.console.reading import UNAVAILABLE_CODES, NothingFound, PageReader, list_parties, select_readable
 from apps.console.rendering import Renderer
 from apps.console.reports import (
@@ -87,6 +88,7 @@ PAGES: Final = (
     *HEALTH_PAGES,
     ("/load", "Load"),
     ("/open", "Open"),
+    ("/proposals", "Proposals"),
     ("/books", "Books"),
     ("/trial-balance", "Trial balance"),
     ("/financial-statements", "Financials"),
@@ -171,6 +173,7 @@ class Console:
             handlers |= {
                 "/load": self._load_page,
                 "/open": self._open_page,
+                "/proposals": self._proposals_page,
                 "/subscriptions": self._subscriptions_page,
                 "/books": self._books_page,
                 "/find": self._search_page,
@@ -431,6 +434,10 @@ class Console:
             "ledger_choices": [(number, ledger.code) for number, ledger in ledgers.items()],
         }
         return self._render_page(visit, "account-list", filters=query, found=found, **context)
+
+    async def _proposals_page(self, visit: Visit) -> Response:
+        context = await build_proposals_context(self._open_reader(visit), self._renderer.ledgers)
+        return self._render_page(visit, "proposals", **context)
 
     async def _transfer_list_page(self, visit: Visit) -> Response:
         parameters = visit.request.query_params

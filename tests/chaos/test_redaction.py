@@ -180,7 +180,7 @@ def list_http_reads() -> Iterator[Read]:
 
 
 def list_console_reads() -> Iterator[Read]:
-    for path in ("", "now", "load", "open", "subscriptions", "books", "account-list"):
+    for path in ("", "now", "load", "open", "proposals", "subscriptions", "books", "account-list"):
         yield Read(f"/{path}", {})
     for page in ("/trial-balance", "/financial-statements", "/accounts"):
         for path in (page, f"{page}.csv"):
