@@ -120,8 +120,8 @@ groups:
         annotations:
           summary: The last backup of group {{ $labels.group }} is {{ $value | humanizeDuration }} old
           description: >-
-            Run `posting-engine backup`. The threshold is 26 hours. If all replicas have restarted since the last backup,
-            the age is measured from the restart.
+            Run `posting-engine backup`. The threshold is 26 hours. If no backup has ever reached the group,
+            the age is measured from the latest restart.
 
       - alert: PostingEngineTransfersUnanswered
         expr: |
@@ -291,13 +291,22 @@ groups:
         annotations:
           summary: Account {{ $labels.account }} has {{ $value }} unmatched items that are older than a week
 
-      # The delay ignores the first event after a quiet period, which briefly shows the length of that period.
+      # A running Parquet relay is left out, because it collects events for an hour by default.
       - alert: PostingEngineSubscriptionBehind
         expr: |
           max by (cluster, subscription) (
             min by (cluster, group, subscription) (posting_engine_subscription_lag_seconds{standby=""})
           ) > 300
+          unless on (cluster, subscription) posting_engine_subscription_connected{subscription=~"relay:parquet:.*"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: The subscription {{ $labels.subscription }} is {{ $value | humanizeDuration }} behind
+
+      - alert: PostingEngineRelayFailing
+        expr: max by (cluster, subscription) (posting_engine_subscription_failing + posting_engine_subscription_dead_letters) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The relay {{ $labels.subscription }} cannot deliver events, or has dead letters
+          description: Run `posting-engine subscriptions list` to see the cause.

@@ -104,3 +104,26 @@ tests:
           - exp_labels: {severity: warning, cluster: c, subscription: books}
             exp_annotations: {summary: "The subscription books is 20m 0s behind"}
       - {eval_time: 25m, alertname: PostingEngineSubscriptionBehind}
+
+  - name: one Parquet relay collects events, another has died, and a webhook has dead letters
+    interval: 1m
+    input_series:
+      - {series: 'posting_engine_subscription_lag_seconds{cluster="c", group="0", replica="a", subscription="relay:parquet:a:1"}', values: 0+60x20}
+      - {series: 'posting_engine_subscription_connected{cluster="c", group="0", replica="a", subscription="relay:parquet:a:1"}', values: 1x20}
+      - {series: 'posting_engine_subscription_lag_seconds{cluster="c", group="0", replica="a", subscription="relay:parquet:b:2"}', values: 0+60x20}
+      - {series: 'posting_engine_subscription_connected{cluster="c", group="0", replica="a", subscription="relay:parquet:b:2"}', values: 0x20}
+      - {series: 'posting_engine_subscription_failing{cluster="c", group="0", replica="a", subscription="hook"}', values: 0x20}
+      - {series: 'posting_engine_subscription_dead_letters{cluster="c", group="0", replica="a", subscription="hook"}', values: 3x20}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PostingEngineSubscriptionBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, subscription: "relay:parquet:b:2"}
+            exp_annotations: {summary: "The subscription relay:parquet:b:2 is 20m 0s behind"}
+      - eval_time: 20m
+        alertname: PostingEngineRelayFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, subscription: hook}
+            exp_annotations:
+              summary: The relay hook cannot deliver events, or has dead letters
+              description: Run `posting-engine subscriptions list` to see the cause.

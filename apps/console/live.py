@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
@@ -179,30 +178,32 @@ def list_open_parties(items: OpenList) -> Iterator[bytes]:
 
 # The console's connections to routers.
 
-REQUEST_TIMEOUT_S: Final = 1.3
-"""Timeout for one request to the cluster. It is short because a console page may make two requests in sequence."""
+REQUEST_TIMEOUT_S: Final = 10.0
+"""Timeout for one request while all groups respond, so that a busy cluster yields slow pages instead of gaps."""
+OUTAGE_REQUEST_TIMEOUT_S: Final = 1.3
+"""Timeout for one request during an outage. It is short because a page makes several requests in sequence."""
 
 
 class ServerPool:
-    """Opens connections to routers on first use, and reuses them."""
+    """Opens connections to routers on first use, and reuses them. Use it only on the event loop."""
 
     def __init__(self, fixed_address: str | None, identity: Shown | None) -> None:
         """Create an empty pool. If `fixed_address` is given, it is used instead of any router."""
         self._fixed_address, self._identity = fixed_address, identity
-        self._connections: dict[str, Server] = {}
-        self._lock = threading.Lock()
+        self._connections: dict[tuple[str, float], Server] = {}
 
     def close(self) -> None:
         """Close all connections."""
         for server in self._connections.values():
             server.__exit__(None, None, None)
 
-    def router(self, snapshot: ClusterSnapshot | None) -> Server:
+    def router(self, snapshot: ClusterSnapshot | None, *, is_urgent: bool = False) -> Server:
         """Return a connection to a serving router. Raises `EngineStopped` if no router is serving."""
         if snapshot is not None and snapshot.is_blind:
             raise EngineStopped(ExitCode.UNREACHABLE, describe_outage(snapshot))
+        timeout_s = OUTAGE_REQUEST_TIMEOUT_S if is_urgent or describe_outage(snapshot) else REQUEST_TIMEOUT_S
         if self._fixed_address is not None:
-            return self._connect(self._fixed_address)
+            return self._connect(self._fixed_address, timeout_s)
         serving_addresses = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
         if not serving_addresses:
             message = (
@@ -210,21 +211,18 @@ class ServerPool:
                 "shown without one"
             )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return self._connect(serving_addresses[0])
+        return self._connect(serving_addresses[0], timeout_s)
 
     async def read_accounts(self, snapshot: ClusterSnapshot, ids: Set[bytes]) -> Mapping[bytes, Account]:
         """Read accounts through a router; return none if no router serves."""
         try:
-            router = self.router(snapshot)
+            router = self.router(snapshot, is_urgent=True)  # The next poll waits for this read.
         except EngineStopped:
             return {}
         now_s, outage = asyncio.get_running_loop().time(), describe_outage(snapshot)
         return await PageReader(router, UNRESTRICTED_VISITOR, Pager(""), Gaps(), outage, now_s).read_names(ids)
 
-    def _connect(self, address: str) -> Server:
-        with self._lock:
-            if address not in self._connections:
-                self._connections[address] = Server(
-                    address, REQUEST_TIMEOUT_S, self._identity, without_group=ExitCode.INCOMPLETE
-                )
-            return self._connections[address]
+    def _connect(self, address: str, timeout_s: float) -> Server:
+        if (key := (address, timeout_s)) not in self._connections:
+            self._connections[key] = Server(address, timeout_s, self._identity, without_group=ExitCode.INCOMPLETE)
+        return self._connections[key]

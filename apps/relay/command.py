@@ -2,16 +2,18 @@
 
 import re
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from time import sleep
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack, cast
+from urllib.parse import urlsplit
 
 import click
 from click.core import ParameterSource
 
 from apps.relay.redaction import hide_from_process_list
+from apps.relay.reporter import RelayReporter, name_relay
 from apps.relay.rows import list_flag_names
 from apps.relay.runner import BACKOFF_S_MIN, EventRejected, Relay, Sink, SinkUnavailable, print_relay_status
 from apps.relay.state import open_dead_letters, read_binding, read_dead_letters
@@ -158,6 +160,7 @@ def postgres(
             server,
             client,
             PostgresSink(url, schema, client, read_closed_days),
+            name_relay("postgres", schema, redact_address(url)),
             0,
             once=once,
             refusals=refusals,
@@ -355,7 +358,8 @@ def webhook(
     receiver = _build_webhook_receiver(url, secret)
     begins_elsewhere = subscription is not None and chosen["begin"] not in (None, NOW)
     sink = WebhookSink(receiver, state, attempts, ignore_saved_cursor=begins_elsewhere)
-    _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once)
+    name = name_relay("webhook", urlsplit(url).hostname or "", state.resolve())
+    _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once, name=name)
     if once and sink.dead_letter_count:
         message = f"{receiver.name} refused {sink.dead_letter_count} events, which are now dead letters"
         raise EngineStopped(ExitCode.INCOMPLETE, f"{message}: repair the receiver, and run `relay retry`")
@@ -489,6 +493,7 @@ def parquet(
             server,
             client,
             ParquetSink(files, every * 60, ids, client),
+            name_relay("parquet", files.resolve().name, files.resolve()),
             0,
             once=once,
             refusals=refusals,
@@ -588,9 +593,19 @@ def nats(
 
 
 def _relay_selected_events(
-    server: Server, sink: Sink, subscription: str | None, chosen: EventFilterOptions, *, rebind: bool, once: bool
+    server: Server,
+    sink: Sink,
+    subscription: str | None,
+    chosen: EventFilterOptions,
+    *,
+    rebind: bool,
+    once: bool,
+    name: str = "",
 ) -> None:
-    """Relay the selected events to a sink. If `subscription` is set, the engine stores the cursor under that name."""
+    """Relay the selected events to a sink. If `subscription` is set, the engine stores the cursor under that name.
+
+    Otherwise operators see the relay under `name`.
+    """
     event_filter = _resolve_event_filter(server, chosen, subscription, once=once)
     try:
         require_accounts_exist(server, chosen["accounts"])
@@ -599,7 +614,7 @@ def _relay_selected_events(
             raise
         # The engine is unreachable, and the relay will wait for it.
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(server, client, sink, chosen["begin"], once=once, **event_filter | Wanted(rebind=rebind))
+        _run_relay(server, client, sink, name, chosen["begin"], once=once, **event_filter | Wanted(rebind=rebind))
 
 
 def _resolve_event_filter(
@@ -624,7 +639,7 @@ def _resolve_event_filter(
 
 
 def _run_relay(
-    server: Server, client: Client, sink: Sink, begin: Begin, *, once: bool, **event_filter: Unpack[Wanted]
+    server: Server, client: Client, sink: Sink, name: str, begin: Begin, *, once: bool, **event_filter: Unpack[Wanted]
 ) -> None:
     relay = Relay(
         client,
@@ -634,7 +649,10 @@ def _run_relay(
         print_relay_status,
         **event_filter,
     )
-    relay.run(once=once, timeout_s=server.deadline_s)
+    subscription = event_filter.get("subscription")
+    ledgers = cast(Iterable[int], event_filter.get("ledgers", ()))  # `build_event_filter` has resolved the codes.
+    with RelayReporter(server, relay, subscription or name, ledgers, copies_cursor=not subscription, once=once):
+        relay.run(once=once, timeout_s=server.deadline_s)
 
 
 def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, has_start: bool, begins_now: bool) -> str:

@@ -192,6 +192,7 @@ class ParquetSink(Sink):
     def _reset_buffers(self) -> None:
         self._packed_tables: dict[PartitionKey, list[pa.Table]] = {}
         self._unpacked_rows: RowsByPartition = {}
+        self.stored_cursor = self._state.cursor
         self._row_count, self._unpacked_row_count, self._buffer_started_s, self._cursor = (
             0,
             0,
@@ -257,6 +258,8 @@ class ParquetSink(Sink):
         if self._unpacked_row_count >= UNPACKED_ROWS_MAX:
             self._pack_rows()
         self._cursor = batch.cursor
+        if not self._row_count:
+            self.stored_cursor = batch.cursor
         if self._row_count >= BUFFERED_ROWS_MAX or monotonic() - self._buffer_started_s >= self._every_s:
             self.finish()
 

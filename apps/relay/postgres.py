@@ -380,7 +380,7 @@ class PostgresSink(Sink):
         self._connection: psycopg.Connection[Any] | None = None
         self._reorderer: EntryReorderer | None = None
         self._merger = EventMerger()
-        self._cursor: str | None = None
+        self.stored_cursor: str | None = None
         self._ledgers: Set[int] = frozenset()
         self._filter = Wanted()
         self._begun_ns = 0
@@ -392,7 +392,7 @@ class PostgresSink(Sink):
 
     def open(self) -> str | None:
         """Connect, take the lock, create or migrate the tables, and return the saved cursor."""
-        self._merger, previous_cursor = EventMerger(), self._cursor
+        self._merger, previous_cursor = EventMerger(), self.stored_cursor
         connection = self._connection = connect(self._connection_parameters)
         try:
             # There is no pooler.
@@ -401,20 +401,20 @@ class PostgresSink(Sink):
                 self._require_lock(connection.execute(LOCK_SESSION_SQL, [self._lock_name]))
             with self._locked_transaction("pg_try_advisory_xact_lock"):
                 migrate_schema(connection, self._schema)
-                (self._cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
-            if self._was_overtaken and self._cursor != previous_cursor:
+                (self.stored_cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
+            if self._was_overtaken and self.stored_cursor != previous_cursor:
                 raise self._build_standby_error()
             self._was_overtaken, self._days_due_s = False, -math.inf
             # With a saved cursor, settings are written only after the engine accepts it, because it may belong to
             # another cluster.
-            if self._cursor is None:
+            if self.stored_cursor is None:
                 self._write_settings()
             with self._locked_transaction():
                 backfill_booking_times(connection, self._client)
                 self._reorderer = EntryReorderer(connection)
         except psycopg.Error as error:
             raise self._translate_error(error) from error
-        return self._cursor
+        return self.stored_cursor
 
     def bind(self, binding: CursorBinding) -> None:
         """Check and store the mirror's filter. Its owners can never change, because its balances would be wrong."""
@@ -422,7 +422,7 @@ class PostgresSink(Sink):
         binding = binding._replace(target=json.dumps(sorted({*self._filter.get("owners", ())})))
         with self._locked_transaction() as connection:
             (stored,) = connection.execute("SELECT binding FROM relay").fetchone() or ("",)
-            if self._cursor is None:
+            if self.stored_cursor is None:
                 self._begun_ns = time.time_ns() - CLOCK_SKEW_NS_MAX
             elif binding.has_other_target(stored):
                 raise EngineStopped(ExitCode.REFUSED, f"{holder} mirrors other owners: use a new --schema")
@@ -446,17 +446,19 @@ class PostgresSink(Sink):
             raise StreamOutdated(f"copied the earlier history of {len(new_accounts)} accounts that got an owner")
 
     def _copy_history(self, accounts: Sequence[bytes]) -> None:
-        if self._cursor is None or self._reorderer is None:
+        if self.stored_cursor is None or self._reorderer is None:
             return
-        for events in read_history(self._client, accounts, self._cursor, refusals=self._filter.get("refusals", False)):
+        for events in read_history(
+            self._client, accounts, self.stored_cursor, refusals=self._filter.get("refusals", False)
+        ):
             with self._locked_transaction() as connection:
-                self._move_cursor(connection, self._cursor)
+                self._move_cursor(connection, self.stored_cursor)
                 self._reorderer.reorder(self._write_events(connection, omit_stored(connection, events)))
 
     def _move_cursor(self, connection: psycopg.Connection[Any], cursor: str | None) -> None:
         """Store a cursor. Raises `SinkUnavailable` if another relay has moved it."""
         advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
-        if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
+        if connection.execute(advance_cursor, [cursor, self.stored_cursor]).rowcount != 1:
             self._was_overtaken = True
             message = f"another writer changed table {self._schema}.relay"
             raise SinkUnavailable(f"{message}: check that only relays write to this schema")
@@ -504,7 +506,7 @@ class PostgresSink(Sink):
         if self._reorderer is None:
             raise SinkUnavailable("the relay is not connected to PostgreSQL, and will reconnect")
         events, cursor = self._merger.take(flush_all=flush_all)
-        cursor = cursor or self._cursor
+        cursor = cursor or self.stored_cursor
         updates = (event for event in events if event.kind is EventKind.UPDATE_ACCOUNT and event.owner)
         joined_accounts: set[bytes] = {event.account for event in updates if event.journal_time > self._begun_ns}
         self._complete_accounts(joined_accounts)
@@ -515,7 +517,7 @@ class PostgresSink(Sink):
         except ReservationMissing as missing:  # The account's new owner may still be on its way from another group.
             self._complete_accounts(missing.accounts - self._counterparties)
             raise
-        self._cursor = cursor
+        self.stored_cursor = cursor
         if self._joined_accounts:
             self._joined_accounts -= joined_accounts
         is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s

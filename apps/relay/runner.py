@@ -41,6 +41,9 @@ SUBSCRIPTION_RELEASE_S: Final = 12.0
 """Time after which the engine has released the subscription of a relay that was killed."""
 IDLE_CHECKPOINT_INTERVAL_S: Final = 10.0
 """Interval at which an idle sink receives an empty batch, so that it can save the cursor."""
+RECOVERY_S: Final = 3.0
+"""Time for which a stream without events must run before an earlier failure counts as over."""
+NOT_STARTED: Final = "it is still connecting, or it stands by for another relay"
 RELAYED_KINDS: Final = (*(kind for kind in EventKind if kind not in ANNOTATION_EVENT_KINDS), EventKind.REDACT)
 """The kinds that a relay requests unless its filter names kinds or entries. REDACT tells the target what to clear."""
 
@@ -109,6 +112,13 @@ class Sink(Protocol):
     False only on the very first start.
     """
 
+    stored_cursor: str | None = None
+    """The cursor up to which nothing is left to deliver, if the sink stores cursors. Any thread may read it."""
+
+    def count_dead_letters(self) -> int:
+        """Return the number of events that the sink has given up on. Any thread may call it. Raises `EngineStopped`."""
+        return 0
+
     def open(self) -> str | None:
         """Connect and return the cursor to resume from. Raises `SinkUnavailable`.
 
@@ -167,6 +177,18 @@ class Relay:
         running.
         """
         self._adds_redactions = not (options.get("kinds") or options.get("entries"))
+        self.problem = NOT_STARTED
+        """The reason that the relay is not delivering events, or "". Any thread may read it."""
+        self._start_cursor = ""
+
+    @property
+    def delivered_cursor(self) -> str:
+        """The cursor of a sink that stores its own, or "" until the engine has sent a batch. Any thread may read it."""
+        return self._start_cursor and (self._sink.stored_cursor or self._start_cursor)
+
+    def count_dead_letters(self) -> int:
+        """Return `Sink.count_dead_letters`."""
+        return self._sink.count_dead_letters()
 
     def run(self, *, once: bool = False, timeout_s: float = math.inf) -> None:
         """Relay events indefinitely or, with `once`, up to the current end of the journal.
@@ -217,8 +239,10 @@ class Relay:
             options["wait_s"] = max(self._timeout_s, SUBSCRIPTION_RELEASE_S)
         if self._adds_redactions:
             options["kinds"] = RELAYED_KINDS
+        opened_s = monotonic()
         with closing(self._client.event_batches(self._begin if cursor is None else cursor, **options)) as batches:
             for batch in read_batches_until(batches, end, self._timeout_s, INCOMPLETE_RUN_MESSAGE) if once else batches:
+                self._start_cursor = self._start_cursor or cursor_of(batch.before if batch else batch.places)
                 if not (once or self._has_reported_start):
                     self._has_reported_start = True
                     self._report("relaying events; press Ctrl-C to stop")
@@ -235,6 +259,8 @@ class Relay:
                         batch.worked_on(batch)
                     if batch or cursor is not None:  # An empty first batch does not show that the sink works.
                         self._record_progress()
+                if batch or is_end or self.problem == NOT_STARTED or monotonic() - opened_s > RECOVERY_S:
+                    self.problem = ""
                 if is_end:
                     self._sink.finish()
                     break
@@ -292,6 +318,7 @@ class Relay:
         """Report `reason` if it is new, then sleep with exponential backoff for at least `delay_s_min`, but not past
         `deadline_s`.
         """
+        self.problem = reason
         if reason != self._reported_reason:
             self._reported_reason = reason
             self._report(f"{reason}; retrying")

@@ -110,6 +110,16 @@ class RelayStateFile:
             if changed_count:
                 database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
+    def count_dead_letters(self) -> int:
+        """Return the number of dead letters. Any thread may call this. Raises `EngineStopped`."""
+        if not exists(self._path):
+            return 0
+        try:
+            with closing(sqlite3.connect(f"{self._path.absolute().as_uri()}?mode=ro", uri=True)) as database:
+                return int(database.execute("SELECT count(*) FROM dead").fetchone()[0])
+        except sqlite3.Error as error:
+            raise EngineStopped(ExitCode.FAILED, f"the state file {self._path} cannot be read: {error}") from error
+
     def _require_open(self) -> sqlite3.Connection:
         if self._database is None:
             raise SinkUnavailable(

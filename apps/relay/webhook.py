@@ -209,12 +209,17 @@ class WebhookSink(Sink):
                     f"event {id} is now a dead letter: `relay dead` lists it, and `relay retry` sends it again"
                 )
             self._state.save(event.cursor, letter)
-            self._last_ids[event.group] = id
+            self._last_ids[event.group], self.stored_cursor = id, event.cursor
             self._rejections.pop(id, None)
             self.delivered_count += 1
             if batch.worked_on is not None:
                 batch.worked_on(event)
         self._state.save(batch.cursor)
+        self.stored_cursor = batch.cursor
+
+    def count_dead_letters(self) -> int:
+        """Count the dead letters in the state file, from which `relay retry` may have removed some."""
+        return self._state.count_dead_letters()
 
     def _count_rejection(self, id: str, event: Event) -> bool:
         """Record that the receiver has rejected an event, and return whether the event must be retried."""

@@ -12,6 +12,7 @@ from cli.ledger.annotations import format_change
 from engine.core.format_pin import is_pin
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
+from operations.common import subscription_status
 from operations.common.account_display import limit_option_name
 from operations.common.account_names import IDS_PER_CALL_MAX, read_names
 from operations.common.account_reads import require_accounts_exist
@@ -354,10 +355,17 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
     description = cluster.description
     if any(group.omits_subscriptions for group in description.groups):
         description = cluster.call("DescribeCluster", DescribeClusterRequest(private_suffix=""))
-    cursors = _list_cursors(description)
+    cursors, statuses = _list_cursors(description), subscription_status.list_subscriptions(description)
     if as_json:
         missing_groups = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
-        print_json({"subscriptions": [_cursor_to_json(*entry) for entry in cursors], "missing": missing_groups})
+        consumers = [_consumer_to_json(status) for status in statuses]
+        print_json(
+            {
+                "subscriptions": [_cursor_to_json(*entry) for entry in cursors],
+                "consumers": consumers,
+                "missing": missing_groups,
+            }
+        )
     elif cursors:
         rows = [
             (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")
@@ -370,6 +378,8 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
             print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
     else:
         print_line("There is no named subscription.")
+    for problem in () if as_json else (problem for status in statuses for problem in status.list_problems()):
+        print_line(f"note: {problem}")
     require_complete(cluster.undescribed_groups)
 
 
@@ -397,6 +407,16 @@ def _list_cursors(description: DescribeClusterResponse) -> list[tuple[int, Subsc
 
 def _format_cursor_time(cursor: SubscriptionPlace) -> str:
     return format_timestamp(cursor.time) if cursor.time else ""
+
+
+def _consumer_to_json(status: subscription_status.SubscriptionStatus) -> dict[str, object]:
+    return {
+        "subscription": status.name,
+        "connected": status.is_connected,
+        "waiting_ms": status.waiting_ms,
+        "problem": status.consumer.problem or None,
+        "dead_letters": status.dead_letters,
+    }
 
 
 def _cursor_to_json(group: int, cursor: SubscriptionPlace) -> dict[str, object]:

@@ -69,8 +69,14 @@ async def _describe_cluster(access: AccessControl, caller: str, serve: Serve, da
 
     for group in description.groups:
         retain(group.subscriptions, is_visible)
+        names = {cursor.subscription for cursor in group.subscriptions}
+        own = [entry for entry in group.consumers if entry.subscription in names or entry.subscription.endswith(suffix)]
+        del group.consumers[:]
         for cursor in group.subscriptions:
             cursor.subscription = cursor.subscription.removesuffix(suffix)
+        for consumer in own:
+            consumer.subscription = consumer.subscription.removesuffix(suffix)
+            group.consumers.append(consumer)
     return description.SerializeToString()
 
 

@@ -159,7 +159,8 @@ async def add_private_cursors(
         request = DescribeClusterRequest(private_suffix=suffix, known_roles_version=GroupClient.known_roles_version)
         data = await client.call_replica(address, DESCRIBE_CLUSTER, request.SerializeToString(), timeout_s)
         if (complete := find_group(DescribeClusterResponse.FromString(data), client.group)) is not None:
-            del group.subscriptions[:]
+            del group.subscriptions[:], group.consumers[:]
+            group.consumers.extend(complete.consumers)
             group.subscriptions.extend(complete.subscriptions)
             group.omits_subscriptions = False
 

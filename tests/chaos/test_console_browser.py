@@ -10,7 +10,16 @@ from typing import Any, Final
 import pytest
 
 from postingengine import Account, Client, Flag, id_of_name
-from tests.support.browser import NEEDS_CHROMIUM, Window, frozen, launch_chromium, paying, start_console
+from tests.support.browser import (
+    NEEDS_CHROMIUM,
+    PHONE,
+    SCREENSHOT_FOLDER,
+    Window,
+    frozen,
+    launch_chromium,
+    paying,
+    start_console,
+)
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.cluster import Cluster
 
@@ -18,9 +27,6 @@ pytestmark = [pytest.mark.long, NEEDS_CHROMIUM]
 
 PAGES: Final = ("/", "/load", "/open", "/books", "/subscriptions")
 REPORTS: Final = ("/trial-balance", "/trial-balance?start=2020-01-01&by=account", "/accounts?start=2020-01-01")
-PHONE: Final = {"width": 360, "height": 740}
-SCREENSHOT_FOLDER: Final = "CONSOLE_SCREENSHOT_FOLDER"
-"""Where to write a picture of each step of the support desk's test, if anywhere."""
 ASSETS_BYTES_MAX: Final = 40 * 1024
 MEMORY_KIB_MAX: Final = 100 * 1024
 ALICE, SHOP, BANK = (id_of_name(name) for name in ("alice", "shop", "bank"))

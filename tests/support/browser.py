@@ -3,6 +3,7 @@
 Importing this module skips the importing test file if Playwright is missing.
 """
 
+import os
 import random
 import shutil
 import signal
@@ -10,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -24,13 +26,23 @@ NEEDS_CHROMIUM: Final = pytest.mark.skipif(not CHROMIUM, reason="chromium is not
 SCHEME: Final = "http"
 WAIT_MS: Final = 60_000
 POLL_S: Final = 0.1
+PHONE: Final = {"width": 360, "height": 740}
+DESK: Final = {"width": 1280, "height": 800}
+SCREENSHOT_FOLDER: Final = "CONSOLE_SCREENSHOT_FOLDER"
+"""The environment variable that names a folder for pictures of the tested pages."""
+_CELLS_OFF_SCREEN: Final = """[...document.querySelectorAll("main :is(td, dd, td *, dd *, tbody th *)")]
+    .map((cell) => [cell.getBoundingClientRect(), cell.textContent])
+    .filter(([box]) => box.left < 0 || box.right > innerWidth).map(([, text]) => text)"""
 
 
-def start_console(cluster: Cluster) -> str:
+def start_console(cluster: Cluster, *options: str) -> str:
     """Start the console as a new program, as users do, and return its address. It stops with the cluster."""
-    address, output = f"{LOOPBACK}:{free_port()}", cluster.folder / "console.txt"
+    name, address = "-".join(("console", *options)), f"{LOOPBACK}:{free_port()}"
+    output = cluster.folder / f"{name}.txt"
     output.touch()
-    cluster.running["console"] = started(["console", "--folder", str(cluster.folder), "--listen", address], output, {})
+    cluster.running[name] = started(
+        ["console", "--folder", str(cluster.folder), "--listen", address, *options], output, {}
+    )
     deadline_s = time.monotonic() + WAIT_MS / 1000
     while "The console is at" not in (text := output.read_text()):
         assert time.monotonic() < deadline_s, text
@@ -68,6 +80,50 @@ class Window:
         while not (page or self.page).evaluate(expression):
             assert time.monotonic() < deadline_s, expression
             time.sleep(POLL_S)
+
+    def read(self, selector: str = "main") -> str:
+        """Return the visible text of an element, with single spaces."""
+        return " ".join(self.page.locator(selector).inner_text().split())
+
+    def visit(self, path: str, selector: str = "main") -> str:
+        """Open a page, and return the visible text of an element. An error page counts as a page."""
+        self.page.goto(path)
+        self.wrong[:] = [text for text in self.wrong if "the server responded with a status of" not in text]
+        return self.read(selector)
+
+    def reload_until(self, path: str, text: str, selector: str = "main") -> str:
+        """Open a page until an element has a text, and return that element's text."""
+        deadline_s = time.monotonic() + WAIT_MS / 1000
+        while True:
+            self.visit(path)
+            if text in (shown := " ".join(" ".join(self.page.locator(selector).all_inner_texts()).split())):
+                return shown
+            assert time.monotonic() < deadline_s, self.read("body")
+            time.sleep(5 * POLL_S)
+
+    def walk_list(self, name: str, row_selector: str = "tbody th") -> list[str]:
+        """Follow a list to its last page, and return the text of each row. Every page must state a count."""
+        rows = list[str]()
+        while True:
+            assert self.page.locator(f"#{name}").count(), (self.page.url, self.read())
+            rows += (" ".join(text.split()) for text in self.page.locator(f"#{name} {row_selector}").all_inner_texts())
+            count, link = self.read(f"#{name} h2 .count"), self.page.locator(f"#{name} a[rel=next]")
+            if not link.count():
+                assert count == f"{len(rows)}" or count.split(", ")[0].endswith(f" of {len(rows)}"), (name, count)
+                return rows
+            assert " of " in count or "more may follow" in count, (name, count)
+            with self.page.expect_navigation():
+                link.click()
+
+    def photograph(self, name: str) -> None:
+        """Assert that the page fits both a desk's and a phone's screen, and save pictures if that was asked for."""
+        for viewport in (PHONE, DESK):
+            self.page.set_viewport_size(viewport)
+            self.until("document.documentElement.scrollWidth <= innerWidth")
+            assert not self.page.evaluate(_CELLS_OFF_SCREEN), name
+            if folder := os.environ.get(SCREENSHOT_FOLDER):
+                clip = {"x": 0, "y": 0, "width": viewport["width"], "height": 1700}
+                self.page.screenshot(path=Path(folder, f"{name}-{viewport['width']}.png"), full_page=True, clip=clip)
 
     def __exit__(self, *_: object) -> None:
         self.context.close()

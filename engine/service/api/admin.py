@@ -1,6 +1,7 @@
 """A node's AdminService, which reports on and manages its own group from this replica's point of view."""
 
 from collections.abc import Callable
+from itertools import filterfalse
 from math import ceil
 from typing import Final
 
@@ -13,6 +14,7 @@ from engine.config import (
     resolve_wildcard,
     settings_differences,
 )
+from engine.core.format_pin import is_pin
 from engine.core.roles import APPROVAL_ROLES, Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
@@ -247,7 +249,7 @@ class AdminServicer:
         )
         for group in description.groups:
             if group.group == self._replica.identity.group:
-                self._add_subscriptions(group, request)
+                await self._add_subscriptions(group, request)
         if settings is not None and principal is not None and principal.is_member:
             _add_roles(description, request, get_effective_roles(config, settings))
         if settings is not None:
@@ -454,16 +456,21 @@ class AdminServicer:
             open_reservations=0 if ledger_state.is_source_copy else ledger_state.open_reservation_count,
         )
 
-    def _add_subscriptions(self, group: GroupDescription, request: DescribeClusterRequest) -> None:
+    async def _add_subscriptions(self, group: GroupDescription, request: DescribeClusterRequest) -> None:
         ledger_state = self._replica.machine.ledger_state
         cursors, suffix = ledger_state.cursors, request.private_suffix if request.HasField("private_suffix") else None
         listed = select_listed_cursors(cursors, suffix)
         group.omits_subscriptions = suffix is None and len(listed) < len(cursors)
+        board, end = self._replica.consumers, ledger_state.next_position
+        group.consumers.extend(board.list_consumers({cursor.subscription for cursor in listed}, suffix))
+        group.lists_consumers = board.is_complete
+        waits_ms = await board.measure_waits(filterfalse(is_pin, listed))
         for cursor in listed:
             group.subscriptions.add(
                 subscription=cursor.subscription,
                 position=cursor.position,
-                behind=max(0, ledger_state.next_position - cursor.position),
+                behind=max(0, end - cursor.position),
+                waiting_ms=waits_ms.get(cursor.subscription),
                 time=cursor.before_ns,
                 caller=cursor.caller,
             )
@@ -495,7 +502,8 @@ class AdminServicer:
             clock_warning=replica.clock_monitor.warning,
             shortage=replica.space_warning,
             reused_ids=len(replica.reused_ids.report.reused_ids),
-            backup_as_of=replica.backed_up_ns,
+            backup_as_of=replica.history.backed_up_ns,
+            events=replica.history.list_events(),
             damage=replica.damage,
             balance_error=replica.cutover_error or replica.balance_error,
             sync_stall_ms=round(status.sync_stall_s * 1000),

@@ -36,6 +36,7 @@ from engine.service.reading.audit import are_transit
 from engine.service.reading.settings import select_listed_cursors
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
+from postingengine.v1.admin_service_pb2 import REPLICA_EVENT_KIND_CRASHED
 
 # Timing of the log's disk syncs.
 
@@ -188,6 +189,7 @@ class NodeMetrics:
             () if self._mover is None else self._cold_history_metrics(self._mover),
             self._clock_metrics(),
             self._queue_metrics(),
+            await self._subscription_metrics(),
         )
         caller_metrics = (self._rules.metrics(), self._replica.identity.direct_post_metrics.metrics())
         return list(chain(*replica_metrics, ledger_metrics, *caller_metrics))
@@ -235,8 +237,10 @@ class NodeMetrics:
         info = GaugeMetricFamily(PREFIX + "replica", "Identity and version of this replica.", labels=tuple(labels))
         info.add_metric(tuple(labels.values()), 1)
         yield info
-        uptime_s, backed_up_ns = self._replica.uptime_ms() / 1000, self._replica.backed_up_ns
+        uptime_s, backed_up_ns = self._replica.uptime_ms() / 1000, self._replica.history.backed_up_ns
         yield gauge("uptime_seconds", "Time since this replica started.", uptime_s)
+        crashes = (event for event in self._replica.history.list_events() if event.kind == REPLICA_EVENT_KIND_CRASHED)
+        yield gauge("recent_crashes", "Starts of this replica after a crash in the last 24 hours.", len([*crashes]))
         help_text = "Requests from clients, routers and other groups. A batch or a frame of reads counts once."
         yield counter("requests", help_text, self._calls.requests)
         backup_s = _age_s(backed_up_ns) if backed_up_ns else uptime_s
@@ -372,23 +376,36 @@ class NodeMetrics:
         )
         yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
         yield from self._reused_id_metrics(ledger_values.next_position)
-        subscription_lag = GaugeMetricFamily(
-            PREFIX + "subscription_lag_rows",
-            "Journal rows that a named subscription has not processed yet.",
-            labels=("subscription",),
-        )
-        subscription_age = GaugeMetricFamily(
-            PREFIX + "subscription_lag_seconds",
-            "Age of the last journal row that a named subscription has processed; 0 if no row is waiting.",
-            labels=("subscription",),
-        )
-        for cursor in filterfalse(is_pin, select_listed_cursors(self._replica.machine.ledger_state.cursors)):
-            lag_rows = max(0, ledger_values.next_position - cursor.position)
-            age_s = _age_s(cursor.before_ns) if cursor.before_ns else self._replica.uptime_ms() / 1000
-            subscription_lag.add_metric((cursor.subscription,), lag_rows)
-            subscription_age.add_metric((cursor.subscription,), age_s if lag_rows else 0)
-        yield subscription_lag
-        yield subscription_age
+
+    async def _subscription_metrics(self) -> Iterable[Metric]:
+        ledger_state, board = self._replica.machine.ledger_state, self._replica.consumers
+        lag_rows, lag_s, connected, failing, dead_letters = families = [
+            GaugeMetricFamily(f"{PREFIX}subscription_{name}", help_text, labels=("subscription",))
+            for name, help_text in (
+                ("lag_rows", "Journal rows that a named subscription has not processed yet."),
+                ("lag_seconds", "Age of the oldest of those rows; 0 if no row is waiting."),
+                ("connected", "On the first group's leader, 1 while the subscription's consumer is running."),
+                ("failing", "On the first group's leader, 1 while a running relay cannot deliver events."),
+                ("dead_letters", "On the first group's leader, the events that a relay has given up on."),
+            )
+        ]
+        cursors = list(filterfalse(is_pin, select_listed_cursors(ledger_state.cursors)))
+        names = {cursor.subscription for cursor in cursors}
+        waits_ms = await board.measure_waits(cursors)
+        for cursor in cursors:
+            lag_rows.add_metric((cursor.subscription,), max(0, ledger_state.next_position - cursor.position))
+            # If the row cannot be read now, its age is at most that of the last processed row.
+            bound_s = _age_s(cursor.before_ns) if cursor.before_ns else self._replica.uptime_ms() / 1000
+            wait_ms = waits_ms.get(cursor.subscription)
+            lag_s.add_metric((cursor.subscription,), bound_s if wait_ms is None else wait_ms / 1000)
+        consumers = {consumer.subscription: consumer for consumer in board.list_consumers(names, None)}
+        for name in consumers.keys() | (names if board.is_complete else set()):
+            connected.add_metric((name,), name in consumers and consumers[name].is_connected)
+        for name, consumer in consumers.items():
+            if consumer.HasField("dead_letters"):
+                failing.add_metric((name,), consumer.is_connected and bool(consumer.problem))
+                dead_letters.add_metric((name,), consumer.dead_letters)
+        return families
 
     def _reused_id_metrics(self, next_position: int) -> Iterator[Metric]:
         findings = self._replica.reused_ids

@@ -49,7 +49,9 @@ LOG_INTERVAL_S_MIN: Final = 1.0
 """Minimum interval between two log records for one subscription's cursor."""
 TAKE, KEEP = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE, SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 LEAVE, FORGET = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
-_ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET)
+REPORT: Final = SubscriptionAction.SUBSCRIPTION_ACTION_REPORT
+_ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET, REPORT)
+PROBLEM_CHARACTERS_MAX: Final = 300
 
 
 class _Lease(NamedTuple):
@@ -84,7 +86,7 @@ class SubscriptionCursors:
         Raises `CallFailed`.
         """
         replica = self._replica
-        fault = _find_request_fault(request, replica.identity.group)
+        fault = _find_request_fault(request, replica.identity.group) or _find_report_fault(request)
         if fault is not None:
             raise CallFailed(fault)
         if not replica.is_leader:
@@ -94,20 +96,21 @@ class SubscriptionCursors:
             await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged a cursor.
             request.subscription = stored_name = self._choose_name(request, caller)
         name = request.subscription
+        if request.action == REPORT:
+            replica.consumers.note_report(name, request.instance, request.report)
+            return KeepPlaceResponse(stored_name=stored_name)
         uses_lease = request.action != FORGET and replica.identity.group == min(
             slot_range.group for slot_range in replica.settings().slots
         )
         binding = request.binding if uses_lease else ""
         if uses_lease:
-            if binding and request.action == TAKE:
-                await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged one.
-            self._require_binding(request)
-            self._update_lease(request, caller)
+            await self._use_lease(request, caller, deadline_s)
         try:
             async with asyncio.timeout_at(deadline_s):
                 if request.action == FORGET:
                     # an earlier leader may have logged a cursor
                     await replica.read(Consistency(), deadline_s, lambda: None)
+                    replica.consumers.forget(name)
                     if self._stored_cursor(name) is not None:
                         await self._log_change(DeleteCursor(name), identity)
                 elif request.places:
@@ -132,6 +135,12 @@ class SubscriptionCursors:
         return KeepPlaceResponse(places=[place], stored_name=stored_name)
 
     # Internal helpers.
+
+    async def _use_lease(self, request: KeepPlaceRequest, caller: str, deadline_s: float) -> None:
+        if request.binding and request.action == TAKE:
+            await self._replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged one.
+        self._require_binding(request)
+        self._update_lease(request, caller)
 
     def _name_caller(self, request: KeepPlaceRequest, identity: str) -> str:
         """Return the caller to store with a cursor, or "" if roles are off or the cursor is a format pin."""
@@ -215,6 +224,7 @@ class SubscriptionCursors:
             self._require_room(name, caller, self._leases)
         lease_s = 0.0 if request.action == LEAVE else LEASE_S
         self._leases[name] = _Lease(request.instance, now_s + lease_s)
+        self._replica.consumers.note_lease(name, now_s + lease_s)
 
     async def _require_reached(self, target: GroupPosition, deadline_s: float) -> None:
         """Wait until this leader has applied every journal row before a subscriber's cursor.
@@ -288,6 +298,15 @@ def _lease_taken_fault(name: str, remaining_s: float) -> Fault:
         f"another instance holds the subscription {name}; its lease expires in {remaining_s:.0f} s unless it is renewed"
     )
     return Fault(FAILED_PRECONDITION, Reason.SUBSCRIPTION_TAKEN, message, field="subscription")
+
+
+def _find_report_fault(request: KeepPlaceRequest) -> Fault | None:
+    if len(problem := request.report.problem) > PROBLEM_CHARACTERS_MAX or not problem.isprintable():
+        message = f"a report's problem has at most {PROBLEM_CHARACTERS_MAX} printable characters; got {problem[:40]!r}"
+        return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="report")
+    if request.action == REPORT and request.places:
+        return invalid(Reason.REQUEST_INVALID, "a report stores no cursor: leave places empty", field="places")
+    return None
 
 
 def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 from urllib.parse import urlencode
 
 import grpc
@@ -18,7 +19,7 @@ import msgspec
 import pytest
 from google.protobuf.message import Message
 
-from apps.console import live, paging
+from apps.console import application, live, paging, reading, reports
 from apps.console.application import make_links_relative
 from apps.console.reading import PageReader
 from apps.console.visitors import Visitor
@@ -275,6 +276,36 @@ async def test_console_does_not_report_healthy_while_polling_fails(
         monkeypatch.setattr(MetricsHistory, "add", None)
         await browser.until("/", "Cannot refresh")
         assert "processes answer" not in (await browser.get("/")).text
+
+
+@pytest.mark.long
+async def test_page_deadline_ends_a_hanging_report_after_a_group_fails_but_not_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert reading.READS_TIMEOUT_S < application.PAGE_TIMEOUT_S + application.OUTAGE_CHECK_INTERVAL_S < 5
+    config, is_reading, cancellations = two_groups(tmp_path), asyncio.Event(), list[bool]()
+    write_cluster(config, tmp_path)
+
+    async def hang(*_: object) -> None:
+        is_reading.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancellations.append(True)
+
+    monkeypatch.setattr(reports, "read_totals", hang)
+    async with AsyncExitStack() as other:
+        await other.enter_async_context(running_node(config, group=1))
+        async with running_node(config), routing(config), console(tmp_path) as browser:
+            await browser.until("/", "All 3 processes answer")
+            with patch.object(application, "PAGE_TIMEOUT_S", 0):
+                report = asyncio.create_task(browser.get("/financial-statements?period=2025-11"))
+                await is_reading.wait()
+                await browser.get("/now")
+                assert not report.done(), "a healthy cluster may take longer"
+                await other.aclose()
+                page = await report
+            assert (page.status, "Group 1 is unavailable" in page.text, cancellations) == (503, True, [True])
 
 
 async def test_live_updates_pause_while_polling_hangs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -88,6 +88,12 @@ async def test_console_authenticates_users_and_restricts_each_page_by_their_role
             assert "Group" not in seen["nobody"][""].text, "who has no role learns nothing"
             assert [seen[name][""].status for name in GRANTED] == [200, 200, 200, 200, 403]
 
+            for id in (here, hold.id):  # A match in another ledger must look like no match.
+                found = await browsers["dollars"].get(f"/find?q={id_text(id)}")
+                assert (found.status, "Nothing that you may read matches" in found.text) == (200, True)
+            assert (await browsers["auditor"].get(f"/find?q={id_text(here)}")).status == 403
+            assert "you do not have" in (await browsers["reader"].get("/subscriptions")).text.lower()
+
             stranger = served.shown(Shown(names["reader"].ca).context)
             assert (await stranger.get("/")).status == 401
             by_token = await stranger.get(f"/account/{id_text(here)}", Authorization=f"Bearer {token()}")

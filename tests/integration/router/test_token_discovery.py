@@ -1,5 +1,6 @@
 """Routers fetch the identity provider's keys, follow their rotation, and keep the last keys during an outage."""
 
+import asyncio
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -11,14 +12,17 @@ import pytest
 
 from engine.config import SecurityConfig
 from engine.rpc.faults import UNAUTHENTICATED, UNAVAILABLE, CallFailed
+from operations.common.credentials import OPERATOR
+from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import AsyncClient, token_credentials
 from router import token_keys
 from router.token_keys import ProviderKeys
 from router.tokens import TokenVerifier
+from tests.support.apps.console_server import console
 from tests.support.clusters.running_cluster import running, two_groups
-from tests.support.clusters.running_node import CLUSTER_ID
+from tests.support.clusters.running_node import CLUSTER_ID, write_cluster
 from tests.support.ports import free_address
-from tests.support.security.secure_cluster import TOKEN_ISSUER, secured, shop
+from tests.support.security.secure_cluster import DAYS, TOKEN_ISSUER, Shown, secured, shop
 from tests.support.security.tokens import OURS, THEIRS, token
 
 DISCOVERY_PATH = "/.well-known/openid-configuration"
@@ -160,3 +164,23 @@ async def test_a_client_with_a_rotated_key_is_served_without_a_key_file(tmp_path
             credentials = token_credentials(token(key, id, sub="shop"), ca=authority)
             async with AsyncClient(router.tokens, credentials=credentials) as client:
                 assert await client.ledgers()
+
+
+@pytest.mark.long
+async def test_a_visitor_signs_in_to_the_console_with_keys_from_the_provider(tmp_path, provider, monkeypatch):
+    config = secured(two_groups(tmp_path), tmp_path)
+    security = msgspec.structs.replace(config.security, token_discovery_url=provider.url + DISCOVERY_PATH)
+    config = msgspec.structs.replace(config, security=security)
+    write_cluster(config, tmp_path)
+    issue_certificates(Path(security.folder), CLUSTER_ID, build_client_specs([OPERATOR]), DAYS)
+    monkeypatch.setattr(token_keys, "FETCH_INTERVAL_S_MIN", 0)
+    async with running(config, shop(config).credentials), console(tmp_path) as served:
+        browser = served.shown(Shown(Path(security.folder) / "ca.pem").context)
+        assert (await browser.get("/")).status == 401
+        for id, key, bearer in (("one", OURS, OLD_TOKEN), ("two", THEIRS, NEW_TOKEN)):
+            provider.documents["/keys"] = key_set(**{id: key})
+            async with asyncio.timeout(60):
+                while (page := await browser.get("/", Authorization=bearer)).status != 200:
+                    await asyncio.sleep(0.05)
+            assert "<h1>Health</h1>" in page.text
+        assert (await browser.get("/", Authorization=f"Bearer {token(OURS, 'two')}")).status == 401

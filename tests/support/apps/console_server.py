@@ -23,7 +23,7 @@ SHORT_TIMEOUTS = (
     "operations.cluster_watch.watch.SCRAPE_TIMEOUT_S",
     "operations.common.connection.HEALTH_CHECK_TIMEOUT_S",
     "apps.console.live.POLL_TIMEOUT_S",
-    "apps.console.live.REQUEST_TIMEOUT_S",
+    "apps.console.live.OUTAGE_REQUEST_TIMEOUT_S",
     "apps.console.live.READS_TIMEOUT_S",
     "apps.console.reading.NAME_LOOKUP_TIMEOUT_S",
     "apps.console.reading.READS_TIMEOUT_S",
