@@ -88,7 +88,7 @@ def approve(server: Server, id: bytes, digest: str, as_json: bool) -> None:
     """Approve a proposal, and run its request once.
 
     DIGEST is printed by `proposals show`, and ties the approval to the content that you have read. After a failure,
-    repeat the command to get the outcome. The exit code is 1 if the ledger refuses the request.
+    repeat the command to get the outcome. The command fails with `REFUSED` if the ledger refuses any item.
     """
     if not _DIGEST.fullmatch(digest):
         message = f"must be the 32 hexadecimal digits that `posting-engine proposals show` prints; got {digest[:80]!r}"

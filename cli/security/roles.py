@@ -479,5 +479,5 @@ def _change_to_json(change: SettingChange, cluster_prefix: str) -> dict[str, Any
         else "policy",
         "from": change.before or None,
         "to": change.after or None,
-        "by": change.changed_by.removeprefix(cluster_prefix) or None,
+        "by": change.changed_by.replace(cluster_prefix, "") or None,
     }

@@ -121,6 +121,7 @@ EXTRA_FIELDS: Final = (
     *("cluster", "group", "replica", "term", "log_index", "position", "transfer_id", "address", "seconds"),
     *("caller", "reason", "silent_group", "trace_id", "withheld", "exit_code"),
     *("method", "path", "status", "granted", "revoked", "policy"),
+    *("proposal", "kind", "digest", "proposer", "outcomes"),
 )
 """The keys of `extra=` that are copied into a log line."""
 

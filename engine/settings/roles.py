@@ -212,7 +212,7 @@ class RoleChanges(SettingsCoordinator):
                 "request with --propose"
             )
             raise CallFailed(refused(Reason.APPROVAL_REQUIRED, message))
-        if self._approver and self._approver not in after.list_holders(Role.APPROVE):
+        if self._approver in before.list_holders(Role.APPROVE) - after.list_holders(Role.APPROVE):
             message = "you cannot approve the end of your own role approve: have another approver do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 

@@ -156,7 +156,7 @@ class ProposalHandlers:
 
     async def finish_periodically(self) -> None:
         """Until cancelled, run the approved proposals that a router has left unfinished, and expire due proposals."""
-        while True:
+        while self._directory.config.standby is None:
             await asyncio.sleep(PLACEMENT_REFRESH_S)
             try:
                 if self._has_pending_proposals():

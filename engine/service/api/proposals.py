@@ -85,7 +85,7 @@ async def change_proposals(
     if change is not None and not isinstance(change, ProposalChange):
         raise CallFailed(invalid(Reason.REQUEST_INVALID, "the change is not a change of proposals", field="change"))
     proposals, settings = await _read_current(replica, deadline_s)
-    if due := list_due(proposals, replica.now_ns()):  # No caller may see as open or expired what a later leader won't.
+    if replica.identity.config.standby is None and (due := list_due(proposals, replica.now_ns())):
         for proposal in due:
             _write_audit_line("expiring a proposal", proposal, "")
         proposals, settings = await _log_change(replica, ExpireProposals(), "", deadline_s)
@@ -115,8 +115,10 @@ def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
 
 
 async def _read_current(replica: Replica, deadline_s: float) -> tuple[Proposals, Settings]:
+    is_standby = replica.identity.config.standby is not None  # It has no leader, and refuses every change.
+    consistency = Consistency(stale=Consistency.Stale()) if is_standby else Consistency()
     return await replica.read(
-        Consistency(), deadline_s, lambda: (replica.machine.ledger_state.proposals, replica.settings())
+        consistency, deadline_s, lambda: (replica.machine.ledger_state.proposals, replica.settings())
     )
 
 

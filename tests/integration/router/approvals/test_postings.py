@@ -1,6 +1,7 @@
 """Proposals of postings and account commands, through the Python client on a secure cluster of two groups."""
 
 import asyncio
+import json
 import logging
 from decimal import Decimal
 
@@ -8,6 +9,7 @@ import pytest
 import pytest_asyncio
 
 from engine.core.proposals import PENDING_PER_PROPOSER_MAX
+from engine.process.logs import JsonFormatter
 from engine.rpc.faults import CallFailed, outcome_unknown
 from postingengine import (
     AMOUNT_ALL,
@@ -86,8 +88,10 @@ async def test_a_forced_payout_posts_once_and_only_after_its_approval(bank, capl
     for caller in ("client/maker", "client/checker"):
         pages = [page async for page in bank.operator.transfer_pages(caller=caller)]
         assert transfer.id in [stored.transfer.id for page in pages for stored in page]
-    lines = [record for record in caplog.records if getattr(record, "proposal", "") == proposal.id.hex()]
-    assert {(record.getMessage(), record.caller) for record in lines} == {
+    lines = [json.loads(JsonFormatter({}).format(record)) for record in caplog.records]
+    lines = [line for line in lines if line.get("proposal") == proposal.id.hex()]
+    assert {(line["digest"], line["proposer"]) for line in lines} == {(proposal.digest, name_caller("maker"))}
+    assert {(line["message"], line["caller"]) for line in lines} == {
         ("adding a proposal", name_caller("maker")),
         ("approving a proposal", name_caller("checker")),
         ("finishing a proposal", BOTH_NAMES),

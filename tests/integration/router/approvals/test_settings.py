@@ -73,6 +73,9 @@ async def test_no_single_caller_can_widen_rights_or_end_the_rule(bank):
             for request in requests:
                 assert (await find_denial(bank, "operator", request, address)).reason == "APPROVAL_REQUIRED"
                 assert (await find_denial(bank, "checker", request, address)).reason == "ROLE_MISSING"
+    own = await bank.operator.propose(requests[1])
+    with pytest.raises(Fault, match="cannot approve your own proposal"):
+        await bank.operator.approve(own.id, own.digest)
     with pytest.raises(Fault, match="lacks the role admin"):
         await bank.checker.propose(requests[0])
 
