@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 from unittest import mock
 
 from tests.checker import generated_ids, runner
+from tests.checker.approvals import planted_faults as approval_faults
+from tests.checker.approvals.runner import run_with_proposals
 from tests.checker.arrays import planted_faults as array_faults
 from tests.checker.arrays.routers import run_with_arrays
 from tests.checker.busy import planted_faults as busy_faults
@@ -133,6 +135,12 @@ MODES["payments-contention"] = Mode(partial(payments.add_payments, contention.ge
 MODES["payments-disasters"] = Mode(
     partial(payments.add_payments, disasters.generate_scenario), run_disasters_with_payments
 )
+MODES.update(
+    {
+        f"approvals-{name}": Mode(MODES[name].generate, partial(run_with_proposals, MODES[name].run))
+        for name in ("disasters", "payments-disasters")
+    }
+)
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {
@@ -150,6 +158,7 @@ MODES.update(
 )
 MODES.update({f"loaded-{name}": Mode(mode.generate, partial(run_loaded, mode.run)) for name, mode in MODES.items()})
 PLANTED_FAULTS: Final = {
+    **approval_faults.PLANTED_FAULTS,
     **array_faults.PLANTED_FAULTS,
     **busy_faults.PLANTED_FAULTS,
     **clock_faults.PLANTED_FAULTS,

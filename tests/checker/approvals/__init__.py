@@ -1,0 +1,1 @@
+"""Sends a disaster history through proposals, and checks that none runs twice or without its approval."""
