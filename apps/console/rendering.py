@@ -19,7 +19,7 @@ from operations.common.account_changes import describe_changes
 from operations.common.account_display import flag_names, reserved_amounts, velocity_limits
 from operations.common.chart import on_side
 from operations.common.cluster_reader import DECISIONS
-from operations.common.cluster_warnings import list_replica_events
+from operations.common.cluster_warnings import has_all_replica_events, list_replica_events
 from operations.common.connection import enum_value_name
 from operations.common.reconciliation import is_bucket_move
 from operations.common.references import format_reference
@@ -220,6 +220,7 @@ FILTERS: Final = {
     "ending": outcomes.describe_transfer,
     "expiry": _format_expiry,
     "flags": lambda flags: [name.replace("-", " ") for name in flag_names(flags)],
+    "has_all_events": has_all_replica_events,
     "has_balance_limit": lambda account: not BALANCE_LIMITS.isdisjoint(account.flags),
     "headline": outcomes.describe_payment,
     "heard": lambda age: "Never heard by this console" if age is None else f"Last heard {format_duration(age)} ago",

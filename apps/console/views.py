@@ -44,7 +44,7 @@ def build_live_context(live: LiveFeed, visitor: Visitor, *, only_health: bool) -
         return context | {"seen": None, "point": None, "lines": [], "warnings": []}
     snapshot = result.snapshot
     with_subscriptions = not only_health and _sees_all_ledgers(visitor)
-    warnings = [*list_warnings(snapshot.description, with_subscriptions=with_subscriptions), *_warn_routers(snapshot)]
+    warnings = [*list_warnings(snapshot.description, with_subscriptions=with_subscriptions), *_warn_processes(snapshot)]
     return context | {
         "seen": snapshot,
         "point": result.point,
@@ -54,8 +54,14 @@ def build_live_context(live: LiveFeed, visitor: Visitor, *, only_health: bool) -
     }
 
 
-def _warn_routers(snapshot: ClusterSnapshot) -> Iterator[ClusterWarning]:
-    """Yield the warnings about the routers' resources, which a description from the nodes does not have."""
+def _warn_processes(snapshot: ClusterSnapshot) -> Iterator[ClusterWarning]:
+    """Yield the warnings that only the processes' metrics reveal."""
+    silent = {one.address for group in snapshot.description.groups for one in group.replicas if one.HasField("fault")}
+    for replica in (replica for group in snapshot.groups if not group.fault for replica in group.replicas):
+        if replica.address in silent and not replica.fault:
+            yield ClusterWarning(
+                f"{replica.name} serves metrics but has not described itself, so its state is not known"
+            )
     for router in snapshot.routers:
         if router.figures is not None:
             used, limits = (

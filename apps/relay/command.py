@@ -114,7 +114,8 @@ def relay() -> None:
     PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
 
     A cursor belongs to one target and one filter, and a relay refuses a schema, folder, state file or subscription that
-    belongs to another. If several equal relays share a cursor, one is active and the others stand by.
+    belongs to another. If several equal relays share a cursor, one is active and the others stand by. Each relay
+    reports its lag and its failures to the engine: see `posting-engine subscriptions list`.
 
     If URL or SERVERS contains a secret, pass it in POSTING_ENGINE_RELAY_URL instead, because other users can read a
     command line until the relay has started.

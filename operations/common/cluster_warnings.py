@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from engine.config import LEDGERS_ADDED_PREFIX
+from engine.upgrade_gate.levels import LEVEL_12
 from operations.common.connection import enum_value_name
 from operations.common.reversible_upgrade import describe_pin
 from operations.common.subscription_status import list_subscriptions
@@ -65,6 +66,12 @@ def list_replica_events(description: DescribeClusterResponse) -> list[ReplicaHap
         for replica in group.replicas
         for event in replica.events
     )
+
+
+def has_all_replica_events(description: DescribeClusterResponse) -> bool:
+    """Return whether every replica has described itself, in a release that reports its restarts and elections."""
+    replicas = [replica for group in description.groups for replica in group.replicas]
+    return bool(replicas) and all(replica.format_level >= LEVEL_12 for replica in replicas)
 
 
 def list_capacities(description: DescribeClusterResponse) -> list[tuple[Capacity, str]]:

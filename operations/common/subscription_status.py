@@ -7,7 +7,8 @@ from engine.core.format_pin import is_pin
 from postingengine.v1.admin_service_pb2 import Consumer, DescribeClusterResponse, SubscriptionPlace
 
 WAITING_MS_MAX: Final = 300_000
-"""The wait of an event from which a subscription without a consumer gets a warning."""
+"""The wait of an event above which its subscription is late, as in the alert PostingEngineSubscriptionBehind."""
+PARQUET_PREFIX: Final = "relay:parquet:"
 
 
 class SubscriptionStatus(NamedTuple):
@@ -39,16 +40,22 @@ class SubscriptionStatus(NamedTuple):
         """The number of events that the consumer has given up on, or None if it has not reported any number."""
         return self.consumer.dead_letters if self.consumer.HasField("dead_letters") else None
 
+    @property
+    def is_late(self) -> bool:
+        """Whether an event has waited too long. A running Parquet relay collects events on purpose."""
+        is_collecting = self.is_connected is not False and self.name.startswith(PARQUET_PREFIX)
+        return (self.waiting_ms or 0) > WAITING_MS_MAX and not is_collecting
+
     def list_problems(self) -> Iterator[str]:
         """Yield a sentence without a period for each reason why events do not reach their target."""
         if self.is_connected and self.consumer.problem:
-            yield f"{self.name} is not delivering: {self.consumer.problem}"
+            yield f"subscription {self.name} is not delivering: {self.consumer.problem}"
         if self.dead_letters:
-            yield f"{self.name} has dead letters ({self.dead_letters}): see `posting-engine relay dead`"
-        if self.is_connected is False and (self.waiting_ms or 0) > WAITING_MS_MAX:
+            yield f"subscription {self.name} has dead letters ({self.dead_letters}): see `posting-engine relay dead`"
+        if self.is_late:
             yield (
-                f"{self.name} is not connected, and events are waiting: start its consumer, or delete it with "
-                "`posting-engine subscriptions forget`"
+                f"subscription {self.name} is more than {WAITING_MS_MAX // 60_000} minutes behind: check its consumer, "
+                "or delete it with `posting-engine subscriptions forget`"
             )
 
 

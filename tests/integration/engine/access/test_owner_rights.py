@@ -210,6 +210,20 @@ async def test_subscriptions_are_private_and_stream_the_named_accounts(cluster, 
     stream.cancel()
 
 
+async def test_a_limited_caller_sees_only_the_reports_of_its_own_relays(cluster, cards):
+    for caller, problem in ((cards, "own problem"), (cluster.node, SECRET)):
+        request = KeepPlaceRequest(subscription="hook", action="SUBSCRIPTION_ACTION_REPORT", instance=make_id("one"))
+        request.report.problem = problem
+        await caller.posting.KeepPlace(request)
+
+    async def list_problems(caller):
+        groups = (await caller.admin.DescribeCluster(admin.DescribeClusterRequest())).groups
+        return {(entry.subscription, entry.problem) for group in groups for entry in group.consumers if entry.problem}
+
+    assert await list_problems(cards) == {("hook", "own problem")}
+    assert {problem for _, problem in await list_problems(cluster.node)} == {"own problem", SECRET}
+
+
 async def test_gathered_calls_of_a_limited_caller_are_checked_one_by_one(cards):
     payees = [OTHER_CARDS[4], FOREIGN.account] * 10
     calls = (cards.post(pay(make_id(f"gathered {index}"), CARD, payee)) for index, payee in enumerate(payees))
