@@ -102,7 +102,7 @@ class AmountParser:
 
     def parse(self, text: str) -> int:
         """Parse a cell into minor units. Raises `ValueError` unless it is an amount in the account's currency."""
-        has_marks = not _PLAIN_SIGNED.fullmatch(text) and _CURRENCY.fullmatch(self._currency)
+        has_marks = not _PLAIN_SIGNED.fullmatch(text) and _CURRENCY.fullmatch(self._currency) and text[:1] != "#"
         for mark in _CURRENCY_MARK.findall(text) if has_marks else ():
             if is_currency(mark) or _CURRENCY.fullmatch(mark):
                 if not names_currency(mark, self._currency):

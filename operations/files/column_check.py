@@ -409,7 +409,7 @@ class _ColumnCheck:
         kinds = harmless | known.CHANNEL_WORDS | known.REFUND_WORDS
         is_kind = known.KIND_TITLE_WORDS.intersection(words) and any(map(kinds.intersection, map(split_words, filled)))
         if not (is_note or has_usual_text or is_sparse or is_kind):
-            return []
+            filled = profile.list_outliers() if is_text else []
         harmless |= {*split_words(usual) * has_usual_text}
         notes = (value for value in filled if split_words(value) and not (is_text and _CODE.fullmatch(value)))
         return [note for note in notes if not consists_of(note, harmless)]

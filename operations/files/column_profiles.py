@@ -117,6 +117,12 @@ class ColumnProfile:
             for words in (first_words, last_words)
         )
 
+    def list_outliers(self) -> list[str]:
+        """Return the values that have none of the words that most rows have, as `Salary` in `Salary Ann`."""
+        rows = Counter(word for value, count in self.counts.items() for word in [*{*split_words(value)}] * count)
+        usual_words = {word for word, count in rows.items() if 2 * count > self.counts.total()}
+        return [value for value in self.counts if usual_words and usual_words.isdisjoint(split_words(value))]
+
     def list_non_names(self) -> list[str]:
         """Return the set values other than ids, numbers, and names of several words that do not start in lower case."""
         pattern = _NAME if self.has_words else re.compile(".{3,}")

@@ -193,6 +193,19 @@ def test_payroll_stops_at_any_note_that_only_some_lines_have(tmp_path: Path, tit
     assert read_payments(tmp_path, text, f'skip.{title} = ["{note}"]') == [100, 300]
 
 
+def test_error_of_a_formula_is_not_reported_as_a_currency(tmp_path: Path) -> None:
+    text = build_file("description", ["Pay"] * 3, ["1.00", "#DIV/0!", "2.00"])
+    assert "line 3, amount: '#DIV/0!' is not an amount" in refuse(read_payments, tmp_path, text)
+
+
+@pytest.mark.parametrize("note", ["DO NOT PAY", "Left the company", "bar ausgezahlt"])
+def test_payroll_stops_at_a_note_among_descriptions_that_name_each_payee(tmp_path: Path, note: str) -> None:
+    descriptions = ["Lön mars Ann Berg", "Lön mars Bo", "Lön mars Cem van Dijk"]
+    assert read_payments(tmp_path, build_file("description", descriptions)) == [100, 200, 300]
+    descriptions[1] = note
+    assert repr(note) in refuse(read_payments, tmp_path, build_file("description", descriptions))
+
+
 @pytest.mark.parametrize(
     ("title", "cells"),
     [
