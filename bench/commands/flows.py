@@ -19,6 +19,7 @@ from bench.harness.flows.busy_bank import BANK_MIXES, CUSTOMERS_DEFAULT, CUSTOME
 from bench.harness.flows.catalog import FLOWS
 from bench.harness.flows.client_ledger import ClientConnector
 from bench.harness.flows.engine_system import EngineSystem
+from bench.harness.flows.grpc_ledger import GrpcConnector
 from bench.harness.flows.http_ledger import HttpConnector, parse_gateway_url
 from bench.harness.flows.ledger import Connector
 from bench.harness.flows.measurement import Measurement
@@ -34,7 +35,7 @@ from operations.common.cluster_file import ClusterShape, find_free_ports
 from operations.common.signals import interrupt_on_signals
 from operations.options.common import ParsedParamType
 
-CLIENTS: Final = ("asyncio", "blocking", "http")
+CLIENTS: Final = ("asyncio", "blocking", "grpc", "http")
 CALLERS_DEFAULT: Final = 64
 BANK_CALLERS_DEFAULT: Final = 300
 REPORTED_OPTIONS: Final = (
@@ -81,7 +82,7 @@ class FlowOptions(options.RunOptions):
     "--client",
     type=click.Choice(CLIENTS),
     default="asyncio",
-    help="Call through one of the Python clients, or through the HTTP gateway.",
+    help="Call through one of the Python clients, the generated gRPC stubs or the HTTP gateway.",
 )
 @option(
     "--concurrency",
@@ -260,6 +261,8 @@ def _run(load: FlowOptions, wallet: Wallet, cluster: TargetCluster, local_cluste
 
 
 def _select_connector(load: FlowOptions, system: EngineSystem, gateway_url: str | None) -> Connector:
+    if load.client == "grpc":
+        return GrpcConnector(system.connector.target, system.connector.addresses[0], load.ledger)
     if gateway_url is None:
         return system.connector._replace(is_blocking=load.client == "blocking")
     with system.connector.create_blocking_client() as client:

@@ -25,6 +25,7 @@ from bench.commands.flows import CALLERS_DEFAULT, CLIENTS
 from bench.commands.options import LEDGER_DEFAULT
 from bench.harness.flows.client_ledger import ClientConnector
 from bench.harness.flows.engine_system import EngineSystem
+from bench.harness.flows.grpc_ledger import GrpcConnector
 from bench.harness.flows.http_ledger import HttpConnector
 from bench.harness.flows.ledger import Connector
 from bench.harness.flows.measurement import Measurement
@@ -76,7 +77,7 @@ def add_flow_options(parser: argparse.ArgumentParser) -> None:
     )
     add("--groups", nargs="+", type=at_least(1, 8), default=[1, 2], help="one engine cluster per number of groups")
     add("--clients", type=subset_type("client", CLIENTS), default="asyncio", help=f"any of {','.join(CLIENTS)}")
-    add("--callers", type=at_least(1, 1000), default=CALLERS_DEFAULT, help="concurrent asyncio or HTTP callers")
+    add("--callers", type=at_least(1, 1000), default=CALLERS_DEFAULT, help="concurrent asyncio, gRPC or HTTP callers")
     add("--processes", type=at_least(1, BLOCKING_PROCESSES_MAX), default=8, help="processes of the blocking client")
     add("--history", type=at_least(0, HISTORY_MAX), default=HISTORY_DEFAULT, help="purchases to preload")
     add("--secure", action="store_true", help="use TLS on every connection of both systems")
@@ -131,8 +132,8 @@ def _run_postgres(wallet: Wallet, options: argparse.Namespace) -> Iterator[Runni
             pooled = PostgresConnector(servers.peer.conninfo)
             read_cpu_s = partial(read_trees_cpu_s, servers.pids.values())
             session = Session(PostgresSystem(pooled), wallet, TIMEOUT_S, read_cpu_s)
-            # PostgreSQL has no HTTP API, so the gateway is compared with direct calls.
-            connectors = {"asyncio": pooled, "http": pooled, "blocking": pooled._replace(is_blocking=True)}
+            # PostgreSQL has neither a gRPC nor an HTTP API, so those interfaces are compared with direct calls.
+            connectors = dict.fromkeys(CLIENTS, pooled) | {"blocking": pooled._replace(is_blocking=True)}
             yield RunningSystem(session, connectors | {PAYER: pooled._replace(connections=1)})
 
 
@@ -145,6 +146,7 @@ def _run_engine(groups: int, wallet: Wallet, options: argparse.Namespace) -> Ite
         with suppress(RuntimeError):  # A cluster that stays busy is measured as it is.
             asyncio.run(wait_until_idle(processes))
         connectors: dict[str, Connector] = {"asyncio": client, "blocking": client._replace(is_blocking=True)}
+        connectors["grpc"] = GrpcConnector(cluster.target, cluster.addresses[0], LEDGER_DEFAULT)
         if processes.gateway_url is not None:
             connectors["http"] = HttpConnector(processes.gateway_url, LEDGER_DEFAULT, LEDGER_SCALE, TIMEOUT_S)
         yield RunningSystem(session, connectors | {PAYER: client})

@@ -140,8 +140,9 @@ def test_payment_flow_benchmark_compares_with_postgres_through_every_client(
 ) -> None:
     monkeypatch.setattr("bench.peers.flows.REPLICAS", 1)
     short = "--flows all --groups 1 --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
-    done = bench_run("bench.peers", *short.split(), "--clients", "asyncio,blocking,http", "--report", str(tmp_path))
+    clients = "asyncio,blocking,grpc,http"
+    done = bench_run("bench.peers", *short.split(), "--clients", clients, "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     assert [(row["client"], row["system"], row["warnings"]) for row in json.loads(done.stdout)["flows"]] == [
-        (client, system, []) for client in ("asyncio", "blocking", "http") for system in ("PostgreSQL", "1 group")
+        (client, system, []) for client in clients.split(",") for system in ("PostgreSQL", "1 group")
     ]
