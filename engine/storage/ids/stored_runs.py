@@ -114,6 +114,9 @@ class StoredRuns:
         """Stop the merge thread, and discard any output that was not written."""
         self._executor.shutdown(wait=True, cancel_futures=True)
         self._merges.clear()
+        # The addresses point into the store's memory map, so a late search would crash instead of raising an error.
+        self._directories.clear()
+        self._address_caches.clear()
 
     def find(
         self,

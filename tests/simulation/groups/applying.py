@@ -111,8 +111,8 @@ class SimulatedApplier:
         return await done
 
     def check_at_once(self, check: Callable[[], bool]) -> bool:
-        """Return whether the queue is idle and `check` is true."""
-        return not self._queue and check()
+        """Return whether the queue is idle and `check` is true. The timers of a killed process may still call this."""
+        return self._process.alive and not self._queue and check()
 
     async def wait_until_delivered(self, log_index: int) -> None:
         """Wait until the log has delivered all records up to `log_index`."""

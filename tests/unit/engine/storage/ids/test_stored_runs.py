@@ -5,6 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from engine.core.formats.records import RECORD_BYTES
+from engine.exit_codes import EngineStopped
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.run_merger import RUNS_PER_MERGE
 from engine.storage.ids.stored_runs import BULK_SAVE_BYTES_MIN, MERGE_LAG_RUNS, PARTS_PER_SAVE, PARTS_PER_SAVE_MAX
@@ -65,6 +66,17 @@ def test_searched_bytes_cover_only_live_parts_that_lookups_have_used(ids):
     ids.known.flush()
     ids.settle()  # The merge replaces every searched run.
     assert ids.store.searched_bytes == 0
+
+
+def test_lookup_in_a_closed_store_raises_an_error_instead_of_reading_unmapped_memory(ids):
+    ids.add(rows := ordered_rows(1, TINY.newest_entries))
+    ids.known.flush()
+    ids.settle()
+    ids.restart()
+    assert all(ids.positions(rows[:, :2].copy()))
+    ids.close()
+    with pytest.raises(EngineStopped, match="closed"):
+        ids.positions(rows[:, :2].copy())
 
 
 def test_state_machine_reports_each_flush_size_to_the_id_index_for_compaction_pacing(tmp_path):
