@@ -28,6 +28,7 @@ from engine.storage.ids.index import IdIndexLimits
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.store import Store
 from tests.checker.caller import raise_first_error
+from tests.checker.disasters.commands import damage_file
 from tests.checker.disasters.disks import tear_next_save
 from tests.checker.disasters.events import Damage
 from tests.checker.disasters.machines import Machine, MachineGroup, PausingLoop
@@ -70,6 +71,8 @@ class Shape(NamedTuple):
     runs_all_tasks: bool
     is_large: bool
     """Whether the history has requests of the largest size."""
+    has_cold_damage: bool = False
+    """Whether cold objects get damaged. Archives then copy cold history, so that `repair-cold` has work."""
 
     @property
     def segment_bytes(self) -> int:
@@ -89,6 +92,8 @@ class DisasterCluster(Cluster):
         self.on_record: list[Callable[..., None]] = []
         """Each callback receives the node, the record and its journal rows, whenever a replica applies a record."""
         self.standby_nodes = list[MachineNode]()
+        self.cold_damage = contextlib.ExitStack()
+        """Closing this stack restores the damaged cold objects from copies."""
         self._restarts = list[asyncio.Task[None]]()
         self._nodes_by_process = dict[object, MachineNode]()
         config = config_of(shape.layout)
@@ -371,10 +376,22 @@ class DisasterCluster(Cluster):
                 _start_background_work(router)
 
     def set_cold_outage(self, is_down: bool) -> None:
-        """Hide or restore the folder of cold storage."""
+        """Hide the folder of cold storage, or restore it together with its damaged objects."""
         old, new = ("cold", "cold-unmounted") if is_down else ("cold-unmounted", "cold")
         if (self.folder / old).exists():
             (self.folder / old).rename(self.folder / new)
+        if not is_down:
+            self.cold_damage.close()
+
+    def damage_cold_objects(self) -> None:
+        """Damage some objects of cold history, and empty the replicas' caches so that they meet the damage."""
+        for _ in range(self.rng.choice((2, 10, 50))):
+            if any(path.is_file() and path.stat().st_size for path in (self.folder / "cold").rglob("*")):
+                self.cold_damage.enter_context(damage_file(self.folder / "cold", self.rng))
+        for node in self.nodes:
+            if node.replica and (storage := node.replica.machine.store.cold_storage):
+                storage._cache.clear()
+                storage.cached_bytes = 0
 
     def set_storm(self, share: float) -> None:
         """Lose, reset and duplicate a share of all messages."""

@@ -13,6 +13,8 @@
     storm 5              # loses, resets or duplicates 5% of all messages until `repair all`
     lose 1 victim        # destroys every other replica of the group; with `none`, it destroys all of them
     archive wait         # runs `backup`; with `background`, the next operations run concurrently
+    archive powercut     # the backup's machine loses power before one of its syncs, or just after the commit
+    corrupt              # damages objects in cold storage, until `repair all` runs `repair-cold` or restores copies
     standby              # creates a standby from the archive, which runs if the replicas have `tasks`
     mishap kill          # the next recovery first meets a `CommandFault`, and is then repeated
     recover restore 3    # replaces the cluster by a `Recovery`, with three replicas per group
@@ -168,6 +170,11 @@ class Archive:
 
 
 @dataclass(frozen=True)
+class Corrupt:
+    """Damages or deletes some objects in cold storage."""
+
+
+@dataclass(frozen=True)
 class Standby:
     """Creates a standby from the archive, or extends it by new groups. With `Tasks`, it also starts or restarts it."""
 
@@ -224,7 +231,7 @@ class Rechart:
 
 Accounting: TypeAlias = LockDay | Recalendar | Rechart
 Setup: TypeAlias = Replicas | Tasks | Skew
-MachineFault: TypeAlias = Suspend | Harm | Trap | PowerCut | Replace | Repair | Storm | Lose
+MachineFault: TypeAlias = Suspend | Harm | Trap | PowerCut | Replace | Repair | Storm | Lose | Corrupt
 Event: TypeAlias = Setup | MachineFault | Voters | Archive | Standby | Mishap | Recover | Probe | Backdate | Accounting
 EVENT_WORDS: Final = {event_type.__name__.lower(): event_type for event_type in Event.__args__}
 

@@ -33,6 +33,7 @@ from tests.checker.disasters.events import (
     Archive,
     Backdate,
     CommandFault,
+    Corrupt,
     Damage,
     Harm,
     LockDay,
@@ -74,6 +75,8 @@ FIRST_COMPLETE_SEED: Final = 3_000
 """From this seed on, histories also have the `STORAGE_HAZARDS`, all background tasks and every kind of caller."""
 FIRST_PERIOD_SEED: Final = 90_000
 """From this seed on, days pass, and an accountant locks them and compares their statements (`periods.py`)."""
+FIRST_DAMAGE_SEED: Final = 110_000
+"""From this seed on, backups lose power, and cold objects get damaged. Only every third seed has the slow periods."""
 DAY_PERIODS: Final = 87
 """The number of expiry periods in which a day passes."""
 CALENDARS: Final = (
@@ -135,6 +138,7 @@ def generate_scenario(seed: int) -> Scenario:
         enabled |= {Feature.COLD_HISTORY, Feature.REVERSALS} if additions_rng.random() < 0.2 else set()
         enabled |= {Feature.LARGE_REQUESTS} if seed % LARGE_EVERY == 0 else set()
         generator_type = ImportingGenerator if additions_rng.random() < 0.25 else FlowGenerator
+    enabled |= {Feature.COLD_HISTORY} if seed >= FIRST_DAMAGE_SEED and seed % 2 else set()
     enabled |= {Feature.VALUE_DATES} if seed >= FIRST_LOCK_SEED else set()
     features, groups = add_lending(FeatureSet(enabled, focus), seed), rng.choice((2, 2, 2, 3))
     transfers = TransferGenerator(rng, features, draw_accounts(rng, features, groups), model)
@@ -150,7 +154,8 @@ def generate_scenario(seed: int) -> Scenario:
             requests.append(operation)
     if additions_rng.random() < 0.15:
         requests.insert(additions_rng.randrange(len(requests) // 2, len(requests)), RouteChains())
-    faults = _FaultGenerator(rng, groups, is_complete=is_complete, has_periods=seed >= FIRST_PERIOD_SEED)
+    has_periods = FIRST_PERIOD_SEED <= seed < FIRST_DAMAGE_SEED or (seed >= FIRST_DAMAGE_SEED and not seed % 3)
+    faults = _FaultGenerator(rng, groups, is_complete=is_complete, has_periods=has_periods)
     commands = faults.interleave(requests)
     limits += (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
     if Hazard.MEMBERSHIP in faults.hazards:
@@ -158,7 +163,24 @@ def generate_scenario(seed: int) -> Scenario:
     scenario = Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)
     if not is_complete:
         return scenario
-    return _add_cold_outages(_vary_callers(scenario, additions_rng), additions_rng)
+    scenario = _vary_callers(scenario, additions_rng)
+    if seed < FIRST_DAMAGE_SEED or additions_rng.random() < 0.3:  # An outage would often hide the damage.
+        scenario = _add_cold_outages(scenario, additions_rng)
+    return _add_storage_damage(scenario, additions_rng) if seed >= FIRST_DAMAGE_SEED else scenario
+
+
+def _add_storage_damage(scenario: Scenario, rng: random.Random) -> Scenario:
+    """Cut the power of backups before and after those of the history, and damage cold objects before retries."""
+    operations, power_cut = list[Operation](), Operation(Archive("powercut"))
+    for operation in scenario.operations:
+        is_backup = isinstance(operation.command, Archive)
+        operations += [power_cut] * (is_backup and rng.random() < 0.6)
+        operations.append(operation)
+        operations += [power_cut] * (is_backup and rng.random() < 0.4)
+        if isinstance(operation.command, MoveHistory) and rng.random() < 0.8:
+            batches = [earlier.command for earlier in operations if isinstance(earlier.command, Batch)]
+            operations += map(Operation, (*[Archive()] * rng.randrange(2), Corrupt(), *rng.choices(batches, k=4)))
+    return replace(scenario, operations=tuple(operations))
 
 
 def _add_cold_outages(scenario: Scenario, rng: random.Random) -> Scenario:

@@ -141,6 +141,10 @@ async def _repeat_cancelled_post(handlers, request, *arguments):
         raise
 
 
+def _read_unverified(storage, chunks):
+    return [storage._objects.read(chunk.name, chunk.offset, chunk.size) for chunk in chunks]
+
+
 def _wait_only_for_closed_days(change):
     return change.closed.cut_ns + 1 if isinstance(change, CloseDay) else 0
 
@@ -177,6 +181,8 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "standby-skips-blocks": {
         "engine.service.backups.standby._read_next_blocks": lambda *arguments: _read_next_blocks(*arguments)[1:]
     },
+    "backup-skips-sync": {"engine.storage.archive.folder_target.sync_descriptor": lambda *_: None},
+    "cold-chunks-are-not-verified": {"engine.storage.cold.cold_storage.ColdStorage._read": _read_unverified},
     "mover-forgets-cold-ids": {"engine.service.cold.mover.plan_drop": _plan_drop_with_wrong_id_checks},
     "leader-ignores-cold-outage": {"engine.service.pipeline.thawing.Thawer._thaw_for": _ignore_cold_outage},
     "restore-drops-period-lock": {"engine.storage.archive.rebuild.find_earliest_time_ns": _wait_only_for_closed_days},

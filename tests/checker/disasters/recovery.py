@@ -4,7 +4,8 @@ import asyncio
 import csv
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -20,14 +21,18 @@ from engine.exit_codes import EngineStopped
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.rpc.groups import group_client
 from engine.service.backups.standby import ArchiveLog
-from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.manifest import ArchiveManifest, is_archive, read_manifest
+from engine.storage.archive.reader import scrub_archive
 from engine.storage.archive.tail import TAIL_FILE, read_tails
 from engine.storage.archive.writer import open_archive
+from engine.storage.cold.cold_storage import open_cold_storage
+from engine.storage.cold.repair import repair_objects
 from operations.backups.backup import RETRIED_EXIT_CODES, explain_shortfall
 from operations.backups.journal_copy import JournalCopier
 from operations.backups.selection import LEFT_OUT_FILE
 from operations.common.cluster_file import FILE_NAME
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReplicaRole
+from tests.checker.disasters.archive_disk import ArchiveDisk, track_syncs
 from tests.checker.disasters.cluster import DisasterCluster
 from tests.checker.disasters.commands import damage_file, kill_at_random
 from tests.checker.disasters.events import CommandFault, Recovery
@@ -42,6 +47,10 @@ OPERATOR_MACHINE: Final = "0a"
 ADDED_GROUP_NOTICE: Final = "was added to the cluster after this standby was created"
 RESTORE_ADVICE: Final = "run `posting-engine restore"
 """Part of the error with which `promote` refers the operator to `restore`."""
+
+
+class _PowerLost(Exception):
+    """Ends a backup whose machine has lost power."""
 
 
 class _Record(NamedTuple):
@@ -95,18 +104,24 @@ class Operator:
         record = _Record(committed.term, self._cluster.loop.time(), [row[:2].tobytes() for row in rows])
         self._records[node.group].setdefault(committed.log_index, record)
 
-    async def back_up(self) -> bool:
-        """Run `backup`, and return whether it has extended the archive. Raises `Violation`."""
+    async def back_up(self, *, loses_power: bool = False) -> bool:
+        """Run `backup`, and return whether it has finished. Raises `Violation`."""
         cluster, began_s = self._cluster, self._cluster.loop.time()
         survivors = [node for group in sorted(cluster.lost_groups) for node in cluster.list_replicas(group)]
         with (
             mock.patch("operations.backups.journal_copy.time", VirtualClock(cluster.loop)),
             mock.patch("operations.backups.journal_copy.GroupClient", group_client.GroupClient),
+            track_syncs(self._archive, cluster.rng) if loses_power else nullcontext() as disk,
             open_archive(self._archive, cluster.config.cluster_id) as archive,
         ):
-            copier = JournalCopier(self._describe(), self._describe, BACKUP_DEADLINE_S)
+            if disk is not None:
+                archive.commit = partial(self._commit_and_lose_power, archive.commit, disk)
+            copies_cold = cluster.shape.has_cold_damage
+            copier = JournalCopier(self._describe(), self._describe, BACKUP_DEADLINE_S, copies_cold=copies_cold)
             try:
                 result = await copier.copy(archive)
+            except _PowerLost:
+                return False
             except EngineStopped as error:
                 if error.code not in RETRIED_EXIT_CODES:
                     raise Violation("backup fails", error) from error
@@ -125,6 +140,30 @@ class Operator:
             rescued_indexes[group] = max([index, *shared])
         self.backups.append(Backup(began_s, not explain_shortfall(result), rescued_indexes))
         return True
+
+    def _commit_and_lose_power(self, commit: Callable[..., ArchiveManifest], disk: ArchiveDisk, tails: Any) -> Any:
+        """Commit, and then roll the archive back to a power failure. Raises `_PowerLost` if that preceded the end."""
+        manifest, is_after_commit = commit(tails), self._cluster.rng.random() < 0.25
+        committed = manifest, read_tails(self._archive, manifest)
+        disk.cut_power(is_after_commit=is_after_commit)
+        try:
+            if is_after_commit or self.backups or is_archive(self._archive):
+                sum(scrub_archive(self._archive, stored := read_manifest(self._archive)))
+            if is_after_commit and (stored, read_tails(self._archive, stored)) != committed:
+                raise Violation("power failure undoes a finished backup", f"{stored} instead of {manifest}")
+        except EngineStopped as error:
+            raise Violation("power failure damages the archive", error) from error
+        if not is_after_commit:
+            raise _PowerLost
+        return manifest
+
+    def repair_cold_objects(self) -> None:
+        """Run `repair-cold` on damaged cold storage. Raises `Violation` unless a second run finds no damage."""
+        if self._cluster.shape.has_cold_damage and self.backups and (self._cluster.folder / "cold").exists():
+            storage = open_cold_storage(self._cluster.config)
+            list(repair_objects(self._archive, storage))
+            if damaged_names := [name for name, was_damaged in repair_objects(self._archive, storage) if was_damaged]:
+                raise Violation("repair-cold leaves damage", str(damaged_names))
 
     def _describe(self) -> DescribeClusterResponse:
         """Return the parts of `describe` that a backup uses."""

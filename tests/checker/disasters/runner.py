@@ -67,6 +67,7 @@ def run_disasters(scenario: Scenario, seed: int) -> list[History]:
         follows_steps=seed % ONE_HOST_EVERY == 0,
         runs_all_tasks=events.Tasks() in commands,
         is_large=any(len(legs_of(command)) > SMALL_REQUEST_LEGS_MAX for command in commands),
+        has_cold_damage=events.Corrupt() in commands,
     )
     with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster, ExitStack() as sharing:
         cluster.wire.cancels_handlers = any(operation.cancel_ms for operation in scenario.operations)
@@ -151,8 +152,8 @@ class _Run:
     async def _perform(self, command: Command) -> None:
         cluster = self._cluster
         match command:
-            case events.Harm("cold", _):
-                cluster.set_cold_outage(True)
+            case events.Harm("cold", _) | events.Corrupt():
+                cluster.damage_cold_objects() if command == events.Corrupt() else cluster.set_cold_outage(True)
             case events.Mishap(fault):
                 self._operator.mishaps.append(fault)
             case operations.Wait(seconds):
@@ -232,8 +233,8 @@ class _Run:
         match command:
             case events.Archive(mode):
                 await self._finish_backup()
-                self._backup = self._spawn(self._operator.back_up())
-                if mode == "wait":
+                self._backup = self._spawn(self._operator.back_up(loses_power=mode == "powercut"))
+                if mode != "background":
                     await self._finish_backup()
             case events.Standby():
                 await self._finish_backup()
@@ -272,6 +273,7 @@ class _Run:
             case events.PowerCut(target, records):
                 cluster.cut_power(cluster.resolve(target), records)
             case events.Repair("all"):
+                self._operator.repair_cold_objects()
                 await cluster.repair_all()
             case events.Repair("router"):
                 await cluster.start_routers()

@@ -5,7 +5,12 @@ import pkgutil
 import pytest
 
 from tests.checker.__main__ import main
-from tests.checker.disasters.histories import FIRST_COMPLETE_SEED, FIRST_EXTREME_SEED, FIRST_PERIOD_SEED
+from tests.checker.disasters.histories import (
+    FIRST_COMPLETE_SEED,
+    FIRST_DAMAGE_SEED,
+    FIRST_EXTREME_SEED,
+    FIRST_PERIOD_SEED,
+)
 from tests.checker.disasters.planted_faults import PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
@@ -47,6 +52,8 @@ FINDINGS = {
     "restore-ends-at-damage": (3036, "CreateAccounts fails"),
     "promotion-keeps-all-of-standby": (3058, "promote fails"),
     "standby-skips-blocks": (3007, "standby stalls"),
+    "backup-skips-sync": (110002, "power failure damages the archive"),
+    "cold-chunks-are-not-verified": (110013, "uncaught exception"),
     "mover-forgets-cold-ids": (3077, "outcome changes"),
     "leader-ignores-cold-outage": (3034, "uncaught exception"),
     "router-repeats-cancelled-post": (3056, "account differs from its transfers"),
@@ -75,6 +82,12 @@ def test_statements_of_locked_periods_never_change(seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(1, 100, first=FIRST_DAMAGE_SEED + 13))
+def test_power_failures_of_backups_and_damaged_cold_objects_lose_nothing(seed: int) -> None:
+    assert main(["disasters", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
 def test_faults_of_disks_and_commands_are_safe_with_every_kind_of_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     called_names = set[str]()
 
@@ -98,7 +111,9 @@ def test_disasters_are_safe_on_the_other_request_paths(variant: str, seed: int) 
 
 
 def test_printed_history_parses_to_the_same_scenario() -> None:
-    for scenario in map(MODES["disasters"].generate, (*GATE_SEEDS, *COMPLETE_GATE_SEEDS[:-1], FIRST_PERIOD_SEED + 15)):
+    for scenario in map(
+        MODES["disasters"].generate, (*GATE_SEEDS, *COMPLETE_GATE_SEEDS[:-1], FIRST_PERIOD_SEED + 15, 110013)
+    ):
         assert parse_script(str(scenario)) == scenario
 
 
