@@ -22,6 +22,7 @@ from engine.core.caller_names import APPROVER_SEPARATOR, find_original_caller, i
 from engine.core.outcomes import Outcome
 from engine.core.roles import NEEDING_APPROVAL, Role
 from engine.rpc import faults
+from engine.storage.sums.settings_changes import read_settings_changes
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
@@ -281,9 +282,22 @@ class Office:
                 raise Violation("approved proposal never ends", running[0])
             await asyncio.sleep(1.0)
 
+    def _count_grants(self) -> Counter[str]:
+        """Return how often each caller got its role in the journal that has the most such changes.
+
+        A restore gives a group that ends early only the net change, so no single group has the whole history.
+        """
+        counts = Counter[str]()
+        for replica in filter(None, (node.replica for node in self._cluster.nodes)):
+            if (settings := replica.machine.ledger_state.settings) is not None:
+                changes = read_settings_changes(replica.machine.store.journal, (0, *settings.changes))
+                counts |= Counter(
+                    name for change in changes for name, _, after in change.differences if after == "read"
+                )
+        return counts
+
     async def _check_effects(self) -> None:
-        history = (await self._books.call(admin.ReadSettingsRequest())).history
-        grant_counts, balances = Counter(change.name for change in history if change.after == "read"), Counter[bytes]()
+        grant_counts, balances = self._count_grants(), Counter[bytes]()
         for case in self._cases:
             for grant in case.request.command.roles.grant:
                 _check_runs(case, grant_counts[f"roles of {grant.name}"])
