@@ -195,8 +195,8 @@ def test_support_finds_a_customer_by_number_and_sees_the_dispute_and_the_refund_
         page.get_by_role("link", name=f"Wallet {number}").click()
         page.get_by_label("From").fill("2020-01-01")
         page.get_by_role("button", name="Show").click()
-        page.wait_for_url("**/account/*?start=2020-01-01*")
-        check_page("account", "owner cards", "refund of the original payment", "FORCE", "business calendar")
+        page.wait_for_url("**/account/*start=2020-01-01*")
+        check_page("account", "owner cards", "refund of the original payment", "FORCE", "Days start at")
         assert f"Café {number}x" in page.locator("#outgoing").inner_text()
 
         page.get_by_role("link", name=str(payment.id)).click()

@@ -1,7 +1,6 @@
 """Tests in a real browser what the console tells operators while a part of the cluster is down or in trouble."""
 
 import re
-import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -67,9 +66,7 @@ def test_every_page_names_what_it_could_not_read(chromium: Any, tmp_path: Path, 
                 assert "Not known" in window.read("#events") or "perhaps incomplete" in window.read("#events")
                 window.photograph(f"health-{outage}")
                 for path in paths:
-                    started_s = time.monotonic()
                     shown = window.visit(path)
-                    print("TIME", outage, path, round(time.monotonic() - started_s, 2))
                     notices = " ".join(window.page.locator(".unread").all_inner_texts()).lower()
                     assert culprit in notices, (path, shown)
                     assert not FALSE_COMFORT.search(shown), (path, shown)

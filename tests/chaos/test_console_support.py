@@ -306,6 +306,19 @@ def test_every_list_counts_its_rows_and_leads_to_the_last_row(client: Client, wi
     assert len(window.walk_list("history", "li")) > MANY
 
 
+def test_a_long_callers_name_leaves_all_values_on_the_screen(client: Client, window: Window) -> None:
+    payer, payee = create(client, "payer 7", "payee 7")
+    payment = client.post(payer, payee, 5, ledger=1, flags=Flag.FORCE)
+    client.annotate(payment.id, {"case": "7"})
+    # A cluster without TLS names callers by address, so the name of a certificate is put in its place.
+    rename = r"(main, name) => (main.innerHTML = main.innerHTML.replaceAll(/127\.0\.0\.1:\d+/g, name))"
+    for path in (f"/account/{payer}/history", f"/transfers?flag=force&account={payer}", f"/transfer/{payment.id}"):
+        window.visit(path)
+        window.page.locator("main").evaluate(rename, f"spiffe://{'0' * 32}/client/{'w' * 60}")
+        assert "spiffe:" in window.read()
+        window.photograph("long-caller")
+
+
 def test_link_of_a_parent_code_leads_to_the_amount_of_its_line(window: Window) -> None:
     window.visit("/financial-statements?period=2025-11")
     window.photograph("financials")
