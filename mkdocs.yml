@@ -118,6 +118,7 @@ nav:
       - internals/storage.md
       - internals/id-index.md
       - internals/cold-history.md
+      - internals/erasure.md
       - internals/reused-ids.md
       - internals/id-claims.md
       - internals/formats.md

@@ -39,6 +39,7 @@ COMMANDS_BY_TASK: Final = {
         "release": ("cli.ledger.payments", "release"),
         "refund": ("cli.ledger.payments", "refund"),
         "annotate": ("cli.ledger.annotations", "annotate"),
+        "erase": ("cli.ledger.erase", "erase"),
         "balance": ("cli.ledger.accounts", "balance"),
         "totals": ("cli.ledger.totals", "totals"),
         "statement": ("cli.ledger.statement", "statement"),

@@ -162,7 +162,7 @@ class NewAccountUpdate(Input, kw_only=True):
     """The owner for an account that has none. It can never be changed or removed."""
     redact: bool = False
     """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`,
-    and is the only update that a closed account accepts. The journal and its backups keep those texts."""
+    and is the only update that a closed account accepts. Those texts are then erased."""
 
 
 class TransferChange(Input, kw_only=True):

@@ -18,12 +18,15 @@ from chaos.generator.operations import (
     List,
     Statement,
     Transfer,
+    Update,
+    Wait,
     legs_of,
 )
 
 PAIRS: Final = ("dispute:open", "dispute:won", "case:7", "dispute:open,case:7", "note:Café")
 LARGE_PAIRS: Final = tuple(",".join(f"{letter}{index}:x" for index in range(10)) for letter in "ab")
 """Two changes that together reach the limit of 20 pairs."""
+ERASURE_S: Final = 35.0
 CHANGES_MAX: Final = 30
 """The most changes in one history, which keeps its run short."""
 
@@ -31,9 +34,13 @@ CHANGES_MAX: Final = 30
 def add_annotations(history: Iterable[Act], rng: random.Random) -> Iterator[Act]:
     """Yield a history in which changes follow transfers and faults. Most changes go to a few transfers."""
     legs, changed, changes = list[Leg](), list[Leg](), list[Annotate]()
+    legs_with_texts = dict[str, Leg]()
     for operation in history:
         yield operation
         new_legs = legs_of(operation)
+        legs_with_texts |= {leg.id: leg for leg in new_legs if leg.description or leg.meta}
+        if isinstance(operation, Update) and operation.redact:
+            yield from _erase_transfers(operation.name, legs_with_texts.values())
         legs += rng.sample(new_legs, min(len(new_legs), 3))
         chance = 0.9 if isinstance(operation, ClusterChange) else 0.25 * bool(new_legs) * (len(changes) < CHANGES_MAX)
         while legs and rng.random() < chance:
@@ -45,6 +52,14 @@ def add_annotations(history: Iterable[Act], rng: random.Random) -> Iterator[Act]
             yield from rng.sample(_list_reads(rng, leg), rng.choice((0, 2)))
     for leg in list(dict.fromkeys(changed))[:6]:
         yield from _list_reads(rng, leg)
+
+
+def _erase_transfers(account: str, legs: Iterable[Leg]) -> Iterator[Act]:
+    """Redact the transfers of a redacted account as `erase` does, and wait until their keys are destroyed."""
+    own_legs = [leg for leg in legs if account in (leg.debit, leg.credit)]
+    for index, leg in enumerate(own_legs[:CHANGES_MAX]):
+        yield Annotate(leg.id, f"erase-{account}-{index}", redact=True)
+    yield Wait(ERASURE_S)
 
 
 def _draw_change(rng: random.Random, leg: Leg, earlier: list[Annotate]) -> Annotate:

@@ -640,7 +640,7 @@ def list_accounts(
 @click.option(
     "--redact",
     is_flag=True,
-    help="Remove a closed account's name, description and metadata from reads and searches. The journal keeps them.",
+    help="Remove a closed account's name, description and metadata from all reads, and erase them.",
 )
 @click.option(
     "--id",

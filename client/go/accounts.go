@@ -128,7 +128,7 @@ type AccountChange struct {
 	// already breaks the rule.
 	AddBalanceLimit AccountFlags
 	// Redact removes the name, description, metadata and blocks from all reads, searches and events. The account must
-	// be closed already, or by this change. The journal and its backups keep those texts.
+	// be closed already, or by this change. Those texts are then erased.
 	Redact bool
 	// Name is the new display name.
 	Name *string

@@ -202,7 +202,7 @@ class AccountUpdate:
     redact: bool = False
     """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`.
 
-    The journal, its backups and cold objects keep those texts. This is the only update that a closed account accepts.
+    Those texts are then erased. This is the only update that a closed account accepts.
     """
     owner: str = ""
     """The owner to give an account that has none, or "" to keep the owner. Another owner fails with OWNER_DIFFERS."""

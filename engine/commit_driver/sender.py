@@ -270,7 +270,7 @@ class GroupSender:
             ended = asyncio.Event()
             request = _Request(part, None, self._encode_plain(part), _choose_deadline_s(part), ended.set)
             try:
-                if texts := self._texts.select_missing(_join_texts(part)):
+                if texts := _join_texts(part):
                     frees = not any(Step.RESERVE in item.step_kinds for item in part)
                     await self._texts.store(texts, request.until_s, frees=frees)
             except CallFailed as error:

@@ -74,6 +74,8 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
     booked_ns: int
     sides: tuple[int, ...]
     """The groups that booked the debit and the credit. Empty for a refusal, which any group may have recorded."""
+    text_key: bytes = b""
+    """The key of the transfer's description and metadata, for their erasure. Empty before format level 12."""
 
 
 class AnnotationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -214,8 +216,9 @@ def decide_change(
 
 
 def encode_state(state: AnnotationState) -> bytes:
-    """Encode a state for the store. A state that no owner has changed keeps the bytes of format level 10."""
-    fields = msgspec.structs.astuple(state)
+    """Encode a state for the store. A state without the newer fields keeps the bytes of earlier releases."""
+    target = msgspec.structs.astuple(state.target)
+    fields = (target if state.target.text_key else target[:-1], *msgspec.structs.astuple(state)[1:])
     return msgspec.msgpack.encode(fields if state.pair_sides or state.owner_redaction else fields[:-2])
 
 

@@ -5,7 +5,6 @@ them, so it stores a key that is derived from the texts. Responses expand the ke
 """
 
 import unicodedata
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Final, Literal, Protocol, TypeAlias
 
@@ -218,7 +217,7 @@ def read_texts(payload: bytes) -> Texts:
 
 def compute_text_key(value: bytes) -> bytes:
     """Compute the 16-byte key under which an encoded text is stored. Raises ValueError for invalid UTF-8."""
-    text = extract_text(value)
+    text = "" if value[0] == TextKind.SEALED else extract_text(value)
     if value[0] >= FIRST_METADATA_KIND:
         return compute_metadata_key(value)
     return reference_of(text) if value[0] == TextKind.REFERENCE else described(extract_reference(value), text)
@@ -294,18 +293,13 @@ def _require_id(value: bytes, field: str) -> bytes:
 # Sends texts to other groups before the steps whose rows refer to them.
 
 KEEP_TEXTS: Final = "/engine.peer.v1.PeerService/KeepTexts"
-CACHED_KEYS_MAX: Final = 1 << 16
 
 
 class GroupTexts:
-    """Sends transfer descriptions and text references to one group, and caches which ones the group has stored."""
+    """Sends transfer descriptions and text references to one group."""
 
     def __init__(self, cluster_id: str, client: GroupClient) -> None:
-        self._cluster_id, self._client, self._stored_keys = cluster_id, client, OrderedDict[bytes, None]()
-
-    def select_missing(self, texts: Texts) -> Texts:
-        """Return the descriptions and text references in `texts` that the group may not have stored yet."""
-        return {key: value for key, value in texts.items() if key not in self._stored_keys}
+        self._cluster_id, self._client = cluster_id, client
 
     async def store(self, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
         """Store descriptions and text references in a group, retrying until `deadline_s` on the monotonic clock.
@@ -321,6 +315,3 @@ class GroupTexts:
             is_timeout = error.fault.reason == Reason.FATE_UNKNOWN
             fault = client.build_timeout_fault() if is_timeout else error.fault._replace(logged=Logged.NO)
             raise CallFailed(fault) from error
-        self._stored_keys.update(dict.fromkeys(texts))
-        while len(self._stored_keys) > CACHED_KEYS_MAX:
-            self._stored_keys.popitem(last=False)

@@ -2,11 +2,11 @@
 
 from typing import Final
 
+from engine.core.formats.texts import REDACTED_TEXT
 from engine.messages.account_codec import REDACTED_SETTINGS
 from postingengine.v1.account_pb2 import Account, AccountUpdate, ControlChanges
 from postingengine.v1.event_pb2 import EventTexts
 
-REDACTED_TEXT: Final = "(redacted)"
 REDACTED_FIELDS: Final = ("description", "metadata", *REDACTED_SETTINGS)
 """The fields of an account that a redaction removes."""
 

@@ -47,6 +47,7 @@ class SaveBatch(NamedTuple):
             self.checkpoints.write(transaction)
             if self.blocks and not store.is_map_nearly_full:
                 store.padding.fill(transaction, self.blocks[-1])
+        store.eraser.work()
         if store.journal.pack_writer.replacement_count > replacement_count:
             reach(Failpoint.PACK_AFTER_SAVED)
         # Merges read all their input through the memory map. The searched parts of the id index are exempt, because
@@ -109,7 +110,8 @@ class Saver:
             checkpoints.begin(self._ledger_state)
         checkpoints.continue_copy(self._ledger_state, head, CHUNKS_COPIED_PER_SAVE)
         checkpoints.queue_for_writing()
-        if stored_runs.is_idle and not (self.has_unsaved_blocks or checkpoints.in_progress or store.cold.pending_drop):
+        has_upkeep = checkpoints.in_progress or store.cold.pending_drop or store.eraser.has_work
+        if stored_runs.is_idle and not (self.has_unsaved_blocks or has_upkeep):
             return None
         store.begin_save()
         runs = stored_runs.take_pending_writes(unsaved_bytes, merge=not is_map_nearly_full)

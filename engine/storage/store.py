@@ -9,11 +9,14 @@ database        contents
 `texts`         descriptions, text references and metadata (`journal/texts.py`)
 `beside`        account names (`account_metadata.py`), descriptions and metadata (`account_texts.py`)
 `annotations`   annotations and redactions of transfers (`annotations/tables.py`)
+`erasure`       the texts of redacted transfers whose keys are not destroyed yet (`erasure/text_uses.py`)
 `checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
 `padding`       filler for gaps in the file that no block can use (`padding.py`)
 `state`         the journal head, the store's origin, the manifests of the id runs and the checkpoint,
                 and the catalog of cold history (`cold/catalog.py`)
 ==============  ==========================================================================================
+
+The folder also holds the key ring (`erasure/key_ring.py`), which no snapshot contains.
 """
 
 import mmap
@@ -40,6 +43,8 @@ from engine.storage.environment import (
     translate_storage_errors,
     write_transaction,
 )
+from engine.storage.erasure.eraser import Eraser
+from engine.storage.erasure.key_ring import KeyFile
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA
 from engine.storage.journal.block_span import BlockSpan, join_blocks
@@ -172,9 +177,11 @@ class Store:
             self.state = self.environment.open_db(STATE_DATABASE, create=not readonly)
             self.journal = Journal(self.environment, folder, cold_storage)
             self.cold = self.journal.cold_catalog
-            self.texts = StoredTexts(self.environment, folder)
+            self.keys = KeyFile(folder)
+            self.texts = StoredTexts(self.environment, folder, self.keys)
             self.annotations = self.texts.annotations
-            self.account_metadata = AccountMetadataStore(self.environment, folder)
+            self.account_metadata = AccountMetadataStore(self.environment, folder, self.texts)
+            self.eraser = Eraser(self.keys, self.account_metadata, self.texts.uses)
             self.runs = IdRunStore(self.environment, self.state, folder)
             self.padding = GapPadding(self.environment)
             with self.environment.begin(db=self.state) as transaction:
@@ -182,6 +189,11 @@ class Store:
                 """Whether the journal has a block that allows packs (`engine.storage.journal.packs.enables_packs`)."""
                 self.has_newest_version = transaction.get(NEWEST_VERSION_KEY) is not None
                 """Whether the journal has a block whose log record the previous release cannot read."""
+
+    @property
+    def uses_keys(self) -> bool:
+        """Whether the saved journal has a sealed text, so that the store needs a key ring."""
+        return self.account_metadata.uses_keys or self.texts.uses.is_in_use
 
     def head(self) -> JournalHead:
         """Return the end of the journal on disk: its last log index, next position and last block's hash."""
@@ -222,8 +234,12 @@ class Store:
                 transaction.put(USES_PACKS_KEY, b"", db=self.state)
                 self.uses_packs = True
             if not self.has_newest_version and (span.versions >= NEWEST_VERSION).any():
-                transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
-                self.has_newest_version = True
+                self._record_newest_version(transaction)
+
+    def _record_newest_version(self, transaction: lmdb.Transaction) -> None:
+        if not self.has_newest_version:
+            transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
+            self.has_newest_version = True
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
@@ -233,9 +249,11 @@ class Store:
         blocks_with_payload = [
             block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA and block.data[_KIND_BYTE] != _STEPS
         ]
-        self.texts.save(transaction)
+        self.texts.save(transaction, blocks)
         self.annotations.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
+        if self.uses_keys:  # A sealed text can be in a log record of an older version.
+            self._record_newest_version(transaction)
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
             self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)
@@ -243,7 +261,7 @@ class Store:
 
     def note_applied_rows(self, rows: Words) -> None:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
-        self.account_metadata.texts.add_rows(rows, self.texts)
+        self.account_metadata.texts.add_rows(rows)
 
     def add_copied_annotations(self, span: BlockSpan) -> None:
         """Update the annotations in memory for journal blocks that this store receives instead of log records."""

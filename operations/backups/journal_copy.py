@@ -4,14 +4,15 @@
 2. Copy each journal up to its mark, preferably from a follower. A new archive only lists the cold objects.
 3. Copy any group that the journals show was added by resharding.
 4. For a group without a leader, also copy the log records that follow its journal.
-5. Commit the manifest. Until then, readers see the archive's previous contents.
+5. Merge the key rings of all replicas into the archive's. A majority had each key before the journal used it.
+6. Commit the manifest. Until then, readers see the archive's previous contents.
 """
 
 import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-from itertools import islice
+from itertools import compress, islice, starmap
 from typing import Final, NamedTuple
 
 import grpc
@@ -26,12 +27,15 @@ from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.tail import TailRecord, log_progress
 from engine.storage.archive.writer import ArchiveWriter, GroupArchiveWriter, build_diverged_error
+from engine.storage.erasure.key_pages import fetch_ring
+from engine.storage.erasure.key_ring import KeyRingDamaged
 from engine.storage.journal.block_span import scan_blocks
 from engine.storage.journal.pages import JournalCopyCursor
 from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
+    KeyRingRequest,
     MarkTimeRequest,
     MarkTimeResponse,
     NoteBackupRequest,
@@ -149,6 +153,7 @@ class JournalCopier:
                 tails[description.group] = await self._fetch_best_log_tail(
                     description, archive.group_writer(description.group)
                 )
+        await self._copy_keys(archive, failures.keys())
         manifest = await asyncio.to_thread(archive.commit, tails)
         await self._report_backup(manifest.last_ns)
         return BackupResult(manifest, {group: str(failure) for group, failure in failures.items()})
@@ -189,6 +194,35 @@ class JournalCopier:
             elif failure is not None:
                 raise failure
         return failures
+
+    async def _copy_keys(self, archive: ArchiveWriter, failed_groups: Collection[int]) -> None:
+        """Merge the key rings of all replicas that respond. Raises `EngineStopped` if a working group sends none."""
+        merging, timeout_s, until_s = asyncio.Lock(), REPORT_TIMEOUT_S, time.monotonic() + self._deadline_s
+
+        async def copy_from(group: int, address: str) -> bool:
+            def send(request: bytes) -> Coroutine[None, None, bytes]:
+                return self._clients[group].call_replica(address, READ_JOURNAL, request, timeout_s)
+
+            try:
+                request = KeyRingRequest(fingerprint=archive.keys.fingerprint)
+                _, ring = await fetch_ring(send, self._cluster_id, group, request)
+            except grpc.aio.AioRpcError, KeyRingDamaged:
+                return False
+            async with merging:
+                await asyncio.to_thread(archive.add_keys, ring)
+            return True
+
+        replicas = [(group.group, replica.address) for group in self._groups for replica in group.replicas]
+        while replicas:
+            results = await asyncio.gather(*starmap(copy_from, replicas), return_exceptions=True)
+            for error in (result for result in results if isinstance(result, BaseException)):
+                raise error
+            done_groups = {*failed_groups, *(group for group, _ in compress(replicas, results))}
+            if replicas := [replica for replica in replicas if replica[0] not in done_groups]:
+                if time.monotonic() > until_s:
+                    raise _build_unreachable_error(f"no replica of group {replicas[0][0]} could send its keys")
+                timeout_s = PAGE_TIMEOUT_S
+                await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _start_added_groups(self, archive: ArchiveWriter) -> None:
         """Start the archives of newly added groups from data that is already archived, without contacting those

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from engine.reading.redacted_texts import REDACTED_TEXT
+from engine.core.formats.texts import REDACTED_TEXT
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject
 from operations.common.values import format_amount as format_decimal
 from operations.common.values import format_timestamp, id_text

@@ -43,9 +43,10 @@ from operations.history_import.check import BatchCheck, BatchSummary, LimitsBelo
 from operations.history_import.reading import ImportFiles
 from operations.history_import.replicas import GroupWriter
 from operations.history_import.report import ImportReport
+from operations.history_import.sealing import generate_batch_keys
 from operations.history_import.spool import BatchFiles, read_sections
+from operations.history_import.work_folder import BATCH_PREFIX, WORK_FOLDER
 
-WORK_FOLDER: Final = ".import"
 STATE_FILE: Final = "state.json"
 PLACEHOLDER: Final = (
     b"# Run `posting-engine import history` again, which restores this file.\nunfinished_import: true\n"
@@ -197,6 +198,7 @@ class HistoryImport:
     ) -> BatchSummary:
         shutil.rmtree(batches[-1].folder, ignore_errors=True)
         batches[-1].folder.mkdir()
+        generate_batch_keys(batches[-1])
         check = BatchCheck(files, self._state.settings, batches, self._report)
         summary = check.run(self._state.batches, tightened)
         self.report = check.report
@@ -265,7 +267,7 @@ class HistoryImport:
         return _hash_files(sorted(file for log in logs for file in log.rglob("*") if not is_dir(file)))
 
     def _locate_batch(self, number: int) -> BatchFiles:
-        return BatchFiles(self._folder / WORK_FOLDER / f"batch-{number}")
+        return BatchFiles(self._folder / WORK_FOLDER / f"{BATCH_PREFIX}{number}")
 
     def _save_state(self) -> None:
         write_durably(self._folder / WORK_FOLDER / STATE_FILE, msgspec.json.encode(self._state))

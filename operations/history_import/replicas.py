@@ -14,6 +14,7 @@ from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.progress import Advance
 from engine.storage.environment import DATA_FILE
+from engine.storage.erasure.key_ring import KeyFile
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder
 from engine.storage.journal.block_span import join_blocks
@@ -26,6 +27,7 @@ from engine.storage.views.views import Views
 from operations.common.output import report_progress
 from operations.history_import.check import BatchSummary
 from operations.history_import.row_texts import BatchTexts
+from operations.history_import.sealing import BatchSealer
 from operations.history_import.spool import BatchFiles, read_sections
 
 INDEX_POLL_S: Final = 1.0
@@ -56,6 +58,7 @@ class GroupWriter:
         with report_progress(f"Copying group {self._group}", len(folders) - 1, "replicas") as advance:
             for folder in folders[1:]:
                 _copy_environment(folders[0].store, folder.store)
+                KeyFile(folder.store).merge(KeyFile(folders[0].store).ring)
                 _copy_environment(folders[0].views, folder.views)
                 advance(1)
         return head, totals
@@ -66,7 +69,8 @@ class GroupWriter:
             Store(folder.store) as store,
             report_progress(f"Writing group {self._group}", row_count + self._summary.merged_rows, "rows") as advance,
         ):
-            blocks, stored = self._encode_blocks(journal, advance), store.head()
+            store.keys.merge((sealer := BatchSealer(self._batch, self._group)).ring)
+            blocks, stored = self._encode_blocks(journal, sealer, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):
                 pass  # An interrupted run has stored this block.
             require(
@@ -91,14 +95,14 @@ class GroupWriter:
         ):
             return summarize_group(machine.ledger_state)
 
-    def _encode_blocks(self, journal: ImportedJournal, advance: Advance) -> Iterator[bytes]:
-        start_ns, names, owners = self._summary.start_ns, self._batch.read_names(), self._batch.read_owners()
+    def _encode_blocks(self, journal: ImportedJournal, sealer: BatchSealer, advance: Advance) -> Iterator[bytes]:
+        start_ns, owners = self._summary.start_ns, self._batch.read_owners()
         if not self._start.log_index:
             yield journal.encode_genesis(start_ns)
         for time_ns, payload in enumerate(read_sections(self._batch.locate_texts(self._group)), start_ns + 1):
-            yield journal.encode_texts(payload, time_ns)
+            yield journal.encode_texts(sealer.seal_texts(payload), time_ns)
         for rows in map(as_words, read_sections(self._batch.rows)):
-            yield from journal.encode_rows(rows, names, owners)
+            yield from journal.encode_rows(sealer.replace_keys(rows), sealer.plain_names, owners, sealer.sealed_names)
             advance(len(rows))
 
     def _build_views(self, folder: DataFolder, head: JournalHead) -> None:

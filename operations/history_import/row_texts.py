@@ -44,7 +44,7 @@ class BatchTexts(StoredTexts):
     """The texts of a store that holds one batch. Use it on one thread at a time."""
 
     def __init__(self, store: Store, batch: BatchFiles) -> None:
-        super().__init__(store.environment, store.folder)
+        super().__init__(store.environment, store.folder, store.keys)
         self._files = read_sections(batch.rows), read_sections(batch.row_texts)
         self._sections = zip(*self._files, strict=True)
         self._times_ns, self._values = np.empty(0, np.uint64), list[bytes]()

@@ -94,7 +94,7 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
 
 PATCHES: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
     "decide-run-logged-late": decide_run_logged_late,
-    "ignores-old-peers": lambda: mock.patch.object(UpgradeGate, "find_fault", lambda *_: None),
+    "ignores-old-peers": lambda: mock.patch.object(UpgradeGate, "find_fault", lambda *_, **__: None),
     "pads-small-stores": lambda: mock.patch("engine.storage.padding.FREE_PAGES_MAX", 0),
     "short-write-unsynced": short_write_unsynced,
     "single-post-logged-late": single_post_logged_late,

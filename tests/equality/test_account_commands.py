@@ -108,7 +108,7 @@ def test_a_repeated_creation_names_only_an_open_unnamed_account_and_keeps_its_hi
 
 
 def test_each_name_of_a_divided_call_is_in_the_block_of_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(account_commands, "SETTINGS_BYTES_TARGET", 60)
+    monkeypatch.setattr(account_commands, "SETTINGS_BYTES_TARGET", 250)
 
     async def test(player: Player) -> None:
         complete = {"frozen": False, "overdraft_limit": uint128(0)}  # Such updates need not wait for each other.
@@ -116,8 +116,8 @@ def test_each_name_of_a_divided_call_is_in_the_block_of_its_row(monkeypatch: pyt
             build_update(f"u{version}", version, name=f"Customer {version}", **complete) for version in range(1, 9)
         ]
         assert await send(player, *updates) == ["ACCOUNT_UPDATED"] * 8
-        blocks = [block for block in list_blocks(player) if b"Customer" in block.extra]
-        assert [(len(block.rows), block.extra.count(b"Customer")) for block in blocks] == [(3, 3), (3, 3), (2, 2)]
+        blocks = [block for block in list_blocks(player) if b"sealed_name" in block.extra]
+        assert [(len(block.rows), block.extra.count(b"sealed_name")) for block in blocks] == [(3, 3), (3, 3), (2, 2)]
         assert [change.update.name for change in (await read_history(player))[1:]] == [u.name for u in updates]
 
     run(Layout(1), "account w", test)
@@ -204,7 +204,7 @@ def test_a_transfer_shares_a_record_with_a_name_but_never_follows_a_long_limit()
             pay("t1", 1), update(1, name="Shared"), pay("t2", 1), update(2, balance_max=uint128(LONG)), pay("t3", LONG)
         )
         assert last.results["outcome"].tolist() == [Outcome.CREDIT_LIMIT_EXCEEDED]
-        assert [len(block.rows) for block in list_blocks(player) if b"Shared" in block.extra] == [4]
+        assert [len(block.rows) for block in list_blocks(player) if b"sealed_name" in block.extra] == [4]
         assert (await read_account(player)).name == "Shared"
 
     run(Layout(1), "account a\naccount w", test)
@@ -213,7 +213,7 @@ def test_a_transfer_shares_a_record_with_a_name_but_never_follows_a_long_limit()
 def test_closing_a_split_account_stores_the_name_only_in_the_record_that_decides_it() -> None:
     async def test(player: Player) -> None:
         assert await send(player, build_update("u", 1, closed=True, name="New")) == ["ACCOUNT_UPDATED"]
-        assert [len(block.rows) for block in list_blocks(player) if b"New" in block.extra] == [1]
+        assert [len(block.rows) for block in list_blocks(player) if b"sealed_name" in block.extra] == [1]
 
     run(Layout(2, (("w", 0),)), "account w limit=debits overdraft=5\nsplit w", test)
 

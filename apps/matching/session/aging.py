@@ -72,29 +72,26 @@ def _match_accounts_at_cutoff(
     with translate_errors(server):
         for ledger in ledgers:
             for statement_ledger, money_in_side in _iter_statement_accounts(server, client, ledger, cutoff_ns):
-                lines, entries = statement_ledger.load_lines(), EntryTable(money_in_side=money_in_side)
-                for page in statement_ledger.read_entries():
-                    entries.extend(page)
-                accepted_pairs, coverage_end = (
-                    statement_ledger.load_accepted_pairs(),
-                    last_covered_day(statement_ledger.load_statement_numbers()),
-                )
-                withdrawn_lines, zero_balance_day = (
-                    statement_ledger.withdrawn.values(),
-                    statement_ledger.load_zero_balance_day(),
-                )
-                decision = match_lines(
-                    lines,
-                    entries,
-                    accepted=accepted_pairs,
-                    covered_until=coverage_end,
-                    withdrawn=withdrawn_lines,
-                    since=zero_balance_day,
-                )
-                reconciliation = Reconciliation(lines, entries, decision, ledger.scale)
-                if lines:
+                reconciliation = match_stored_lines(statement_ledger, money_in_side, ledger.scale)
+                if reconciliation.lines:
                     summaries.append(_summarize_unmatched(statement_ledger.account, ledger, reconciliation, day))
     return sorted(summaries, key=lambda summary: (summary.ledger.code, summary.account))
+
+
+def match_stored_lines(statement_ledger: StatementLedger, money_in_side: Side, scale: int) -> Reconciliation:
+    """Match an account's entries against its stored statement lines, with the default options."""
+    lines, entries = statement_ledger.load_lines(), EntryTable(money_in_side=money_in_side)
+    for page in statement_ledger.read_entries():
+        entries.extend(page)
+    decision = match_lines(
+        lines,
+        entries,
+        accepted=statement_ledger.load_accepted_pairs(),
+        covered_until=last_covered_day(statement_ledger.load_statement_numbers()),
+        withdrawn=statement_ledger.withdrawn.values(),
+        since=statement_ledger.load_zero_balance_day(),
+    )
+    return Reconciliation(lines, entries, decision, scale)
 
 
 def _iter_statement_accounts(

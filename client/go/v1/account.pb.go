@@ -554,7 +554,7 @@ type AccountUpdate struct {
 	// It has no effect if the account has the rule. A split account cannot get one.
 	AddBalanceLimit AccountFlag `protobuf:"varint,20,opt,name=add_balance_limit,json=addBalanceLimit,proto3,enum=postingengine.v1.AccountFlag" json:"add_balance_limit,omitempty"`
 	// Whether to remove the account's name, description, metadata and blocks from all reads and searches of accounts. The
-	// journal, its backups and cold objects keep them. This is the only update that a closed account accepts. It requires
+	// texts are then erased. This is the only update that a closed account accepts. It requires
 	// `closed`, and cannot be combined with a new name, description, metadata, limit or block.
 	Redact bool `protobuf:"varint,21,opt,name=redact,proto3" json:"redact,omitempty"`
 	// The owner to give an account that has none, as in Account. If empty, the owner is unchanged. If the account has

@@ -981,7 +981,7 @@ class MarkTimeResponse(_message.Message):
     def __init__(self, log_index: _Optional[int] = ...) -> None: ...
 
 class ReadJournalRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "after_log_index", "position", "skip_bytes", "until_log_index", "logged", "list_cold")
+    __slots__ = ("cluster_id", "group", "after_log_index", "position", "skip_bytes", "until_log_index", "logged", "list_cold", "keys")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     AFTER_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -990,6 +990,7 @@ class ReadJournalRequest(_message.Message):
     UNTIL_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]
     LIST_COLD_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     after_log_index: int
@@ -998,7 +999,30 @@ class ReadJournalRequest(_message.Message):
     until_log_index: int
     logged: bool
     list_cold: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., after_log_index: _Optional[int] = ..., position: _Optional[int] = ..., skip_bytes: _Optional[int] = ..., until_log_index: _Optional[int] = ..., logged: _Optional[bool] = ..., list_cold: _Optional[bool] = ...) -> None: ...
+    keys: KeyRingRequest
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., after_log_index: _Optional[int] = ..., position: _Optional[int] = ..., skip_bytes: _Optional[int] = ..., until_log_index: _Optional[int] = ..., logged: _Optional[bool] = ..., list_cold: _Optional[bool] = ..., keys: _Optional[_Union[KeyRingRequest, _Mapping]] = ...) -> None: ...
+
+class KeyRingRequest(_message.Message):
+    __slots__ = ("fingerprint", "skip_bytes", "is_replica")
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    SKIP_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    fingerprint: bytes
+    skip_bytes: int
+    is_replica: bool
+    def __init__(self, fingerprint: _Optional[bytes] = ..., skip_bytes: _Optional[int] = ..., is_replica: _Optional[bool] = ...) -> None: ...
+
+class KeyRingPage(_message.Message):
+    __slots__ = ("fingerprint", "trees", "data", "total_bytes")
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    TREES_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    fingerprint: bytes
+    trees: _containers.RepeatedScalarFieldContainer[bytes]
+    data: bytes
+    total_bytes: int
+    def __init__(self, fingerprint: _Optional[bytes] = ..., trees: _Optional[_Iterable[bytes]] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
 class LoggedRecord(_message.Message):
     __slots__ = ("log_index", "term", "record")
@@ -1011,20 +1035,22 @@ class LoggedRecord(_message.Message):
     def __init__(self, log_index: _Optional[int] = ..., term: _Optional[int] = ..., record: _Optional[bytes] = ...) -> None: ...
 
 class ReadJournalResponse(_message.Message):
-    __slots__ = ("blocks", "saved_log_index", "records", "path", "saved_position", "cold_objects")
+    __slots__ = ("blocks", "saved_log_index", "records", "path", "saved_position", "cold_objects", "keys")
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SAVED_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
     SAVED_POSITION_FIELD_NUMBER: _ClassVar[int]
     COLD_OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     blocks: bytes
     saved_log_index: int
     records: _containers.RepeatedCompositeFieldContainer[LoggedRecord]
     path: _containers.RepeatedScalarFieldContainer[int]
     saved_position: int
     cold_objects: bytes
-    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ..., cold_objects: _Optional[bytes] = ...) -> None: ...
+    keys: KeyRingPage
+    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ..., cold_objects: _Optional[bytes] = ..., keys: _Optional[_Union[KeyRingPage, _Mapping]] = ...) -> None: ...
 
 class NoteBackupRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "as_of", "format_level")

@@ -117,7 +117,7 @@ class ListAccountChangesRequest(_message.Message):
     def __init__(self, account: _Optional[bytes] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ...) -> None: ...
 
 class AccountChange(_message.Message):
-    __slots__ = ("version", "timestamp", "asked_by", "created", "update", "changed_fields", "group", "position")
+    __slots__ = ("version", "timestamp", "asked_by", "created", "update", "changed_fields", "group", "position", "has_permanent_texts")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     ASKED_BY_FIELD_NUMBER: _ClassVar[int]
@@ -126,6 +126,7 @@ class AccountChange(_message.Message):
     CHANGED_FIELDS_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    HAS_PERMANENT_TEXTS_FIELD_NUMBER: _ClassVar[int]
     version: int
     timestamp: int
     asked_by: str
@@ -134,7 +135,8 @@ class AccountChange(_message.Message):
     changed_fields: _containers.RepeatedScalarFieldContainer[str]
     group: int
     position: int
-    def __init__(self, version: _Optional[int] = ..., timestamp: _Optional[int] = ..., asked_by: _Optional[str] = ..., created: _Optional[_Union[_account_pb2.Account, _Mapping]] = ..., update: _Optional[_Union[_account_pb2.AccountUpdate, _Mapping]] = ..., changed_fields: _Optional[_Iterable[str]] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+    has_permanent_texts: bool
+    def __init__(self, version: _Optional[int] = ..., timestamp: _Optional[int] = ..., asked_by: _Optional[str] = ..., created: _Optional[_Union[_account_pb2.Account, _Mapping]] = ..., update: _Optional[_Union[_account_pb2.AccountUpdate, _Mapping]] = ..., changed_fields: _Optional[_Iterable[str]] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., has_permanent_texts: _Optional[bool] = ...) -> None: ...
 
 class ListAccountChangesResponse(_message.Message):
     __slots__ = ("changes", "next_page_token", "read_at")

@@ -70,7 +70,7 @@ export interface AccountChange extends Controls, Pick<Account, "overdraftLimit" 
   addBalanceLimit?: BalanceRule;
   /**
    * Removes the name, description, metadata and blocks from all reads, searches and events. The account must be
-   * closed already, or by this change. The journal and its backups keep those texts.
+   * closed already, or by this change. Those texts are then erased.
    */
   redact?: boolean;
 }

@@ -18,11 +18,13 @@ import msgspec
 import numpy as np
 
 from engine.core.formats.records import DEBIT, ID, LAST_WORD, LEDGER, Kind, Words, extract_kinds
-from engine.core.formats.tagged_settings import OWNER, AccountSettings
+from engine.core.formats.tagged_settings import NAME, OWNER, SEALED_NAME, AccountSettings
 from engine.core.formats.words import SHIFT_32
 
 FIRST_VERSION: Final = 1
 """The version of a newly created account."""
+SEALED_PREFIX: Final = "\x01"
+"""Starts a stored name or text that must be opened with a key. No caller's text has this character."""
 ADOPTED_VERSION: Final = 0
 """The version of labels that a repeated creation gave to an account without any. The account's history omits them."""
 
@@ -33,7 +35,7 @@ class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     version: int
     """The account's version number from which this metadata applies."""
     name: str = ""
-    """The account's display name, which need not be unique."""
+    """The account's display name, which need not be unique. In the store, it may be sealed."""
     kept_by: str = ""
     """The name of the command that created the account for its own use. Empty for accounts that users created."""
     owner: str = ""
@@ -67,6 +69,8 @@ def normalize_account_name(name: str) -> str:
 
 def select_labels(settings: AccountSettings) -> AccountSettings:
     """Return the labels among a command's settings."""
+    if SEALED_NAME in settings:
+        settings = {**settings, NAME: f"{SEALED_PREFIX}{settings[SEALED_NAME]}"}
     if _LABEL_SET.issuperset(settings):
         return settings
     return {name: settings[name] for name in _LABEL_NAMES if name in settings}

@@ -26,6 +26,9 @@ AccountSettings: TypeAlias = Mapping[str, str | int]
 NO_SETTINGS: Final[AccountSettings] = {}
 REDACT: Final = "redact"
 """The tag that marks a redaction. Its value is an empty string."""
+NAME: Final = "name"
+SEALED_NAME: Final = "sealed_name"
+"""The tag that replaces a name from log record version 23 on (`engine.storage.erasure.sealing`)."""
 OWNER: Final = "owner"
 """The tag of an account's owner, which needs log record version 21."""
 BY_OWNER: Final = "by_owner"

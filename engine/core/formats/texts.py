@@ -22,6 +22,9 @@ This is unambiguous, because no text contains a zero byte and no key contains "=
 
 An account command that blocks debits or credits has a text of the kind BLOCK_REASONS. Three pairs precede its metadata:
 `kind=` with the number of the kind that the text would have without reasons, `debits=reason` and `credits=reason`.
+
+From log record version 23 on, all texts except references are sealed (`engine.storage.erasure`). Only
+`extract_reference` may be used on such a text before it is opened.
 """
 
 import struct
@@ -38,6 +41,7 @@ from engine.core.formats.records import REFERENCE, Words
 
 _TEXT_HEADER: Final = struct.Struct("<16sH")
 ID_BYTES: Final = 16
+REDACTED_TEXT: Final = "(redacted)"
 
 _VERSION: Final = np.uint64(0xF << 52)
 _VERSION_8: Final = np.uint64(0x8 << 52)
@@ -62,6 +66,10 @@ class TextKind(IntEnum):
     NEW_DESCRIPTION_AND_METADATA = 7
     BLOCK_REASONS = 8
     """The reasons for the blocks that an account command sets, together with the command's other texts, if any."""
+    SEALED = 9
+    """An account command's text of another kind, encrypted with the account's key."""
+    SEALED_TRANSFER = 10
+    """A transfer's description or metadata, encrypted with a key of its own."""
 
 
 _FIRST_KIND_WITH_REFERENCE: Final = int(TextKind.DESCRIPTION_WITH_REFERENCE)

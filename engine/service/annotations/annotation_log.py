@@ -30,6 +30,7 @@ from engine.rpc.faults import (
 from engine.rpc.groups.group_client import GroupClient
 from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 
 LOG_ANNOTATIONS: Final = "/engine.peer.v1.PeerService/LogAnnotations"
 RECORD_ENTRIES_MAX: Final = 64
@@ -100,6 +101,8 @@ class AnnotationLog:
         except msgspec.MsgspecError as error:
             raise CallFailed(unreadable("list of annotation entries")) from error
         await self.require_ready(deadline_s)
+        if not self._replica.gate.allows(FORMAT_LEVEL):
+            entries = [_drop_text_key(entry) if isinstance(entry, StateCopy) else entry for entry in entries]
         log_index, receipts = await self.log(entries, Caller("", 1, epoch=request.placement_epoch), deadline_s)
         conflicts = [
             index for index, (receipt, _) in enumerate(receipts) if receipt.outcome is ChangeOutcome.ID_CONFLICT
@@ -122,6 +125,12 @@ class AnnotationLog:
         except CallFailed as error:
             return _explain_peer_fault(group, error.fault)
         return LogAnnotationsResponse.FromString(data)
+
+
+def _drop_text_key(copy: StateCopy) -> StateCopy:
+    """Return a copy that every release stores alike. This group has no sealed text that the key could name."""
+    target = msgspec.structs.replace(copy.state.target, text_key=b"")
+    return StateCopy(msgspec.structs.replace(copy.state, target=target))
 
 
 def _explain_peer_fault(group: int, fault: Fault) -> Fault:

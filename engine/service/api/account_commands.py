@@ -12,6 +12,7 @@ from engine.messages.responses import BatchResponse, empty_results
 from engine.rpc.faults import Fault, with_item_index
 from engine.service.api.account_owners import find_owner_faults, report_other_owners
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item, post
+from engine.service.api.sealed_commands import post_sealed
 from engine.service.pipeline.write import SETTINGS_BYTES_TARGET, Caller, CallSettings
 from engine.service.replica import Replica
 
@@ -20,6 +21,10 @@ async def post_commands(
     replica: Replica, commands: AccountCommands, caller: Caller, deadline_s: float
 ) -> BatchResponse:
     """Validate and post account commands, inside a `WriteScope`. Raises `CallFailed`."""
+    return await post_sealed(replica, commands, lambda sealed: _post(replica, sealed, caller, deadline_s), deadline_s)
+
+
+async def _post(replica: Replica, commands: AccountCommands, caller: Caller, deadline_s: float) -> BatchResponse:
     if not any(commands.tagged):
         return await post(replica, commands.rows, commands.faults, caller, deadline_s, commands.texts)
     if not any(OWNER in settings for settings in commands.tagged):

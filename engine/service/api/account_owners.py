@@ -41,7 +41,7 @@ async def find_owner_faults(replica: Replica, commands: AccountCommands, deadlin
     items = [item for item in items if extract_kinds(commands.rows[item, LAST_WORD]) == Kind.UPDATE_ACCOUNT]
     if not items:
         return []
-    ids = _extract_accounts(commands.rows[items])
+    ids = extract_accounts(commands.rows[items])
 
     def read() -> tuple[list[str], list[int]]:
         ledger_state = replica.machine.ledger_state
@@ -64,7 +64,7 @@ def report_other_owners(replica: Replica, commands: AccountCommands, response: B
     items = [item for item in _list_items_with_owner(commands) if flags[item] and took_effect(outcomes[item])]
     faults = [
         with_item_index(_HAS_OTHER_OWNER if owner else _HAS_NO_OWNER, item)
-        for item, owner in zip(items, _read_owners(replica, _extract_accounts(commands.rows[items])), strict=True)
+        for item, owner in zip(items, _read_owners(replica, extract_accounts(commands.rows[items])), strict=True)
         if owner != commands.tagged[item][OWNER]
     ]
     if not faults:
@@ -78,12 +78,13 @@ def _list_items_with_owner(commands: AccountCommands) -> list[int]:
     return [item for item, settings in enumerate(commands.tagged) if OWNER in settings]
 
 
-def _extract_accounts(commands: Words) -> Words:
+def extract_accounts(commands: Words) -> Words:
+    """Return the id of each command's account, shape (n, 2)."""
     is_update = extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT
     return np.where(is_update[:, None], commands[:, DEBIT : DEBIT + 2], commands[:, ID : ID + 2])
 
 
 def _read_owners(replica: Replica, ids: Words) -> list[str]:
     accounts = ids.view("V16").reshape(-1).tolist()
-    metadata = replica.machine.store.account_metadata.read(accounts)
+    metadata = replica.machine.store.account_metadata.read_sealed(accounts)
     return [metadata.get(account, NO_METADATA).owner for account in accounts]

@@ -12,6 +12,7 @@ from blake3 import blake3
 from engine.access.callers import require_annotatable
 from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
+from engine.core.formats.texts import TextKind, find_text_keys
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
@@ -27,6 +28,7 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.row_reader import SIDES
+from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.ids import IdBytes
 from postingengine.metadata import encode_pairs
 from postingengine.v1.annotation_pb2 import (
@@ -52,6 +54,7 @@ class _PlannedChange(NamedTuple):
     id_group: int
     """The group that owns the slot of the change's id."""
     copy_groups: set[int]
+    has_permanent_texts: bool
 
 
 async def annotate_transfers(
@@ -77,7 +80,7 @@ async def annotate_transfers(
     if denied := [item for item, (receipt, _) in results.items() if receipt.outcome is ChangeOutcome.DENIED]:
         raise CallFailed(_build_denial(request.changes[denied[0]], has_others=len(denied) < len(plans)))
     return AnnotateTransfersResponse(
-        results=[_build_result(*results.get(item, (CONFLICT, False))) for item in range(len(plans))],
+        results=[_build_result(*results.get(item, (CONFLICT, False)), plan) for item, plan in enumerate(plans)],
         log_indexes=log_indexes(tuple(indexes.items())),
     )
 
@@ -89,7 +92,7 @@ async def _plan_changes(
     plans = list[_PlannedChange]()
     for start in range(0, len(changes), BATCH_IDS_MAX):
         part, consistency = changes[start : start + BATCH_IDS_MAX], CURRENT_STATE if start else _LINEARIZABLE
-        job = partial(_plan_part, replica, part)
+        job = partial(_plan_part, replica, part, replica.gate.allows(FORMAT_LEVEL))
         for plan in await replica.read(consistency, deadline_s, job, is_short=len(part) <= SHORT_IDS_MAX):
             if plan is not None:
                 plans.append(plan)
@@ -102,7 +105,7 @@ async def _plan_changes(
     return plans
 
 
-def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_PlannedChange | None]:
+def _plan_part(replica: Replica, changes: Sequence[AnnotationChange], may_erase: bool) -> list[_PlannedChange | None]:
     """Return each change's plan, or None unless this group has decided its transfer. Runs on the apply thread."""
     ledger_state, plans = replica.machine.ledger_state, list[_PlannedChange | None]([None] * len(changes))
     encoded = encode_transfers(replica, ids_to_words([change.transfer for change in changes]))
@@ -110,6 +113,9 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_P
     slots = ledger_state.compute_slots(ids_to_words([change.id for change in changes]).copy())
     id_groups = np.array(list_slot_owners(replica.settings()))[slots].tolist()
     columns = records.items, records.statuses[:, OUTCOME], records.details[:, SIDES : SIDES + 2]
+    values = replica.machine.store.texts.read_row_values(records.rows)
+    kinds = {records.items.item(index): value[0] for index, value in values.items() if value[0] != TextKind.REFERENCE}
+    text_keys = {records.items.item(index): key for index, key in find_text_keys(records.rows).items() if may_erase}
     for item, outcome, sides in zip(*(column.tolist() for column in columns), strict=True):
         stored = transfers[item]
         if stored is None or not outcome or stored.coordinator != stored.group:
@@ -117,10 +123,13 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_P
         transfer = stored.transfer
         key = transfer.id + transfer.debit_account + transfer.credit_account
         location = stored.group, stored.position, stored.timestamp, tuple(sides) if took_effect(outcome) else ()
-        target = Target(key, transfer.ledger, transfer.code, *location)
+        target = Target(
+            key, transfer.ledger, transfer.code, *location, text_keys.get(item, b"") if item in kinds else b""
+        )
         groups = list_copy_groups(ledger_state, target, is_redacted=changes[item].redact)
+        is_permanent = kinds.get(item, TextKind.SEALED_TRANSFER) != TextKind.SEALED_TRANSFER
         plans[item] = _PlannedChange(
-            _build_change(changes[item], target, bool(groups)), transfer, id_groups[item], groups
+            _build_change(changes[item], target, bool(groups)), transfer, id_groups[item], groups, is_permanent
         )
     return plans
 
@@ -177,6 +186,12 @@ def _build_denial(change: AnnotationChange, *, has_others: bool) -> Fault:
     return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message, Logged.UNKNOWN if has_others else Logged.NO)
 
 
-def _build_result(receipt: Receipt, is_replay: bool) -> AnnotationResult:
+def _build_result(receipt: Receipt, is_replay: bool, plan: _PlannedChange) -> AnnotationResult:
     outcome = cast(AnnotationOutcome, receipt.outcome)
-    return AnnotationResult(outcome=outcome, replayed=is_replay, version=receipt.version, timestamp=receipt.time_ns)
+    return AnnotationResult(
+        outcome=outcome,
+        replayed=is_replay,
+        version=receipt.version,
+        timestamp=receipt.time_ns,
+        has_permanent_texts=plan.change.redacts and plan.has_permanent_texts,
+    )

@@ -27,9 +27,8 @@ from engine.core.formats.records import (
 from engine.core.outcomes import Outcome
 from engine.messages.account_codec import AccountCommands
 from engine.messages.responses import BatchResponse
-from engine.rpc.faults import with_item_index
 from engine.service.api.account_commands import post_commands
-from engine.service.api.post_requests import fault_item_index
+from engine.service.api.sealed_commands import merge_retry
 from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 
@@ -52,8 +51,4 @@ async def post_with_implied_limits(
     if not len(items):
         return response
     as_sent = AccountCommands(rows[items], [], commands.texts, [commands.tagged[item] for item in items.tolist()])
-    retry = await post_commands(replica, as_sent, caller, deadline_s)
-    results = response.results.copy()
-    results[items] = retry.results
-    retry_faults = [with_item_index(fault, int(items[fault_item_index(fault)])) for fault in retry.faults]
-    return BatchResponse(results, sorted(response.faults + retry_faults, key=fault_item_index), response.log_indexes)
+    return merge_retry(response, items.tolist(), await post_commands(replica, as_sent, caller, deadline_s))

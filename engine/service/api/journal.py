@@ -63,9 +63,11 @@ class JournalServicer:
             ) from None
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
-        """Return the next page of the journal, or of the log if the request asks for log records."""
+        """Return the next page of the journal, of the log or of the key ring."""
         request = parse_request(ReadJournalRequest, data)
         self._require_same_cluster(request)
+        if request.HasField("keys"):
+            return ReadJournalResponse(keys=await self._replica.key_exchange.respond(request.keys)).SerializeToString()
         if request.logged:
             entries = self._replica.log.records_after(request.after_log_index, PAGE_BYTES_MAX)
             return ReadJournalResponse(

@@ -251,6 +251,14 @@ class Applier:
         if self._unsaved:
             self._enqueue(_no_op)
 
+    def save_without_records(self) -> None:
+        """Start a save for the store's own upkeep, unless a save is running."""
+        self._enqueue(lambda: None if self._saves else self._begin_save())
+
+    def _begin_save(self) -> None:
+        self._unsaved = 0
+        self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
+
     def _saves_soon(self) -> bool:
         return time.monotonic() < self._saves_soon_until_s
 
@@ -368,8 +376,7 @@ class Applier:
             self._machine.save()
             self._notify_saved()
         elif self._save_is_due() or (item is _NOTHING and not (done_count or self._unsaved or self._saves)):
-            self._unsaved = 0
-            self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
+            self._begin_save()
         self._done += done_count
         return item is not None
 

@@ -17,6 +17,7 @@ from engine.progress import ProgressDisplay, hide_progress
 from engine.replication.inspection import create_restored_logs
 from engine.service.replica_identity import LOG_FOLDER
 from engine.storage.archive.books import BooksUnbalanced, read_books, require_balanced_books
+from engine.storage.archive.keys import copy_keys
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
@@ -32,6 +33,7 @@ from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import Tails
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
+from engine.storage.erasure.key_ring import KeyFile
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
 from engine.storage.journal.journal import JournalHead
@@ -126,6 +128,7 @@ def _rebuild_group(
     folder: DataFolder, archive: ArchivePath, group: ArchivedGroup, until_ns: int, show_progress: ProgressDisplay
 ) -> Settings:
     with show_progress(f"restoring group {group.group}", group.position, "rows") as advance:
+        copy_keys(archive, folder.store)
         spans = read_spans(archive, group, until_ns)
         return rebuild_store(folder, group.group, spans, DEFAULT_LIMITS, group.path, advance)
 
@@ -258,6 +261,7 @@ def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mappin
             shutil.rmtree(folder, ignore_errors=True)
             with open_folder(folder, FolderIdentity(cluster_id, group, name)) as target_folder:
                 _copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
+                KeyFile(target_folder.store).merge(KeyFile(source.store).ring)
                 if exists(source.views / DATA_FILE):
                     _copy_durably(source.views / DATA_FILE, target_folder.views / DATA_FILE)
 

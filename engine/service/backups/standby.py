@@ -23,6 +23,7 @@ from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
+from engine.storage.archive.keys import read_keys
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import ArchivedJournalReader
@@ -131,6 +132,7 @@ class ArchiveFollower:
         """Follow `archive`, which may also be a folder of several archives (`engine.storage.archive.manifest`)."""
         self._replica, self._log, self._archive = replica, log, archive
         self._task: asyncio.Task[None] | None = None
+        self._keys_fingerprint = ""
 
     def start(self) -> None:
         """Start following the archive, and refuse all writes."""
@@ -153,7 +155,8 @@ class ArchiveFollower:
                         ArchivedJournalReader(latest_archive, group, machine.applied_index),
                     )
                 manifest = await asyncio.to_thread(read_manifest, archive)
-                stall_reason = await self._follow(manifest, journal)
+                key_problem = await asyncio.to_thread(self._follow_keys, archive, manifest)
+                stall_reason = await self._follow(manifest, journal) or key_problem
             except (EngineStopped, OSError) as error:  # the archive may return, or be copied here again
                 read_problem = f"{archive} cannot be read ({error}): make the archive available again"
                 stall_reason = str(error) if isinstance(error, EngineStopped) else read_problem
@@ -162,6 +165,16 @@ class ArchiveFollower:
                 LOG.warning("this standby cannot advance to newer records of its archive: %s", stall_reason)
             self._log.stall_reason = stall_reason
             await asyncio.sleep(ARCHIVE_POLL_INTERVAL_S)
+
+    def _follow_keys(self, archive: ArchivePath, manifest: ArchiveManifest) -> str:
+        """Merge the archive's key ring if it has changed, and return any problem. The journal advances regardless."""
+        if manifest.keys_fingerprint != self._keys_fingerprint:
+            try:
+                self._replica.machine.store.keys.merge(read_keys(archive, manifest))
+            except (EngineStopped, OSError) as error:
+                return str(error)
+            self._keys_fingerprint = manifest.keys_fingerprint
+        return ""
 
     async def _follow(self, manifest: ArchiveManifest, journal: ArchivedJournalReader) -> str:
         """Apply the archive up to the latest time that is consistent across groups.

@@ -77,7 +77,7 @@ from engine.service.clocks.clock import TimestampSource, stamp_after
 from engine.service.pipeline.capacity import MapBudget, Mask, TableBudget, TableRows, mask_held_rows, mask_known_ids
 from engine.service.pipeline.cross_group_pause import CrossGroupPause
 from engine.service.pipeline.kinds import KINDS, MARKED, RUNS, STEPS, TEXTS, TRANSFERS, wrap_texts
-from engine.service.pipeline.texts import RecentTexts, count_text_bytes
+from engine.service.pipeline.texts import RecentTexts, Sealer, count_text_bytes, pack_texts
 from engine.service.pipeline.thawing import INLINE_ROWS_MAX, Thawer
 from engine.service.pipeline.transfers import (
     Transfers,
@@ -200,6 +200,7 @@ class Pipeline:
         self.pause = CrossGroupPause(machine, self.applier, config, self.admitted)
         self.thawer = Thawer(machine, self.applier, log, self.admitted, self._log_cold_change, self._require_leadership)
         self.texts, self._deadlines = RecentTexts(), DeadlineWatch[AnyWrite](loop, self._expire)
+        self.sealer: Sealer | None = None
         self._pacer = RecordPacer(
             loop,
             self._log_soon,
@@ -253,6 +254,8 @@ class Pipeline:
         if not write.frees:
             self.map_budget.require_room(write.admitted_bytes)
         self.queues[kind].require_room(write)
+        if write.texts:
+            self.texts.expire(self.loop.time())
         if write.texts and (new_texts := self.texts.select_new(write.texts)):
             self.queues[TEXTS].require_room(text_write := wrap_texts(new_texts))
             self.queues[TEXTS].append(text_write)
@@ -291,6 +294,7 @@ class Pipeline:
 
     async def log_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
         """Wait until the texts of later transfers are applied. `frees` is as in `Write`. Raises `CallFailed`."""
+        self.texts.expire(self.loop.time())
         if not self.texts.are_applied(texts):
             write = wrap_texts([], deadline_s)
             write.texts, write.frees = texts, frees
@@ -470,6 +474,9 @@ class Pipeline:
     def _pack_due_writes(self, awaits_senders: bool) -> list[Proposal]:
         """Pack the first queue that is due, with the texts that must precede it. Runs take local transfers along."""
         queues, proposals, has_other_writes = self.queues, list[Proposal](), False
+        waiting, sealer = queues[TEXTS].urgent, self.sealer
+        if waiting and sealer and not sealer.is_ready(item for write in waiting for item in write.items):
+            return []  # All writes wait, because a caller's later batch must not overtake one with texts.
         are_runs_first = queues[RUNS].urgent and not queues[STEPS].urgent  # They continue open transactions.
         for queue in (queues[RUNS], *queues.values()) if are_runs_first else queues.values():
             if (queue.urgent or queue.ordinary) and queue.kind is not TEXTS:
@@ -489,7 +496,7 @@ class Pipeline:
         ):
             return None
         time_ns, version, duplicates = self._stamp(kind, slices)
-        rows, payload, callers = kind.pack(slices)
+        rows, payload, callers = pack_texts(slices, self.sealer) if kind is TEXTS else kind.pack(slices)
         record = encode_log_record(
             kind.record_kind,
             rows,
@@ -519,7 +526,7 @@ class Pipeline:
         queue, first = self.queues[TEXTS], proposals[0] if proposals else None
         may_attach = queue.waiting_bytes <= TEXTS_BYTES_MAX and self._machine.store.uses_packs
         if first and may_attach and can_combine(first.record) and (slices := TEXTS.fill(queue)):
-            first.record = attach_texts(first.record, TEXTS.pack(slices).payload)
+            first.record = attach_texts(first.record, pack_texts(slices, self.sealer).payload)
             first.contents.insert(0, (queue, slices))
             queue.records_in_flight += 1
         return [*iter(partial(self._pack, queue), None), *proposals]

@@ -1,18 +1,20 @@
 """Packs the descriptions and text references of transfers, which are logged with or before those transfers.
 
 A log that loses a record also loses all later records, so no transfer is ever committed without its texts. Recently
-logged texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
+logged texts are skipped. An older text must be logged again, because its key may have been destroyed
+(`engine.storage.erasure.text_uses`). Use this module only on the event loop.
 """
 
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import accumulate
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from engine.core.formats.texts import encode_texts
 from engine.messages.texts import Texts
 from engine.service.pipeline.write import Packed, Slice, Write, WriteQueue
+from engine.storage.erasure.text_uses import TEXT_REUSE_S
 
 TextItems: TypeAlias = list[tuple[bytes, bytes]]
 """The key and the encoded value of each text."""
@@ -22,12 +24,28 @@ RECENT_TEXTS_MAX: Final = 1 << 16
 _TEXT_HEADER_BYTES: Final = 18
 
 
+class Sealer(Protocol):
+    """Encrypts the texts of transfers before they are logged."""
+
+    def is_ready(self, texts: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return whether these texts may be packed. Otherwise the sealer wakes the pipeline within a bounded time."""
+
+    def seal(self, texts: TextItems) -> TextItems:
+        """Return the texts as they must be logged."""
+
+
 class RecentTexts:
     """The keys of the texts that this leader has recently queued or logged."""
 
     def __init__(self) -> None:
         self._keys = OrderedDict[bytes, None]()
-        self._unapplied_keys = set[bytes]()
+        self._unapplied_keys, self._expires_s = set[bytes](), 0.0
+
+    def expire(self, now_s: float) -> None:
+        """Forget all texts if any of them may be older than `TEXT_REUSE_S`."""
+        if now_s >= self._expires_s:
+            self._expires_s = now_s + TEXT_REUSE_S
+            self.forget()
 
     def select_new(self, texts: Texts) -> TextItems:
         """Return the texts that must be queued."""
@@ -74,7 +92,7 @@ def fill_texts(queue: WriteQueue) -> list[Slice]:
     return slices
 
 
-def pack_texts(slices: list[Slice]) -> Packed:
+def pack_texts(slices: list[Slice], sealer: Sealer | None = None) -> Packed:
     """Return the texts of the slices as the payload."""
     items = [item for piece in slices for item in piece.write.items[piece.first : piece.first + piece.count]]
-    return Packed((), encode_texts(items), [])
+    return Packed((), encode_texts(items if sealer is None else sealer.seal(items)), [])

@@ -15,7 +15,7 @@ from engine.core.accounts.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
 from engine.core.accounts.metadata import FIRST_VERSION, list_labels
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
-from engine.core.formats.tagged_settings import BY_OWNER, NO_SETTINGS, AccountSettings
+from engine.core.formats.tagged_settings import BY_OWNER, NAME, NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
 from engine.host.threads import TimeSlicer
 from engine.messages.account_codec import decode_command_settings, write_settings
@@ -37,6 +37,7 @@ from engine.service.reading.statements import StatementReader, account_not_found
 from engine.service.replica import Replica
 from engine.storage.apply.tagged_settings import read_tagged_settings
 from engine.storage.cross_group.open_transactions import OpenReferences
+from engine.storage.erasure.sealing import SEALED_KIND, has_erasable_texts, open_settings
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.row_callers import read_row_callers
 from engine.storage.views.views import Views
@@ -142,6 +143,7 @@ def _read_changes(
     del positions[versions[-1] - first_version + 1 :]
     rows = store.journal.rows_at(np.array(positions, np.uint64))
     commands, texts = list(unpack(rows.tobytes())), store.texts.read_row_texts(rows)
+    stored_texts = store.texts.read_row_values(rows)
     names = store.account_metadata.read_versions(account, versions[0], versions[-1])
     is_redacted = bool(store.account_metadata.texts.select_redacted([account]))
     zones = [zone.name for zone in ledger_state.zones]
@@ -160,6 +162,11 @@ def _read_changes(
         tagged = tagged_settings.get(command.timestamp)
         if tagged is None:  # Before log record version 19, the labels had a record of their own.
             tagged = list_labels(names[version]) if version in names else NO_SETTINGS
+        stored_text = stored_texts.get(index)
+        change.has_permanent_texts = bool(tagged.get(NAME)) or bool(
+            stored_text and stored_text[0] < SEALED_KIND and has_erasable_texts(stored_text)
+        )
+        tagged = open_settings(account, tagged, store.keys.ring)
         request: Account | AccountUpdate = change.created if version == FIRST_VERSION else change.update
         write_settings(request, decode_command_settings(command, command_texts.block_reasons, tagged))
         request.by_owner = BY_OWNER in tagged

@@ -319,7 +319,7 @@ def _find_in_index(
     def is_visible(account: bytes) -> bool:
         if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
             raise CallFailed(_SEARCH_LATE)
-        if owners and metadata_store.read([account]).get(account, NO_METADATA).owner not in owners:
+        if owners and metadata_store.read_sealed([account]).get(account, NO_METADATA).owner not in owners:
             return False
         return not visible_ledgers or is_in_ledgers(ledger_state, account, visible_ledgers)
 

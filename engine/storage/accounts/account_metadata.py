@@ -7,6 +7,8 @@ key                  value
 `n` name 0 id        `since`: the account has this name now
 `f` name 0 id until  `since`: the account had this name formerly
 `v` id version       msgpack of an `AccountMetadata` that was replaced, for the account's history
+`e` id               empty: this group has redacted the account, so no key tree may keep its key
+`k`                  empty: the journal has a sealed name or text of an account
 ===================  ==================================================================================================
 
 `since` and `until` are the log indexes of the renames that gave and took the name, as 8 bytes in big-endian order.
@@ -18,12 +20,16 @@ across the cursor, and the search would repeat or skip the account. Every page t
 log index, which the page token carries. A redaction deletes the account's former names. Before log record version 19 it
 kept them, and it could even keep the current name, so readers must also check `AccountTextStore.select_redacted`.
 
+A sealed name (`engine.storage.erasure`) is stored in place of the name, also in the keys. Reads open it, and searches
+use `decrypted_index`.
+
 The journal holds every change in the block of its log record, and the transaction that appends the block also updates
 this database. Changes that are applied but not yet saved are in memory. Any thread may read.
 """
 
 import heapq
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from operator import itemgetter
@@ -37,6 +43,7 @@ import numpy.typing as npt
 
 from engine.core.accounts.metadata import (
     ADOPTED_VERSION,
+    SEALED_PREFIX,
     AccountMetadata,
     MetadataChange,
     SetAccountMetadata,
@@ -52,9 +59,12 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.accounts.account_texts import AccountTextStore
+from engine.storage.accounts.decrypted_index import DecryptedIndex, IndexEntries
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
+from engine.storage.erasure.sealing import NoKey, open_names
 from engine.storage.journal.block import HEADER_BYTES, decode_block
 from engine.storage.journal.rows import PackedBlock
+from engine.storage.journal.texts import StoredTexts
 
 DATABASE: Final = b"beside"
 ID_BYTES: Final = 16
@@ -70,6 +80,9 @@ _PREFIX_BYTES_MAX: Final = 495
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
 _BY_VERSION: Final = b"v"
+_REDACTED: Final = b"e"
+_USES_KEYS: Final = b"k"
+_WITH_TEXTS: Final = b"t"
 _LOG_INDEX_BYTES: Final = 8
 _KINDS_WITH_METADATA: Final = (RecordKind.EVENTS, RecordKind.CHANGE)
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -99,9 +112,18 @@ class NameBatch:
 class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
     """Stores and searches the names and other metadata of one group's accounts."""
 
-    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
+    def __init__(self, environment: lmdb.Environment, folder: Path, texts: StoredTexts) -> None:
         super().__init__(environment, DATABASE, folder)
-        self.texts = AccountTextStore(environment, DATABASE, folder)
+        self._stored_texts, self._keys = texts, texts.keys
+        self._index = DecryptedIndex(folder, self._keys, self._list_accounts, self._read_index_entries)
+        self._saving_accounts = set[bytes]()
+        self.uses_keys, self.redacted_accounts = False, set[bytes]()
+        """The accounts whose redaction is saved, or is being saved."""
+        if self.has_any:
+            with environment.begin(db=self._database) as transaction:
+                self.uses_keys = transaction.get(_USES_KEYS) is not None
+                self.redacted_accounts = {key[1:] for key, _ in read_prefixed_items(transaction, _REDACTED)}
+        self.texts = AccountTextStore(environment, DATABASE, folder, texts, self._begin_search)
         """The accounts' current descriptions and the callers' own pairs, which are saved with the names."""
 
     def begin_save(self) -> None:
@@ -111,19 +133,24 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
     def end_save(self) -> None:
         """Drop the in-memory copies of the changes that the finished background write stored on disk."""
+        self._index.note_saved(self._saving_accounts.union(self.texts.saving_accounts))
+        self._saving_accounts = set()
         super().end_save()
         self.texts.end_save()
 
     def add_changes(self, changes: Sequence[MetadataChange]) -> None:
         """Keep the account metadata that a log record sets in memory until it is saved."""
-        values = self.read([change.account for change in changes])
+        values = self.read_sealed([change.account for change in changes])
         for change in changes:
             if value := apply_metadata_change(values, change):
                 self._unsaved[change.account], self.has_any = value, True
+                self._keys.is_needed |= value.name.startswith(SEALED_PREFIX)
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the account metadata changes in the given journal blocks, within the caller's LMDB transaction."""
         self.texts.save(transaction)
+        if self._stored_texts.has_sealed_account_texts:
+            self._note_use_of_keys(transaction)
         for packed_block in blocks:
             if (kind := read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:])) in _KINDS_WITH_METADATA:
                 block = decode_block(packed_block.data)
@@ -132,6 +159,10 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
     def read(self, accounts: Iterable[bytes]) -> MetadataByAccount:
         """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
+        return self._open_names(self.read_sealed(accounts), lambda account: account)
+
+    def read_sealed(self, accounts: Iterable[bytes]) -> MetadataByAccount:
+        """Do the work of `read` without opening sealed names, which is faster."""
         if not self.has_any:
             return MetadataByAccount()
         unsaved_metadata, saved_items = self._look_up(list(accounts), _BY_ID)
@@ -140,7 +171,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
     def match_owners(self, ids: Words, owners: Collection[str]) -> npt.NDArray[np.bool_]:
         """Return a mask of the account ids, shape (n, 2), whose owner is one of `owners`."""
         accounts = np.ascontiguousarray(ids).view("V16").reshape(-1).tolist()
-        matches = {account for account, value in self.read(accounts).items() if value.owner in owners}
+        matches = {account for account, value in self.read_sealed(accounts).items() if value.owner in owners}
         return np.fromiter(map(matches.__contains__, accounts), np.bool_, len(accounts))
 
     def find(
@@ -163,7 +194,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         accounts, keys_read = list[bytes](), 0
         if self._database is None:
             return accounts, b""
-        with self._environment.begin(db=self._database) as transaction:
+        with self._begin_search() as transaction:
             entries = heapq.merge(
                 _current_names(transaction, pattern, cursor, log_index),
                 _former_names(transaction, pattern, cursor, log_index),
@@ -174,7 +205,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                     continue
                 was_valid = any(is_valid for _, is_valid in periods)
                 may_end_page = was_valid or keys_read + 1 == NAME_KEYS_PER_PAGE_MAX
-                if may_end_page and self.texts.is_redacted(transaction, key[-ID_BYTES:]):
+                if may_end_page and self.texts.select_redacted([key[-ID_BYTES:]]):
                     continue
                 if was_valid and len(accounts) == count:
                     return accounts, cursor
@@ -191,12 +222,13 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
         A replaced value is missing if the change that replaced it is not saved yet, or an earlier release saved it.
         """
-        values = list(self.read([account]).values())
+        values = list(self.read_sealed([account]).values())
         if self._database is not None and values and values[0].version > first_version:
             keys = [_version_key(account, version) for version in range(first_version, last_version + 1)]
             with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
                 values += (self._decode(value) for _, value in cursor.getmulti(keys))
-        return {value.version: value for value in values if first_version <= value.version <= last_version}
+        by_version = {value.version: value for value in values if first_version <= value.version <= last_version}
+        return self._open_names(by_version, lambda _: account)
 
     def scan_names(self, prefix: str, *, is_exact: bool) -> Iterator[NameBatch]:
         """Yield, in sorted batches, an entry for each saved name that starts with `prefix`, or that equals it.
@@ -206,7 +238,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         start = _BY_NAME + prefix.encode() + b"\0" * is_exact
         if self._database is None or "\0" in prefix or len(start) > _PREFIX_BYTES_MAX:
             return
-        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+        with self._begin_search() as transaction, transaction.cursor() as cursor:
             keys = cursor.iternext(values=False) if cursor.set_range(start) else iter(())
             while batch := cast("list[bytes]", list(islice(keys, NAMES_PER_STEP))):
                 if not batch[-1].startswith(start):
@@ -224,6 +256,59 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         expected_names = sorted(_name_key(account, value) for account, value in expected_metadata.items() if value.name)
         return saved_metadata == expected_metadata and names == expected_names
 
+    def _note_use_of_keys(self, transaction: lmdb.Transaction) -> None:
+        if not self.uses_keys:
+            self.uses_keys = transaction.put(_USES_KEYS, b"", db=self._database)
+
+    def _open_names[K](
+        self, values: dict[K, AccountMetadata], get_account: Callable[[K], bytes]
+    ) -> dict[K, AccountMetadata]:
+        """Replace the sealed names in `values`. A name without its key becomes empty."""
+        keys = [key for key, value in values.items() if value.name.startswith(SEALED_PREFIX)]
+        names = open_names([(get_account(key), values[key].name[1:]) for key in keys], self._keys.ring)
+        for key, name in zip(keys, names, strict=True):
+            values[key] = msgspec.structs.replace(values[key], name="" if isinstance(name, NoKey) else name)
+        return values
+
+    def _begin_search(self) -> lmdb.Transaction:
+        return self._index.begin() if self.uses_keys else self._environment.begin(db=self._database)
+
+    def _list_accounts(self) -> list[bytes]:
+        with self._environment.begin(db=self._database) as transaction:
+            keys = (key[1:] for prefix in (_BY_ID, _WITH_TEXTS) for key, _ in read_prefixed_items(transaction, prefix))
+            return list(dict.fromkeys(keys))
+
+    def _read_index_entries(self, accounts: Sequence[bytes]) -> IndexEntries:
+        """Return the saved entries of some accounts in the indexes of names and pairs, with their texts opened."""
+        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+            values = {key[1:]: self._decode(value) for key, value in cursor.getmulti([_BY_ID + id for id in accounts])}
+            stored = cursor.getmulti([_name_key(account, value) for account, value in values.items() if value.name])
+            for account in (account for account, value in values.items() if value.version > ADOPTED_VERSION):
+                if cursor.set_range(prefix := _BY_VERSION + account) and cursor.key()[: len(prefix)] == prefix:
+                    for former in self._list_former_prefixes(transaction, account):
+                        stored += read_prefixed_items(transaction, former)
+        parts = [(key[:1], *bytes(key[1:]).partition(b"\0")[::2], value) for key, value in stored]
+        names = {index: AccountMetadata(0, part[1].decode()) for index, part in enumerate(parts)}
+        names, entries = (
+            self._open_names(names, lambda index: parts[index][2][:ID_BYTES]),
+            defaultdict[bytes, dict[bytes, bytes]](dict),
+        )
+        for (index_name, _, rest, value), opened in zip(parts, names.values(), strict=True):
+            if opened.name:
+                entries[rest[:ID_BYTES]][index_name + opened.name.encode() + b"\0" + rest] = value
+        for account, key in self.texts.list_index_keys(accounts):
+            entries[account][key] = b""
+        return entries
+
+    def _list_former_prefixes(self, transaction: lmdb.Transaction, account: bytes) -> set[bytes]:
+        """Return the starts of the keys under which an account's former names may be listed."""
+        with transaction.cursor(db=self._database) as cursor:
+            prefixes, has_entry = set[bytes](), cursor.set_range(_BY_VERSION + account)
+            while has_entry and bytes(cursor.key()).startswith(_BY_VERSION + account):
+                prefixes.add(_BY_FORMER_NAME + _name_key(account, self._decode(cursor.value()))[1:])
+                has_entry = cursor.next()
+        return prefixes
+
     def _save_changes(self, transaction: lmdb.Transaction, changes: Sequence[MetadataChange], log_index: int) -> None:
         """Write the changes of one log record: all first values in one sorted call, and then the replacements."""
         first_entries, replacements = {}, list[tuple[MetadataChange, AccountMetadata, AccountMetadata]]()
@@ -232,9 +317,15 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             values = {bytes(key[1:]): self._decode(value) for key, value in saved_items}
             for change in changes:
                 previous = values.get(change.account)
+                if REDACT in change.settings:
+                    first_entries[_REDACTED + change.account] = b""
+                    self.redacted_accounts.add(change.account)
                 if (value := apply_metadata_change(values, change)) is None:
                     continue
                 self.has_any = True
+                self._saving_accounts.add(change.account)
+                if value.name.startswith(SEALED_PREFIX):
+                    self._note_use_of_keys(transaction)
                 if previous is not None:
                     replacements.append((change, previous, value))
                     continue
@@ -269,11 +360,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
     def _delete_former_names(self, transaction: lmdb.Transaction, account: bytes) -> None:
         with transaction.cursor(db=self._database) as cursor:
-            prefixes, has_entry = set[bytes](), cursor.set_range(_BY_VERSION + account)
-            while has_entry and bytes(cursor.key()).startswith(_BY_VERSION + account):
-                prefixes.add(_BY_FORMER_NAME + _name_key(account, self._decode(cursor.value()))[1:])
-                has_entry = cursor.next()
-            for prefix in prefixes:
+            for prefix in self._list_former_prefixes(transaction, account):
                 while cursor.set_range(prefix) and bytes(cursor.key()).startswith(prefix):
                     cursor.delete()
 

@@ -11,11 +11,14 @@ key             value
 `p` digest id   empty: the account's metadata now contains the pair whose `key=value` has this 16-byte digest
 ==============  ==================================================================================================
 
+A text that is sealed is stored as a *stand-in*: `SEALED_PREFIX` and the hexadecimal key of the command's text. Applying
+a record therefore needs no decryption. `read` replaces the stand-ins, and `decrypted_index` serves the searches.
+
 The keys share a database with the accounts' names (`engine.storage.accounts.account_metadata`). They are written in the
 transaction that appends the rows' journal blocks, and are in memory until then. Any thread may read.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +28,7 @@ import numpy as np
 import xxhash
 
 from engine.core.accounts.controls import NO_CHANGES, ControlChanges, decode_control_changes, find_control_commands
+from engine.core.accounts.metadata import SEALED_PREFIX
 from engine.core.code_sets import is_one_of
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import DEBIT, ID, KIND_BYTE, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
@@ -35,10 +39,12 @@ from engine.core.formats.texts import (
     TextKind,
     extract_encoded_pairs,
     extract_text,
+    find_text_keys,
     split_block_reasons,
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
+from engine.storage.erasure.sealing import SEALED_KIND, fill_outline
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
 from engine.storage.journal.texts import StoredTexts
 
@@ -70,15 +76,24 @@ _decoder: Final = msgspec.msgpack.Decoder(AccountTexts)
 class AccountTextStore(RecordPayloadStore[AccountTexts]):
     """Stores and searches the current texts of one group's accounts."""
 
-    def __init__(self, environment: lmdb.Environment, database: bytes, folder: Path) -> None:
+    def __init__(
+        self,
+        environment: lmdb.Environment,
+        database: bytes,
+        folder: Path,
+        texts: StoredTexts,
+        begin_search: Callable[[], lmdb.Transaction],
+    ) -> None:
+        """`begin_search` begins a read of the database that has the plain index of pairs."""
         super().__init__(environment, database, folder)
+        self._texts, self._begin_search = texts, begin_search
         if self.has_any:
             with environment.begin(db=self._database) as transaction:
                 self.has_any = next(read_prefixed_items(transaction, _BY_ID), None) is not None
 
-    def add_rows(self, rows: Words, texts: StoredTexts) -> None:
+    def add_rows(self, rows: Words) -> None:
         """Apply the account commands among newly applied journal rows, shape (n, 16), in memory."""
-        if texts.has_any and (changed_texts := compute_account_texts(rows, texts, self.read)):
+        if self._texts.has_any and (changed_texts := compute_account_texts(rows, self._texts, self._read_stored)):
             self._unsaved.update(changed_texts)
             self.has_any = True
 
@@ -96,6 +111,22 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
 
     def read(self, accounts: Collection[bytes]) -> dict[bytes, AccountTexts]:
         """Return the texts of `accounts` by id. Accounts whose texts were never stored here are omitted."""
+        stored = self._read_stored(accounts)
+        sealed = {account: keys for account, texts in stored.items() if (keys := _list_sealed_keys(texts))}
+        values = self._texts.read_stored_values({key for keys in sealed.values() for key in keys}) if sealed else {}
+        return stored | {account: _open_texts(stored[account], values) for account in sealed}
+
+    @property
+    def saving_accounts(self) -> Collection[bytes]:
+        """The accounts whose texts the current save writes."""
+        return self._saving.keys()
+
+    def list_index_keys(self, accounts: Collection[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the id of each account with each of its keys in the plain index of pairs."""
+        for account, texts in self.read(accounts).items():
+            yield from ((account, _index_prefix(pair) + account) for pair in texts.pairs)
+
+    def _read_stored(self, accounts: Collection[bytes]) -> dict[bytes, AccountTexts]:
         if not self.has_any:
             return {}
         unsaved_texts, saved_items = self._look_up(accounts, _BY_ID)
@@ -103,14 +134,7 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
 
     def select_redacted(self, accounts: Collection[bytes]) -> set[bytes]:
         """Return the redacted accounts among `accounts`."""
-        return {account for account, texts in self.read(accounts).items() if texts.is_redacted}
-
-    def is_redacted(self, transaction: lmdb.Transaction, account: bytes) -> bool:
-        """Return whether an account is redacted in memory or in the snapshot of the caller's LMDB transaction."""
-        if (texts := self._unsaved.get(account) or self._saving.get(account)) is not None:
-            return texts.is_redacted
-        value = transaction.get(_BY_ID + account, db=self._database)
-        return value is not None and self._decode(value).is_redacted
+        return {account for account, texts in self._read_stored(accounts).items() if texts.is_redacted}
 
     def find(
         self, pairs: Iterable[bytes], *, cursor: bytes, count: int, is_visible: Callable[[bytes], bool] = lambda _: True
@@ -127,7 +151,7 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
         accounts, prefixes = list[bytes](), [_index_prefix(pair) for pair in sorted(pairs)]
         if not self.has_any:
             return accounts, b""
-        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as index:
+        with self._begin_search() as transaction, transaction.cursor() as index:
             candidate, agreeing_count = cursor, 0
             for seek_count in range(INDEX_SEEKS_PER_PAGE_MAX):
                 prefix = prefixes[seek_count % len(prefixes)]
@@ -174,9 +198,13 @@ def compute_account_texts(
     took_effect = extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
     commands = rows[is_one_of(extract_kinds(last_words), _COMMAND_KINDS) & took_effect]
     is_update = (extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT).tolist()
+    stored_values = texts.read_row_values(commands)
+    for index, key in find_text_keys(commands).items():
+        if index in stored_values and stored_values[index][0] == SEALED_KIND:
+            stored_values[index] = fill_outline(stored_values[index], SEALED_PREFIX + key.hex())
     values = {
         index: value
-        for index, value in texts.read_row_values(commands).items()
+        for index, value in stored_values.items()
         if value[0] == TextKind.BLOCK_REASONS
         or (value[0] > FIRST_METADATA_KIND if is_update[index] else value[0] == FIRST_METADATA_KIND)
     }
@@ -211,6 +239,28 @@ def _apply_command(before: AccountTexts, value: bytes | None, changes: ControlCh
         for side, is_blocked in enumerate(changes.blocks)
     )
     return AccountTexts(description, pairs, (debit_reason, credit_reason), before.is_redacted or changes.redacts)
+
+
+def _list_sealed_keys(texts: AccountTexts) -> list[bytes]:
+    """Return the key of the sealed text behind each stand-in."""
+    fields = texts.description or "", *(pair.decode() for pair in texts.pairs[:1]), *texts.block_reasons
+    return [key for field in fields if (key := _parse_stand_in(field))]
+
+
+def _parse_stand_in(text: str) -> bytes:
+    return bytes.fromhex(text[1:]) if text.startswith(SEALED_PREFIX) else b""
+
+
+def _open_texts(texts: AccountTexts, values: Mapping[bytes, bytes]) -> AccountTexts:
+    """Return an account's texts without stand-ins, given the opened texts by their keys."""
+    description, pairs, reasons = texts.description, texts.pairs, list(texts.block_reasons)
+    if key := _parse_stand_in(description or ""):
+        description = extract_text(values[key])
+    if pairs and (key := _parse_stand_in(pairs[0].decode())):
+        pairs = tuple(extract_encoded_pairs(split_block_reasons(values[key])[0]))
+    for side, key in enumerate(map(_parse_stand_in, texts.block_reasons)):
+        reasons[side] = split_block_reasons(values[key])[1][side] if key else reasons[side]
+    return AccountTexts(description, pairs, (reasons[0], reasons[1]), texts.is_redacted)
 
 
 def _seek_visible(index: lmdb.Cursor, prefix: bytes, start: bytes, is_visible: Callable[[bytes], bool]) -> bytes | None:

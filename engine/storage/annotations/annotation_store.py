@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision
+from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision, Target
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import KIND_BYTE, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
@@ -61,6 +61,12 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
                 transaction.delete(key, db=self._database)
             else:
                 transaction.put(key, value, db=self._database)
+
+    def list_saving_redactions(self) -> list[Target]:
+        """Return the redacted transfers with texts whose state the current save writes."""
+        keys = [tables.STATES + key[1:] for key in self._saving if key.startswith(tables.REDACTED)]
+        targets = (tables.decode_state(self._saving[key] or b"").target for key in keys)
+        return [target for target in targets if target.text_key]
 
     def mask_redacted(self, rows: Words) -> npt.NDArray[np.bool_]:
         """Return which journal rows or packed events, shape (n, 16), belong to a redacted transfer. Shape (n,)."""

@@ -56,7 +56,7 @@ def _adopt_labels(
     ids = np.ascontiguousarray(commands[list(settings_by_row), ID : ID + 2])
     are_open = ledger_state.tables.accounts[ledger_state.find_accounts(ids), FLAGS_WORD] & CLOSED == 0
     accounts = ids.view("V16").reshape(-1).tolist()
-    labeled_accounts = store.read(accounts)
+    labeled_accounts = store.read_sealed(accounts)
     for account, is_open, settings in zip(accounts, are_open.tolist(), settings_by_row.values(), strict=True):
         labels = select_labels(decode_tagged_settings(settings))
         if is_open and account not in labeled_accounts and labels and OWNER not in labels:

@@ -17,6 +17,7 @@ the manifest does not list, after it has replaced the manifest, because no other
 """
 
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -121,6 +122,13 @@ class BucketTarget:
         self._sizes = {}
         for name in sorted(unlisted):
             (self._root / name).delete()
+
+    def update_file(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        """Replace an object unless another backup has replaced it meanwhile. Raises `BucketFailed`."""
+        data, etag = b"", None
+        with suppress(FileNotFoundError):
+            data, etag = (self._root / name).read_version()
+        (self._root / name).write_version(change(data), etag)
 
     def close(self) -> None:
         """Do nothing, because a bucket has no lock."""

@@ -8,6 +8,7 @@ import contextlib
 import errno
 import mmap
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final
 
@@ -24,7 +25,7 @@ from engine.storage.archive.manifest import (
     read_manifest,
     write_manifest,
 )
-from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent
+from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 
 LOCK_FILE: Final = "lock"
 BUFFER_BYTES: Final = 1 << 20
@@ -131,6 +132,11 @@ class FolderTarget:
     def write_manifest(self, manifest: ArchiveManifest) -> None:
         """Replace the manifest."""
         write_manifest(self._root, manifest)
+
+    def update_file(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        """Replace a file. The lock excludes other writers."""
+        path = self._root / name
+        write_durably(path, change(path.read_bytes() if is_file(path) else b""))
 
     def close(self) -> None:
         """Release the lock."""

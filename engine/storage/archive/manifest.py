@@ -12,6 +12,8 @@ An archive is a folder, or a prefix in a bucket (`paths.py`).
     has neither file.
 ``group-N/tail``
     The last log records of a group that lost its majority (`tail.py`).
+``keys``
+    The key ring that decrypts the texts (`keys.py`). It is replaced before the manifest, and never regains a key.
 ``secure``
     Present if the cluster uses TLS, so that a restored cluster also requires it. This is not a manifest field, because
     earlier releases reject a manifest with unknown fields.
@@ -89,6 +91,8 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The cold blocks that precede `parts`, if there are any. `ahead` omits their spans."""
     uses_packs: bool = False
     """Whether the files may hold packs (`engine.storage.journal.packs.enables_packs`)."""
+    keys_fingerprint: str = ""
+    """The fingerprint of the archive's key ring at the last commit, or empty if there is none. All groups share it."""
 
 
 class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -108,6 +112,11 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def last_ns(self) -> int:
         """The latest time up to which every group's journal is archived."""
         return min((group.last_ns for group in self.groups), default=0)
+
+    @property
+    def keys_fingerprint(self) -> str:
+        """The fingerprint of the key ring, or empty if the archive has none."""
+        return self.groups[0].keys_fingerprint if self.groups else ""
 
     @property
     def refers_to_cold_storage(self) -> bool:

@@ -24,6 +24,7 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.progress import Advance
 from engine.storage.apply.state_machine import StateMachine
+from engine.storage.archive.keys import copy_keys
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans, read_spans_after, stop_at_index
@@ -132,6 +133,7 @@ def advance_store(
 
     A store that is past that index is built again from the first block. Raises `EngineStopped`.
     """
+    copy_keys(archive, folder.store)
     with Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store:
         last_header = store.journal.last_header()
     if last_header is None:

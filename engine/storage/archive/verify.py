@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from engine.core.ledger_state import LedgerState
 from engine.progress import ProgressDisplay, hide_progress
+from engine.storage.archive.keys import read_keys
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
@@ -48,6 +49,7 @@ def verify_archive(
     reports = [_verify_group(archive, group, outcomes, show_progress) for group in manifest.groups]
     # Check that the tails can be decoded, because a restore applies them.
     extend_with_tails(manifest, read_tails(archive, manifest))
+    read_keys(archive, manifest)
     return reports
 
 

@@ -6,7 +6,7 @@ manifest describes it.
 
 import contextlib
 import errno
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import reduce
 from typing import Final, Protocol
 
@@ -24,6 +24,7 @@ from engine.storage.archive.bucket_target import BucketTarget
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.folder_target import FolderTarget
+from engine.storage.archive.keys import read_keys
 from engine.storage.archive.manifest import (
     SECURE_FILE,
     ArchivedGroup,
@@ -36,6 +37,7 @@ from engine.storage.archive.manifest import (
 from engine.storage.archive.paths import ArchivePath, store_file
 from engine.storage.archive.reader import read_held_spans, verify_next_span
 from engine.storage.archive.tail import TailRecord, write_tail
+from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
@@ -91,6 +93,9 @@ class ArchiveTarget(Protocol):
 
     def write_manifest(self, manifest: ArchiveManifest) -> None:
         """Replace the manifest atomically and durably."""
+
+    def update_file(self, name: str, change: Callable[[bytes], bytes], /) -> None:
+        """Replace a file with `change` of its contents, which are empty if it is missing. No other write is lost."""
 
     def close(self) -> None:
         """Let other backups write."""
@@ -288,6 +293,12 @@ class ArchiveWriter:
             writer.close()
         with translate_archive_errors(self.folder):
             self.manifest = _load_or_create_manifest(self.folder, self._target, self.manifest.cluster_id)
+            try:
+                self.keys = read_keys(self.folder, self.manifest)
+            except EngineStopped as error:
+                if error.code is not ExitCode.DATA_DAMAGED:
+                    raise
+                self.keys = KeyRing()  # The replicas send their keys again.
         self._groups = {
             group.group: GroupArchiveWriter(self.folder, self._target, group) for group in self.manifest.groups
         }
@@ -358,12 +369,31 @@ class ArchiveWriter:
         writers = self._groups.values()
         return {cutover.group: cutover for writer in writers for cutover in writer.cold_cutovers + writer.cutovers}
 
+    def add_keys(self, ring: KeyRing) -> None:
+        """Store a replica's new keys, and destroy those that it has destroyed. Raises `EngineStopped`."""
+        if (merged := self.keys.merge(ring)) is self.keys:
+            return
+
+        def merge_stored(data: bytes) -> bytes:
+            nonlocal merged
+            with contextlib.suppress(KeyRingDamaged):  # Another backup may have destroyed further keys.
+                merged = merged.merge(KeyRing.decode(data))
+            return merged.encoded
+
+        with translate_archive_errors(self.folder):
+            self._target.update_file(KEYS_FILE, merge_stored)
+        self.keys = merged
+
     def commit(self, tails: Mapping[int, Sequence[TailRecord]] | None = None) -> ArchiveManifest:
         """Sync the added blocks and write the manifest that lists them. Raises `EngineStopped`.
 
         `tails` holds, for each leaderless group, the log records that follow its journal.
         """
-        groups = tuple(self._groups[group_number].archived for group_number in sorted(self._groups))
+        fingerprint = self.keys.fingerprint.hex() or self.manifest.keys_fingerprint
+        groups = tuple(
+            msgspec.structs.replace(self._groups[number].archived, keys_fingerprint=fingerprint)
+            for number in sorted(self._groups)
+        )
         with translate_archive_errors(self.folder):
             for writer in self._groups.values():
                 writer.sync()

@@ -66,7 +66,12 @@ from engine.core.formats.records import (
     as_records,
     as_words,
 )
-from engine.core.formats.tagged_settings import SettingsPayload, encode_settings_payload, encode_tagged_settings
+from engine.core.formats.tagged_settings import (
+    SEALED_NAME,
+    SettingsPayload,
+    encode_settings_payload,
+    encode_tagged_settings,
+)
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
@@ -109,7 +114,7 @@ The block of a local transfer ends after its row, and only a reversal has a dige
 """
 _PREVIOUS_HASH_OFFSET: Final = HASH_OFFSET - HASH_BYTES
 
-_NO_OWNERS: Final[Mapping[bytes, str]] = {}
+_NO_LABELS: Final[Mapping[bytes, str]] = {}
 
 Groups = npt.NDArray[np.uint16]
 
@@ -264,12 +269,16 @@ class ImportedJournal:
         return self._encode(RecordKind.TEXTS, b"", as_words(b""), time_ns, payload)
 
     def encode_rows(
-        self, rows: Words, names: Mapping[bytes, str], owners: Mapping[bytes, str] = _NO_OWNERS
+        self,
+        rows: Words,
+        names: Mapping[bytes, str],
+        owners: Mapping[bytes, str] = _NO_LABELS,
+        sealed_names: Mapping[bytes, str] = _NO_LABELS,
     ) -> Iterator[bytes]:
         """Yield this group's blocks for new account commands, transfers and complete chains, shape (n, 16).
 
         The ledger rules must accept every row, the timestamps must come from one `assign_booking_times`, and no
-        reservation may expire before the last row. `names` and `owners` hold what each account command sets, by its id.
+        reservation may expire before the last row. The mappings hold what each account command sets, by its id.
         """
         if _needs_claims(self._settings) and (claims := self._encode_claims(rows)):
             yield self._encode(
@@ -304,7 +313,7 @@ class ImportedJournal:
             elif is_step[start]:
                 kind, payload = RecordKind.STEPS, self._encode_step(part, is_run=False)
             elif kinds[start] >= Kind.CREATE_ACCOUNT:
-                payload = _encode_labels(part.stored, {"name": names, "owner": owners})
+                payload = _encode_labels(part.stored, {"name": names, "owner": owners, SEALED_NAME: sealed_names})
                 version = ISOLATION_RULES if payload or kinds[start] == Kind.UPDATE_ACCOUNT else version
             yield self._encode(kind, part.requests.tobytes(), part.stored, time_ns, payload, version)
 

@@ -5,7 +5,7 @@ also writes the texts to this database, so the two always agree. Texts that are 
 Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +27,13 @@ from engine.core.formats.texts import (
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.environment import RecordPayloadStore
+from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.sealing import SEALED_KIND, open_texts
+from engine.storage.erasure.text_uses import TextUses
+from engine.storage.erasure.transfer_sealing import SEALED_TRANSFER_KIND, open_transfer_texts
+from engine.storage.journal.block import peek_header
+from engine.storage.journal.block_span import join_blocks
+from engine.storage.journal.rows import PackedBlock
 
 DATABASE: Final = b"texts"
 
@@ -34,8 +41,13 @@ DATABASE: Final = b"texts"
 class StoredTexts(RecordPayloadStore[bytes]):
     """Looks up the descriptions and text references of one group's transfers."""
 
-    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
+    def __init__(self, environment: lmdb.Environment, folder: Path, keys: KeyFile) -> None:
         super().__init__(environment, DATABASE, folder)
+        self.keys, self.uses = keys, TextUses(environment, folder, DATABASE, keys)
+        self._unsaved_copies, self._saving_copies = list[tuple[bytes, bytes]](), list[tuple[bytes, bytes]]()
+        """The keys and values of the sealed texts of transfers, of which several may have one key."""
+        self.has_sealed_account_texts = False
+        """Whether a sealed text of an account was applied since the store was opened."""
         self.annotations = AnnotationStore(environment, folder)
         """The later changes of transfers, which say whose texts are redacted."""
 
@@ -44,24 +56,39 @@ class StoredTexts(RecordPayloadStore[bytes]):
 
         Raises `EngineStopped(DATA_DAMAGED)`.
         """
-        self._unsaved.update(self._decode_payload(payload))
+        self._unsaved.update(texts := self._decode_payload(payload))
+        self.has_sealed_account_texts |= any(value[0] == SEALED_KIND for _, value in texts)
+        self._unsaved_copies += [text for text in texts if text[1][0] == SEALED_TRANSFER_KIND]
+        self.keys.is_needed |= self.has_sealed_account_texts or bool(self._unsaved_copies)
         self.has_any = True
 
-    def save(self, transaction: lmdb.Transaction) -> None:
-        """Write the texts that were added before the last `begin_save`, within the caller's LMDB transaction."""
-        if self._saving:
+    def begin_save(self) -> None:
+        """Mark all texts so far as part of the background write to disk that is about to start."""
+        super().begin_save()
+        self._saving_copies, self._unsaved_copies = self._unsaved_copies, []
+
+    def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
+        """Write the texts that were added before the last `begin_save`, and their uses by the save's `blocks`."""
+        if blocks and (self._saving_copies or self.uses.is_in_use):
+            last, spans = peek_header(blocks[-1].data), join_blocks(block.data for block in blocks)
+            rows, end = (span.rows for span in spans), (last.log_index, last.timestamp_ns)
+            self.uses.save(transaction, self._saving, self._saving_copies, rows, end)
+            if targets := self.annotations.list_saving_redactions():
+                self.uses.save_redactions(transaction, targets, last.timestamp_ns)
+        elif self._saving:
             with transaction.cursor(db=self._database) as cursor:
                 cursor.putmulti(sorted(self._saving.items()))
 
-    def read_stored_values(self, references: Collection[bytes]) -> dict[bytes, bytes]:
+    def read_stored_values(self, references: Collection[bytes], *, has_placeholders: bool = True) -> dict[bytes, bytes]:
         """Return the encoded descriptions and text references that are stored under the 16-byte `references`.
 
         The result is keyed by reference. If a description was stored with a caller's reference, the result also
-        includes the value for that reference.
+        includes the value for that reference. Sealed texts are opened. A text without its key gets a placeholder,
+        or is omitted.
         """
-        values = self._read_values(references)
+        values = self._open(self.read_raw_values(references), has_placeholders=has_placeholders)
         linked_references = {extract_reference(value) for value in values.values()} - {NO_ID} - values.keys()
-        return values | self._read_values(linked_references) if linked_references else values
+        return values | self.read_raw_values(linked_references) if linked_references else values
 
     def read_texts(self, references: Iterable[bytes]) -> dict[bytes, ResolvedReference]:
         """Return the description and text reference behind each of the 16-byte `references`, keyed by reference.
@@ -102,7 +129,10 @@ class StoredTexts(RecordPayloadStore[bytes]):
         return visible_rows
 
     def read_row_values(self, rows: Words) -> dict[int, bytes]:
-        """Return the encoded text of each row that has one, by ascending row index. `rows` has shape (n, 16)."""
+        """Return the encoded text of each row that has one, by ascending row index. `rows` has shape (n, 16).
+
+        Sealed texts stay sealed, so that no index depends on a key.
+        """
         if not self.has_any:
             return {}
         references = rows[:, REFERENCE : REFERENCE + 2]
@@ -110,10 +140,25 @@ class StoredTexts(RecordPayloadStore[bytes]):
         if not len(indexes):
             return {}
         keys = references[indexes].view("V16").reshape(-1).tolist()
-        values = self._read_values(set(keys))
+        values = self.read_raw_values(set(keys))
         return {index: values[key] for index, key in zip(indexes.tolist(), keys, strict=True) if key in values}
 
-    def _read_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
+    def open_row_values(self, rows: Words) -> dict[int, bytes]:
+        """Do the work of `read_row_values`, and open the sealed texts."""
+        return self._open(self.read_row_values(rows))
+
+    def _open[K](self, values: dict[K, bytes], *, has_placeholders: bool = True) -> dict[K, bytes]:
+        if not values or max(values.values())[0] < TextKind.SEALED:
+            return values
+        for open_kind in (open_texts, open_transfer_texts):
+            opened, failures = open_kind(values, self.keys.ring)
+            values |= opened
+            for key in () if has_placeholders else failures:
+                del values[key]
+        return values
+
+    def read_raw_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the encoded texts under these keys, exactly as the journal has them."""
         values, saved_items = self._look_up(text_keys)
         values.update(saved_items)
         return values

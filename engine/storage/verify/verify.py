@@ -12,7 +12,7 @@ import numpy as np
 
 from engine.core.accounts.metadata import apply_metadata_change
 from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.texts import TextsDamaged, decode_texts
+from engine.core.formats.texts import TextsDamaged, decode_texts, extract_reference
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
@@ -26,6 +26,7 @@ from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.cross_group.open_transactions import OpenTransaction, list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages, data_file_bytes
+from engine.storage.erasure.transfer_sealing import COPY, SEALED_TRANSFER_KIND
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH
@@ -194,6 +195,12 @@ def _verify_store(
         checkpoint.log_index <= head.log_index,
         f"the checkpoint is at log index {checkpoint.log_index}, past the end of the journal",
     )
+    if store.uses_keys and not store.keys.ring.trees:
+        raise EngineStopped(
+            ExitCode.DATA_DAMAGED,
+            f"{store.keys.path} is missing or damaged, so names and descriptions cannot be read: start this replica, "
+            "which then fetches the keys from its peers, or copy the file `keys` there from an archive",
+        )
     expect(store.account_metadata.matches_exactly(metadata), "the stored account names differ from the journal")
     expect(
         store.account_metadata.texts.matches_exactly(account_texts),
@@ -222,12 +229,19 @@ def _check_texts(store: Store, span: BlockSpan) -> None:
         texts = decode_texts(read_span_texts(span))
     except TextsDamaged as error:
         raise build_damaged_error(f"after log index {span.log_indexes[0]}, {error}") from error
-    stored_texts = store.texts.read_stored_values(dict(texts)) if texts else {}
+    stored_texts = store.texts.read_raw_values(dict(texts)) if texts else {}
     expect(
-        all(stored_texts.get(key) == value for key, value in texts),
+        all(_is_stored_text(stored_texts.get(key), value) for key, value in texts),
         "the stored references, descriptions or metadata differ from those in log records "
         f"{span.log_indexes[0]} to {span.log_indexes[-1]}",
     )
+
+
+def _is_stored_text(stored: bytes | None, logged: bytes) -> bool:
+    """Return whether the store has a logged text. It keeps only one of the copies of a text that is sealed."""
+    if stored is None or SEALED_TRANSFER_KIND not in (stored[0], logged[0]):
+        return stored == logged
+    return extract_reference(stored) == extract_reference(logged) and (stored[COPY] != logged[COPY] or stored == logged)
 
 
 def _apply_metadata_changes(metadata: MetadataByAccount, span: BlockSpan) -> None:

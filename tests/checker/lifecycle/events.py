@@ -9,8 +9,8 @@ from unittest import mock
 from apps.relay.postgres import TableChanges
 from apps.relay.runner import EventMerger, SinkUnavailable
 from chaos.generator.operations import Update, parse_metadata
+from engine.core.formats.texts import REDACTED_TEXT
 from engine.core.outcomes import Outcome
-from engine.reading.redacted_texts import REDACTED_TEXT
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine import AccountFlag, ControlChanges, Flag

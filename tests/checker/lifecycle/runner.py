@@ -20,6 +20,7 @@ from tests.checker.lifecycle.annotations import AnnotationChecker
 from tests.checker.lifecycle.books import BookChecker
 from tests.checker.lifecycle.cold_history import move_history
 from tests.checker.lifecycle.deployment import Deployment, deploy
+from tests.checker.lifecycle.erasure import check_erasure
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
 from tests.checker.lifecycle.histories import choose_shape
 from tests.checker.lifecycle.imports import IMPORTED_DAYS, import_history, select_imported
@@ -113,6 +114,7 @@ class _Run:
         await self._books.check(self._writes.model, ROUTER)
         imported_ids = {leg.id for item in self._imported if isinstance(item, tuple) for leg in item}
         await ReadChecker(self._cluster, ROUTER, self._writes.model).check_audit_searches(imported_ids)
+        await check_erasure(self._cluster, self._writes.model)
 
     def _choose_router(self) -> str:
         return self._cluster.rng.choice((ROUTER, OTHER_ROUTER))

@@ -68,6 +68,11 @@ class SimulatedApplier:
             self._queue.extend((self._machine.save, *self.on_save))
             self._turn_soon()
 
+    def save_without_records(self) -> None:
+        """Save after the queued records, for the store's own upkeep."""
+        self._queue.extend((self._machine.save, *self.on_save))
+        self._turn_soon()
+
     def skip_to(self, log_index: int) -> None:
         """Mark records up to `log_index` as delivered, because they were copied instead of applied from the log."""
         self._delivery.advance_to(log_index)

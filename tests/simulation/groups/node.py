@@ -309,8 +309,8 @@ def _handlers(
         Service(admin_service, AdminServicer(replica, statements, worker.blocking_groups, neighbours.client)),
         Service(_named(peer_service_pb2, "PeerService"), peers, RAW_PEER_METHODS),
     ]
-    if feed is not None:
-        services.append(Service(admin_service, JournalServicer(replica, feed), RAW_JOURNAL_METHODS))
+    # Without a feed, the servicer can still send the key ring.
+    services.append(Service(admin_service, JournalServicer(replica, cast(JournalFeed, feed)), RAW_JOURNAL_METHODS))
     found: dict[str, Handler] = {}
     for service in services:
         for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():

@@ -28,6 +28,7 @@ def add_all(archive: ArchiveWriter, machines: Mapping[int, StateMachine]) -> Arc
         writer = archive.group_writer(group)
         while data := page_of(machine, writer.cursor, PAGE_BYTES):
             writer.add(data)
+        archive.add_keys(machine.store.keys.ring)
     return archive.commit()
 
 

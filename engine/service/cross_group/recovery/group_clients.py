@@ -61,6 +61,7 @@ class PeerGroupClients:
         self._refresh_task: asyncio.Task[None] | None = None
         replica.clock_exchange.connect(self.client)
         replica.annotations.connect(self.client)
+        replica.key_exchange.connect(self.client)
 
     def create_step_sender(self) -> RecoveryStepSender:
         """Return a sender that reaches this replica directly, and other groups through these clients."""
@@ -69,7 +70,9 @@ class PeerGroupClients:
             own_client.group,
             replica.identity.config.cluster_id,
             lambda group: own_client if group == own_client.group else self.client(group),
-            lambda keys: replica.applier.run(lambda: replica.machine.store.texts.read_stored_values(keys)),
+            lambda keys: replica.applier.run(
+                lambda: replica.machine.store.texts.read_stored_values(keys, has_placeholders=False)
+            ),
         )
 
     def client(self, group: int) -> GroupClient:

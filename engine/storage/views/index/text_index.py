@@ -14,11 +14,11 @@ import numpy as np
 import xxhash
 
 from engine.core.formats.records import REFERENCE, Words, copy_word_pairs
-from engine.core.formats.texts import FIRST_METADATA_KIND, extract_encoded_pairs
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.routing.id_tables import hash_ids
+from engine.storage.erasure.transfer_sealing import list_pair_digests
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.views.index.block_rows import BlockRows
 from engine.storage.views.index.search_index import HASH_MASK, REFERENCE_SALT, SearchEntries, SearchIndexTail, U64Array
@@ -29,7 +29,11 @@ METADATA_SALT: Final = 0x6D65746164617461
 
 def hash_pairs(encoded_pairs: Iterable[bytes], seed: int) -> U64Array:
     """Return the term hash of each `key=value`. Pairs can collide, so the caller must check the matching rows."""
-    digests = np.frombuffer(bytearray().join(map(xxhash.xxh3_128_digest, encoded_pairs)), np.uint64)
+    return _hash_pair_digests(map(xxhash.xxh3_128_digest, encoded_pairs), seed)
+
+
+def _hash_pair_digests(pair_digests: Iterable[bytes], seed: int) -> U64Array:
+    digests = np.frombuffer(bytearray().join(pair_digests), np.uint64)
     hashes: U64Array = hash_ids(digests.reshape(-1, 2), seed ^ METADATA_SALT) & HASH_MASK
     return hashes
 
@@ -47,7 +51,7 @@ class TextIndexTail(SearchIndexTail):
         values = self._texts.read_row_values(block.rows)
         restored_block = block._replace(rows=restore_references(block.rows, values)) if values else block
         super().append(restored_block, offset, ledger_state)
-        pairs = {row: extract_encoded_pairs(value) for row, value in values.items() if value[0] == FIRST_METADATA_KIND}
+        pairs = {row: digests for row, value in values.items() if (digests := list_pair_digests(value))}
         if pairs:
             # As stored, each of these rows has a reference: the key of its text.
             stored_entries = SearchIndexTail()
@@ -75,13 +79,13 @@ class ViewsTailWithTexts(ViewsTail):
 def _build_pair_entries(
     entries: SearchEntries, rows: Words, offset: int, pairs: Mapping[int, list[bytes]], seed: int
 ) -> SearchEntries:
-    """Return a copy of each row's reference entry for each of the row's `pairs`, which are keyed by row index."""
+    """Return a copy of each row's reference entry for each digest of its `pairs`, which are keyed by row index."""
     entry_rows = ((entries.words & LOW_32_MASK) >> ONE).astype(np.int64) - offset
     reference_hashes = hash_ids(copy_word_pairs(rows, REFERENCE), seed ^ REFERENCE_SALT) & HASH_MASK
     indexes = np.flatnonzero(entries.words & HASH_MASK == reference_hashes[entry_rows])
     pair_lists = [pairs.get(row, ()) for row in entry_rows[indexes].tolist()]
     indexes = np.repeat(indexes, np.fromiter(map(len, pair_lists), np.int64, len(pair_lists)))
-    words = hash_pairs(chain.from_iterable(pair_lists), seed) | (entries.words[indexes] & LOW_32_MASK)
+    words = _hash_pair_digests(chain.from_iterable(pair_lists), seed) | (entries.words[indexes] & LOW_32_MASK)
     # If two pairs of one row have the same hash, a search must not find the row twice.
     words, first_indexes = np.unique(words, return_index=True)
     return SearchEntries(words, entries.times[indexes[first_indexes]])

@@ -73,7 +73,7 @@ class AnnotationSearcher:
         times, positions = np.frombuffer(b"".join(sort_keys), ">u8").reshape(-1, 2).T.astype(np.uint64, order="C")
         stored_rows = self._journal.rows_at(positions)
         stored_rows[:, TIMESTAMP] = times
-        texts = self._texts.read_row_values(stored_rows)
+        texts = self._texts.open_row_values(stored_rows)
         rows = restore_references(stored_rows, texts)
         matches = match_rows(rows, query)
         if query.reference is not None:

@@ -88,7 +88,7 @@ class TermSearcher:
             found, stored_rows = found + added, np.concatenate((stored_rows, added_rows))
         positions = np.array([entry.position for _, entry in found], np.uint64)
         stored_rows = self._texts.hide_redacted(stored_rows)
-        texts = self._texts.read_row_values(stored_rows)
+        texts = self._texts.open_row_values(stored_rows)
         rows = restore_references(stored_rows, texts)
         is_match = match_rows(rows, criteria)
         if first_dependent < len(found):

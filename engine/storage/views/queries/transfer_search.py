@@ -517,7 +517,11 @@ class _PageCollector:
             stored_rows = self._texts.hide_redacted(self._journal.rows_at(batch.positions))
             if batch.times is not None:
                 stored_rows[:, TIMESTAMP] = batch.times
-            texts = self._texts.read_row_values(stored_rows)
+            texts = (
+                self._texts.open_row_values(stored_rows)
+                if self._query.metadata
+                else self._texts.read_row_values(stored_rows)
+            )
             rows = restore_references(stored_rows, texts)
             matches = match_rows(rows, self._query) if select is None else select(rows, batch.positions)
             if self._query.metadata:

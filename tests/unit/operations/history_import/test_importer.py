@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import random
 import re
 import shutil
 from contextlib import suppress
@@ -219,6 +220,11 @@ def test_run_that_stops_after_any_write_resumes_to_the_same_journals(
     def run(name: str, count: int) -> None:
         import_books(tmp_path / name, 2, accounts=ACCOUNTS + late_account, transfers=format_payments(PAYMENTS[:count]))
 
+    def generate_equal_keys(batch: BatchFiles, generate=importer.generate_batch_keys) -> None:
+        with mock.patch("os.urandom", random.Random(batch.folder.name).randbytes):
+            generate(batch)
+
+    monkeypatch.setattr(importer, "generate_batch_keys", generate_equal_keys)
     monkeypatch.setattr(replicas, "SPANS_PER_TRANSACTION", 1)
     monkeypatch.setattr(replicas, "join_blocks", partial(replicas.join_blocks, bytes_max=10_000))
     for owner, name in ((importer, "write_durably"), (importer, "create_logs"), (Store, "append_spans")):
@@ -359,9 +365,9 @@ def test_texts_for_the_index_equal_the_stored_texts_without_a_lookup(tmp_path: P
     for group in (0, 1):
         with Store(tmp_path / f"data/group-{group}/a/store", readonly=True) as store:
             parts = np.array_split(store.journal.rows_at(np.arange(1, store.head().next_position, dtype=np.uint64)), 3)
-            expected = list(map(store.texts.read_row_values, parts))
+            expected = list(map(store.texts.open_row_values, parts))
             batch_texts = BatchTexts(store, BatchFiles(tmp_path / "data/.import/batch-1"))
             with mock.patch.object(StoredTexts, "read_row_values", side_effect=AssertionError):
-                assert list(map(batch_texts.read_row_values, parts)) == expected
+                assert list(map(batch_texts.open_row_values, parts)) == expected
             assert any(expected)
-            assert list(map(batch_texts.read_row_values, parts)) == expected
+            assert list(map(batch_texts.open_row_values, parts)) == expected

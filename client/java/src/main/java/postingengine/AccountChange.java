@@ -131,7 +131,7 @@ public final class AccountChange {
 
   /**
    * Removes the name, description, metadata and blocks from all reads, searches and events. The account must be
-   * closed already, or by this change. The journal and its backups keep those texts.
+   * closed already, or by this change. Those texts are then erased.
    */
   public AccountChange redact() {
     fields.setRedact(true);

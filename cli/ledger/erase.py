@@ -1,0 +1,172 @@
+"""The command `erase`, which redacts a customer's closed accounts and every transfer that touches them."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import batched
+from pathlib import Path
+from typing import Final
+
+import click
+
+from apps.matching.session.linked_lines import find_linked_lines
+from engine.exit_codes import EngineStopped, ExitCode, require
+from operations.common.cluster_reader import AllGroupsServer
+from operations.common.connection import Server, read_pages
+from operations.common.output import json_option, print_json, print_table
+from operations.common.target import ClusterTarget
+from operations.common.values import id_text
+from operations.history_import.work_folder import delete_batches, list_batches
+from operations.options.common import ID, server_options
+from postingengine import AccountFlag, AccountState, Client, Fault
+from postingengine.annotations import CHANGES_MAX
+from postingengine.ids import new_id_bytes
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
+from postingengine.v1.finding_pb2 import ListTransfersRequest
+from postingengine.v1.history_pb2 import ListAccountChangesRequest
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest
+from postingengine.v1.transfer_pb2 import StoredTransfer
+
+PAGE_TRANSFERS: Final = 4000
+CALLS_IN_FLIGHT: Final = 3
+_ROWS: Final = {
+    "accounts": "accounts",
+    "transfers": "transfers with texts",
+    "statement_lines": "bank statement lines",
+    "import_batches": "working copies of imports",
+}
+_REMAINS: Final = {
+    "account_changes": "account changes have texts that were stored without encryption",
+    "transfers": "transfers or lines have texts that were stored without encryption",
+    "annotated_transfers": "transfers or lines have had annotations",
+}
+
+
+class _Transfers:
+    """The transfers of a customer, and those among them that still show a text."""
+
+    def __init__(self) -> None:
+        self.ids, self.accounts, self.to_redact = set[bytes](), set[bytes](), dict[bytes, None]()
+        self.annotated_count = 0
+
+    def add(self, transfers: Iterable[StoredTransfer]) -> int:
+        """Add stored transfers, and return how many of the new ones must be redacted."""
+        count = len(self.to_redact)
+        for stored in transfers:
+            if (transfer := stored.transfer).id in self.ids:
+                continue
+            self.ids.add(transfer.id)
+            self.accounts.update((transfer.debit_account, transfer.credit_account))
+            # A redaction counts as a version, and so does each change of the annotations.
+            has_annotations = bool(stored.annotations if stored.redacted else stored.annotations_version)
+            if transfer.description or transfer.metadata or has_annotations:
+                self.to_redact[transfer.id] = None
+                self.annotated_count += has_annotations
+        return len(self.to_redact) - count
+
+
+@click.command()
+@click.argument("accounts", metavar="ACCOUNT...", nargs=-1, required=True, type=ID)
+@click.option("--dry-run", is_flag=True, help="Count what would be erased, and change nothing.")
+@json_option
+@server_options
+def erase(target: ClusterTarget, accounts: tuple[bytes, ...], dry_run: bool, as_json: bool) -> None:
+    """Erase the texts of a customer, permanently.
+
+    This redacts the customer's closed accounts, every posted or refused transfer that touches them, and the bank
+    statement lines that `match` links to those transfers. It also deletes the working copies that `import history` has
+    left in the cluster's folder. Ids, references and amounts stay. After an interruption, run the command again.
+
+    Example: `posting-engine erase key:c-1041~wallet key:c-1041~savings --dry-run`
+    """
+    with target.connect(AllGroupsServer) as server, server.build_client() as client:
+        try:
+            counts, remains = _erase(server, client, list(dict.fromkeys(accounts)), is_dry_run=dry_run)
+        except Fault as fault:
+            raise EngineStopped(ExitCode.FAILED, f"{fault.message}; run the command again to finish") from fault
+    counts["import_batches"] = 0 if target.server else _delete_import_batches(target.folder, is_dry_run=dry_run)
+    if as_json:
+        print_json({"dry_run": dry_run, "erased": {name: counts[name] for name in _ROWS}, "only_hidden": remains})
+        return
+    rows = [(label, str(counts[name])) for name, label in _ROWS.items()]
+    print_table(["would erase" if dry_run else "erased", "count"], rows, numbers=["count"])
+    for name, count in remains.items():
+        if count:
+            click.echo(f"Hidden, but not erased: {count} {_REMAINS[name]}.")
+    if dry_run:
+        click.echo("Nothing was changed. Only the real run counts the transfers whose texts are not encrypted.")
+
+
+def _erase(
+    server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: bool
+) -> tuple[Counter[str], dict[str, int | None]]:
+    """Redact the transfers and then the accounts, and return what was erased and what is only hidden."""
+    accounts, transfers, counts = _read_closed_accounts(client, ids), _Transfers(), Counter[str]()
+    counts["transfers"] = sum(transfers.add(_list_transfers(server, id)) for id in ids)
+    lines = list(find_linked_lines(server, client, transfers.accounts, transfers.ids))
+    counts["statement_lines"] = transfers.add(_read_transfers(server, lines))
+    counts["accounts"] = sum(not account.redacted for account in accounts)
+    remains = {
+        "account_changes": sum(_count_permanent_changes(server, id) for id in ids),
+        "transfers": None if is_dry_run else _redact_transfers(server, transfers.to_redact),
+        "annotated_transfers": transfers.annotated_count,
+    }
+    for account in accounts:
+        if not (is_dry_run or account.redacted):
+            result = client.update_account(account.changed(closed=True, redact=True))
+            message = f"account {id_text(account.id)} was not redacted ({result.outcome.name}): run the command again"
+            require(result.posted, ExitCode.REFUSED, message)
+    return counts, remains
+
+
+def _read_closed_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:
+    accounts = list[AccountState]()
+    for id, account in zip(ids, client.accounts(ids), strict=True):
+        if account is None:
+            raise EngineStopped(ExitCode.REFUSED, f"no account has the id {id_text(id)}, so nothing was erased")
+        advice = f"close it with `posting-engine accounts update {id_text(id)} --close`"
+        require(
+            AccountFlag.CLOSED in account.flags,
+            ExitCode.REFUSED,
+            f"account {id_text(id)} is open, so nothing was erased: {advice}",
+        )
+        accounts.append(account)
+    return accounts
+
+
+def _list_transfers(server: Server, account: bytes) -> Iterator[StoredTransfer]:
+    request = ListTransfersRequest(account=account, with_refusals=True, page_size=PAGE_TRANSFERS)
+    return (stored for page in read_pages(server, server.posting.ListTransfers, request) for stored in page.transfers)
+
+
+def _read_transfers(server: Server, ids: Iterable[bytes]) -> Iterator[StoredTransfer]:
+    for part in batched(ids, PAGE_TRANSFERS, strict=False):
+        results = server.call(server.posting.GetTransfers, GetTransfersRequest(ids=part)).transfers
+        for id, result in zip(part, results, strict=True):
+            if not result.HasField("stored"):
+                raise server.build_item_error(f"statement line {id_text(id)}", result.fault)
+            yield result.stored
+
+
+def _count_permanent_changes(server: Server, account: bytes) -> int:
+    pages = read_pages(server, server.posting.ListAccountChanges, ListAccountChangesRequest(account=account))
+    return sum(change.has_permanent_texts for page in pages for change in page.changes)
+
+
+def _redact_transfers(server: Server, ids: Iterable[bytes]) -> int:
+    """Redact transfers, and return how many have a description or metadata that cannot be erased."""
+
+    def redact(part: Sequence[bytes]) -> int:
+        changes = [AnnotationChange(id=new_id_bytes(), transfer=id, redact=True) for id in part]
+        response = server.call(server.posting.AnnotateTransfers, AnnotateTransfersRequest(changes=changes))
+        return sum(result.has_permanent_texts for result in response.results)
+
+    with ThreadPoolExecutor(CALLS_IN_FLIGHT) as pool:
+        return sum(pool.map(redact, batched(ids, CHANGES_MAX, strict=False), buffersize=CALLS_IN_FLIGHT))
+
+
+def _delete_import_batches(folder: Path, *, is_dry_run: bool) -> int:
+    count = len(list_batches(folder))
+    if count and not is_dry_run:
+        delete_batches(folder)
+    return count

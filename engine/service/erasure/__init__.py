@@ -1,0 +1,1 @@
+"""Shares the keys of accounts' texts between replicas, and schedules erasure (`engine.storage.erasure`)."""

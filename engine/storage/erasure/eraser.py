@@ -1,0 +1,45 @@
+"""Destroys the keys of a store's redacted accounts and transfers, after its saves."""
+
+import logging
+from typing import Final
+
+from engine.storage.accounts.account_metadata import AccountMetadataStore
+from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.text_uses import TextUses
+
+LOG: Final = logging.getLogger(__name__)
+
+
+class Eraser:
+    """The erasure work of one store. Any thread may read `has_work`, and only the thread that saves may call `work`."""
+
+    def __init__(self, keys: KeyFile, accounts: AccountMetadataStore, uses: TextUses) -> None:
+        self._keys, self._accounts, self._uses = keys, accounts, uses
+        self._settled: tuple[frozenset[bytes], int] = frozenset(), 0
+        """The key trees that have lost the keys of the redacted accounts, and the number of those accounts."""
+        self._has_warned = False
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a save should run even without new records."""
+        return self._uses.has_work or self._has_account_work(self._describe_state())
+
+    def work(self) -> None:
+        """Do a bounded amount of work. A key file that cannot be written is tried again. Raises `EngineStopped`."""
+        try:
+            if self._has_account_work(state := self._describe_state()):
+                self._keys.destroy_keys(self._accounts.redacted_accounts)
+                self._settled = state
+            self._uses.work()
+        except OSError as error:
+            if not self._has_warned:
+                LOG.warning("%s cannot be replaced (%s), so redacted texts stay recoverable", self._keys.path, error)
+            self._has_warned = True
+        else:
+            self._has_warned = False
+
+    def _describe_state(self) -> tuple[frozenset[bytes], int]:
+        return frozenset(self._keys.ring.trees), len(self._accounts.redacted_accounts)
+
+    def _has_account_work(self, state: tuple[frozenset[bytes], int]) -> bool:
+        return all(state) and state != self._settled

@@ -1,0 +1,128 @@
+"""A tree of keys that derives many keys from one secret, and from which single keys can be removed.
+
+This is the puncturable pseudorandom function of Goldreich, Goldwasser and Micali. Each node of a binary tree of depth
+64 has a 16-byte key, from which its two children follow by a one-way function. An account has the leaf that a hash of
+its id selects, and a transfer's text has a leaf that its leader has chosen. A new tree stores only its root. To remove
+a leaf, the tree replaces the stored node above that leaf with the siblings of the path between them, so every other
+leaf keeps its key.
+
+The one-way function is fixed-key AES in the Matyas-Meyer-Oseas construction, because one call then serves all leaves
+of a request. The derivation is a stored format: never change it.
+"""
+
+import os
+from collections.abc import Callable, Collection, Sequence
+from hashlib import blake2b, sha256
+from typing import Final, Self
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.formats.records import Words
+
+TREE_ID_BYTES: Final = 8
+NODE_KEY_BYTES: Final = 16
+DEPTH: Final = 64
+CACHED_KEYS_MAX: Final = 1 << 16
+NODE_DTYPE: Final = np.dtype([("first_leaf", "<u8"), ("depth", "u1"), ("key", "<u8", 2)])
+_LEAF_MASKS: Final = np.array([(1 << DEPTH - depth) - 1 for depth in range(DEPTH + 1)], np.uint64)
+"""For each depth, the bits in which the leaves below one node differ."""
+_BIT_SHIFTS: Final = np.arange(DEPTH, dtype=np.uint64)[::-1, None]
+NO_LEAVES: Final = np.empty(0, np.uint64)
+_PUBLIC_AES_KEY: Final = b"posting-engine 1"
+
+
+class KeyTree:
+    """An immutable tree of keys. Any thread may use it."""
+
+    def __init__(
+        self,
+        id: bytes,
+        nodes: npt.NDArray[np.void],
+        erased: frozenset[bytes] = frozenset(),
+        erased_leaves: npt.NDArray[np.uint64] = NO_LEAVES,
+    ) -> None:
+        """`nodes` has the `NODE_DTYPE`. `erased` has the accounts whose keys were removed. Both arrays are sorted."""
+        self.id, self.nodes, self.erased, self.erased_leaves = id, nodes, erased, erased_leaves
+        self._first_leaves = np.ascontiguousarray(nodes["first_leaf"])
+        self._cached_keys = dict[bytes, bytes]()
+
+    @classmethod
+    def generate(cls) -> Self:
+        """Return a tree with a random id and a random root."""
+        root = np.zeros(1, NODE_DTYPE)
+        root["key"] = np.frombuffer(os.urandom(NODE_KEY_BYTES), "<u8")
+        return cls(os.urandom(TREE_ID_BYTES), root)
+
+    def derive_keys(self, accounts: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the 32-byte key of each account by its id. An account whose key was removed is omitted."""
+        keys = self._derive_cached(accounts, self._locate)
+        return {account: sha256(key + account).digest() for account, key in keys.items()}
+
+    def derive_leaf_keys(self, leaves: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the key of each leaf that was not removed, by its 8 little-endian bytes."""
+        return self._derive_cached(leaves, lambda missing: np.frombuffer(b"".join(missing), "<u8"))
+
+    def derive(self, leaves: npt.NDArray[np.uint64]) -> list[bytes | None]:
+        """Return the 16-byte key of each leaf, or None if it was removed. There must be at least one leaf."""
+        nodes = self.nodes[self._first_leaves.searchsorted(leaves, "right") - 1]
+        depths, keys, encrypt = nodes["depth"], nodes["key"].copy(), _create_cipher()
+        has_key = leaves & ~_LEAF_MASKS[depths] == nodes["first_leaf"]
+        is_below = (np.arange(DEPTH)[:, None] >= depths)[:, :, None]
+        turns = np.zeros((DEPTH, len(leaves), 2), np.uint64)
+        turns[:, :, 0] = leaves >> _BIT_SHIFTS & is_below[:, :, 0]
+        for depth in range(int(depths.min()), deepest := int(depths.max())):
+            keys ^= turns[depth]
+            np.bitwise_xor(keys, encrypt(keys), out=keys, where=is_below[depth])
+        for turn in turns[deepest:]:
+            keys ^= turn
+            keys ^= encrypt(keys)
+        leaf_keys = zip(keys.view("V16").ravel().tolist(), has_key.tolist(), strict=True)
+        return [key if is_kept else None for key, is_kept in leaf_keys]
+
+    def without(self, accounts: Collection[bytes] = (), text_leaves: npt.NDArray[np.uint64] = NO_LEAVES) -> KeyTree:
+        """Return a tree without the keys of some accounts and texts. It is this tree if none of them is left."""
+        new_accounts, new_leaves = frozenset(accounts) - self.erased, np.setdiff1d(text_leaves, self.erased_leaves)
+        if not (new_accounts or len(new_leaves)):
+            return self
+        leaves, encrypt = np.sort(np.append(self._locate(list(new_accounts)), new_leaves)), _create_cipher()
+        kept, nodes = [self.nodes[:0]], self.nodes
+        while len(nodes):
+            last_leaves = nodes["first_leaf"] | _LEAF_MASKS[nodes["depth"]]
+            is_affected = leaves.searchsorted(nodes["first_leaf"]) < leaves.searchsorted(last_leaves, "right")
+            kept.append(nodes[~is_affected])
+            nodes = nodes[is_affected & (nodes["depth"] < DEPTH)].repeat(2)
+            nodes["depth"] += 1
+            nodes["first_leaf"][1::2] |= _LEAF_MASKS[nodes["depth"][1::2]] + np.uint64(1)
+            nodes["key"][1::2, 0] ^= np.uint64(1)
+            nodes["key"] ^= encrypt(nodes["key"])
+        nodes, erased_leaves = np.concatenate(kept), np.sort(np.append(self.erased_leaves, new_leaves))
+        return KeyTree(
+            self.id, nodes[nodes["first_leaf"].argsort(kind="stable")], self.erased | new_accounts, erased_leaves
+        )
+
+    def _locate(self, accounts: Sequence[bytes]) -> npt.NDArray[np.uint64]:
+        """Return the leaf of each account. It depends on the tree, so that no caller can choose colliding ids."""
+        digests = [blake2b(self.id + account, digest_size=DEPTH // 8).digest() for account in accounts]
+        return np.frombuffer(b"".join(digests), "<u8")
+
+    def _derive_cached(
+        self, subjects: Collection[bytes], locate: Callable[[Sequence[bytes]], npt.NDArray[np.uint64]]
+    ) -> dict[bytes, bytes]:
+        cache = self._cached_keys
+        keys = {subject: key for subject in subjects if (key := cache.get(subject))}
+        if missing := [subject for subject in subjects if subject not in keys]:
+            derived = {subject: key for subject, key in zip(missing, self.derive(locate(missing)), strict=True) if key}
+            if len(cache) + len(derived) > CACHED_KEYS_MAX:
+                cache.clear()
+            cache.update(derived if len(derived) <= CACHED_KEYS_MAX else {})
+            keys |= derived
+        return keys
+
+
+def _create_cipher() -> Callable[[Words], Words]:
+    """Return a function that encrypts 16-byte blocks, shape (n, 2), with the public key. Use it on one thread."""
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # noqa: PLC0415 - slow to import
+
+    update = Cipher(algorithms.AES(_PUBLIC_AES_KEY), modes.ECB()).encryptor().update
+    return lambda blocks: np.ndarray(blocks.shape, np.uint64, update(blocks.tobytes()))

@@ -1,0 +1,228 @@
+"""Tracks which transfers use each sealed text, and finds the texts that only redacted transfers use.
+
+Transfers with equal texts share one stored text, so that bulk traffic stays cheap. A leader logs a *copy* of that text,
+sealed with a leaf of its own, at most `TEXT_REUSE_S` before it admits a transfer that uses it. A copy's leaf may
+therefore be destroyed if every transfer that used the text is redacted, and if the copy is older than
+`ERASURE_DELAY_NS`, because a later transfer brings a new copy.
+
+These entries follow each text's 16-byte key in the database `texts`:
+
+=================  =====================================================================================================
+key suffix         value
+=================  =====================================================================================================
+`u` log index      `_USE_HEADER`, the copies of one save, and the 8-byte hashes of its transfers that use the text
+`r` transfer hash  empty: that transfer is redacted
+=================  =====================================================================================================
+
+The database `erasure` lists the work that is left:
+
+=================  =====================================================================================================
+key                value
+=================  =====================================================================================================
+`d` time, key      empty: the text must be examined when the journal reaches this time
+`l` key            the copies of a text whose leaves must be destroyed
+`s`                empty: the journal has a sealed text of a transfer
+=================  =====================================================================================================
+
+For example, the transfers T1 and T2 both have the description "Rent". A redaction of T1 hides it there, and the text
+stays for T2. After a redaction of T2, the leaves of all copies are destroyed.
+"""
+
+import struct
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.annotations import TRANSFER_KEY_BYTES, Target
+from engine.core.formats.records import REFERENCE, Words
+from engine.core.formats.texts import ID_BYTES, may_have_texts
+from engine.formatting import NS_PER_S
+from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
+from engine.storage.erasure.key_ring import KeyFile, KeyRing
+from engine.storage.erasure.transfer_sealing import COPY, COPY_DTYPE, ERASED_TEXT, SEALED_TRANSFER_KIND
+
+DATABASE: Final = b"erasure"
+TEXT_REUSE_S: Final = 5.0
+ERASURE_DELAY_NS: Final = 20 * NS_PER_S
+BATCH_NS: Final = 10 * NS_PER_S
+"""Texts are examined at multiples of this time, because each batch replaces the key ring on every replica."""
+STEP_S: Final = 0.05
+_USE_HEADER: Final = struct.Struct("<QI")
+"""The journal's time at the save, and the size of the copies in bytes."""
+_USES, _REDACTED, _DUE, _DOOMED, _IN_USE = b"u", b"r", b"d", b"l", b"s"
+_TRANSFER_WORDS: Final = TRANSFER_KEY_BYTES // 8
+_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
+
+
+def hash_transfers(rows: Words) -> npt.NDArray[np.uint64]:
+    """Return a hash of the id and the accounts of each row, shape (n, 6) or (n, 16). It is stored: never change it."""
+    hashes = np.zeros(len(rows), np.uint64)
+    for word in range(_TRANSFER_WORDS):
+        hashes = (hashes ^ rows[:, word]) * _MULTIPLIER
+        hashes ^= hashes >> np.uint64(32)
+    return hashes
+
+
+class TextUses:
+    """The uses of one store's sealed texts. Any thread may read attributes, and only the thread that saves may
+    write."""
+
+    def __init__(self, environment: lmdb.Environment, folder: Path, texts_name: bytes, keys: KeyFile) -> None:
+        self._environment, self._folder, self._keys = environment, folder, keys
+        self._texts, self._work = (open_optional_database(environment, name) for name in (texts_name, DATABASE))
+        self.is_in_use = self._has_doomed = False
+        """Whether the saved journal has a sealed text of a transfer."""
+        self.next_due_ns: int | None = None
+        """The journal time at which the next text must be examined, if any."""
+        self._now_ns = 0
+        self._tried_ring: KeyRing | None = None
+        """The ring in which the listed leaves could not all be destroyed, because a tree is missing."""
+        if self._work is not None:
+            with environment.begin(db=self._work) as transaction:
+                self.is_in_use = transaction.get(_IN_USE) is not None
+                self._has_doomed = any(read_prefixed_items(transaction, _DOOMED))
+                self._find_next_due(transaction)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `work` has something to do at the time of the last save."""
+        can_destroy = self._has_doomed and self._tried_ring is not self._keys.ring
+        return can_destroy or (self.next_due_ns is not None and self.next_due_ns <= self._now_ns)
+
+    def save(
+        self,
+        transaction: lmdb.Transaction,
+        texts: Mapping[bytes, bytes],
+        copies: Sequence[tuple[bytes, bytes]],
+        rows: Iterable[Words],
+        end: tuple[int, int],
+    ) -> None:
+        """Write the new `texts` of a save, with their sealed `copies` and their uses by the journal `rows`.
+
+        `end` is the log index and the time of the save's last block.
+        """
+        log_index, self._now_ns = end
+        users, copies_by_key = _group_users(rows), defaultdict[bytes, bytes](bytes)
+        for key, value in copies:
+            copies_by_key[key] += value[COPY]
+        if copies and not self.is_in_use:
+            transaction.put(_IN_USE, b"", db=self._work)
+            self.is_in_use = True
+        with transaction.cursor(db=self._texts) as cursor:
+            stored = dict(cursor.getmulti(sorted(copies_by_key.keys() | (users.keys() - texts.keys()))))
+            # The users of a plain text are not tracked, so no erasable copy may replace it.
+            entries = {
+                key: value for key, value in texts.items() if stored.get(key, ERASED_TEXT)[0] == SEALED_TRANSFER_KIND
+            }
+            suffix = _USES + log_index.to_bytes(8, "big")
+            for key in copies_by_key.keys() | users.keys():
+                own_copies = copies_by_key.get(key, b"")
+                if own_copies or stored.get(key, b"\0")[0] == SEALED_TRANSFER_KIND:
+                    entries[key + suffix] = _USE_HEADER.pack(end[1], len(own_copies)) + own_copies + users.get(key, b"")
+            cursor.putmulti(sorted(entries.items()))
+            for key in copies_by_key.keys() & stored.keys():  # A retry of a redacted transfer logs its text again.
+                if cursor.set_range(key + _REDACTED) and bytes(cursor.key()).startswith(key + _REDACTED):
+                    self._schedule(transaction, key, end[1])
+
+    def save_redactions(self, transaction: lmdb.Transaction, targets: Sequence[Target], time_ns: int) -> None:
+        """Record that transfers are redacted, and schedule the examination of their texts."""
+        transfers = np.frombuffer(b"".join(target.key for target in targets), np.uint64).reshape(-1, _TRANSFER_WORDS)
+        hashes, keys = hash_transfers(transfers).view("V8").tolist(), {target.text_key for target in targets}
+        with transaction.cursor(db=self._texts) as cursor:
+            marks = [target.text_key + _REDACTED + digest for target, digest in zip(targets, hashes, strict=True)]
+            stored_keys = {bytes(key) for key, _ in cursor.getmulti(sorted(keys))}
+            # The stand-in makes `save` notice a copy that arrives after the redaction.
+            stand_ins = [(key, ERASED_TEXT) for key in keys - stored_keys]
+            cursor.putmulti(sorted([*stand_ins, *((mark, b"") for mark in marks)]))
+        for key in sorted(stored_keys):
+            self._schedule(transaction, key, time_ns)
+
+    def work(self) -> None:
+        """Examine some due texts, or destroy their leaves after all are examined. Raises `EngineStopped` or
+        `OSError`."""
+        if self.next_due_ns is not None and self.next_due_ns <= self._now_ns:
+            self._examine_due_texts()
+        elif self.has_work:
+            with self._environment.begin(db=self._work) as transaction:
+                copies = b"".join(value for _, value in read_prefixed_items(transaction, _DOOMED))
+            ring = self._keys.ring
+            if self._keys.destroy_copies(np.frombuffer(copies, COPY_DTYPE)):
+                self._forget_doomed()
+            self._tried_ring = ring
+
+    def _schedule(self, transaction: lmdb.Transaction, key: bytes, time_ns: int) -> None:
+        due_ns = (time_ns + ERASURE_DELAY_NS) // BATCH_NS * BATCH_NS + BATCH_NS
+        transaction.put(_DUE + due_ns.to_bytes(8, "big") + key, b"", db=self._work)
+        self.next_due_ns = min(self.next_due_ns or due_ns, due_ns)
+
+    def _find_next_due(self, transaction: lmdb.Transaction) -> bytes:
+        """Set `next_due_ns`, and return the entry that is due first."""
+        with transaction.cursor(db=self._work) as cursor:
+            entry = bytes(cursor.key()) if cursor.first() and bytes(cursor.key()).startswith(_DUE) else b""
+        self.next_due_ns = int.from_bytes(entry[len(_DUE) : -ID_BYTES], "big") if entry else None
+        return entry
+
+    def _examine_due_texts(self) -> None:
+        until_s = time.monotonic() + STEP_S
+        with write_transaction(self._environment, self._folder) as transaction:
+            while (entry := self._find_next_due(transaction)) and (self.next_due_ns or 0) <= self._now_ns:
+                if time.monotonic() > until_s:
+                    break
+                transaction.delete(entry, db=self._work)
+                self._examine(transaction, entry[-ID_BYTES:])
+
+    def _examine(self, transaction: lmdb.Transaction, key: bytes) -> None:
+        """List a text's copies for destruction, unless a transfer that is not redacted uses it or may soon use it."""
+        copies, newest_copy_ns = bytearray(), 0
+        for use in self._scan_uses(transaction, key):
+            time_ns, size = _USE_HEADER.unpack_from(use)
+            for offset in range(_USE_HEADER.size + size, len(use), 8):
+                if transaction.get(key + _REDACTED + use[offset : offset + 8], db=self._texts) is None:
+                    return
+            copies += use[_USE_HEADER.size : _USE_HEADER.size + size]
+            newest_copy_ns = time_ns if size else newest_copy_ns
+        if newest_copy_ns + ERASURE_DELAY_NS > self._now_ns:
+            self._schedule(transaction, key, newest_copy_ns)
+        elif copies:
+            transaction.put(_DOOMED + key, bytes(copies), db=self._work)
+            self._has_doomed, self._tried_ring = True, None
+
+    def _scan_uses(self, transaction: lmdb.Transaction, key: bytes) -> Iterator[bytes]:
+        with transaction.cursor(db=self._texts) as cursor:
+            for entry, value in cursor if cursor.set_range(key + _USES) else ():
+                if not bytes(entry).startswith(key + _USES):
+                    return
+                yield bytes(value)
+
+    def _forget_doomed(self) -> None:
+        with write_transaction(self._environment, self._folder) as transaction:
+            if self.next_due_ns is None:  # Emptying the database is much faster than deleting its entries.
+                transaction.drop(self._work, delete=False)  # type: ignore[arg-type]
+                transaction.put(_IN_USE, b"", db=self._work)
+            with transaction.cursor(db=self._work) as cursor:
+                while cursor.set_range(_DOOMED) and bytes(cursor.key()).startswith(_DOOMED):
+                    cursor.delete()
+        self._has_doomed = False
+
+
+def _group_users(parts: Iterable[Words]) -> dict[bytes, bytes]:
+    """Return the concatenated hashes of the rows that refer to each possible key of a text."""
+    selected = [rows[may_have_texts(rows[:, REFERENCE : REFERENCE + 2])] for rows in parts]
+    if not any(map(len, selected)):
+        return {}
+    rows = np.concatenate(selected)
+    order = np.lexsort((rows[:, REFERENCE + 1], rows[:, REFERENCE]))
+    keys, hashes = rows[order, REFERENCE : REFERENCE + 2], hash_transfers(rows)[order].tobytes()
+    starts = np.flatnonzero(np.append(True, (keys[1:] != keys[:-1]).any(axis=1)))
+    bounds = pairwise([*(8 * starts).tolist(), len(hashes)])
+    return {
+        key: hashes[start:end]
+        for key, (start, end) in zip(keys[starts].view("V16").ravel().tolist(), bounds, strict=True)
+    }

@@ -1,0 +1,129 @@
+"""Encrypts and decrypts the descriptions and metadata of transfers, each logged copy with a leaf of its own.
+
+A leader takes consecutive leaves of a key tree from a random start, so neighboring texts share the nodes that a
+destruction leaves behind. A leaf encrypts only one text, so its SHAKE128 output serves as a stream cipher. The
+journal's hashes authenticate the result. A text of the kind SEALED_TRANSFER (`engine.core.formats.texts`) has this
+layout::
+
+    offset  size    field
+    0       1       `TextKind.SEALED_TRANSFER`
+    1       16      the transfer's reference, which a redaction keeps
+    17      8       the id of the key tree
+    25      8       the leaf, little-endian
+    33      1       the kind of the encrypted text
+    34      1       the number of metadata pairs
+    35      16 * n  the digest of each pair, from which the search index is built without a key
+                    the description and the metadata, padded to a multiple of 16 bytes and encrypted
+"""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import shake_128
+from itertools import count
+from typing import Final
+
+import numpy as np
+import xxhash
+
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.texts import (
+    FIRST_METADATA_KIND,
+    ID_BYTES,
+    TextKind,
+    encode_description,
+    extract_encoded_pairs,
+    extract_reference,
+)
+from engine.storage.erasure.key_ring import KeyRing
+from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree
+from engine.storage.erasure.sealing import NoKey
+
+SEALED_TRANSFER_KIND: Final = int(TextKind.SEALED_TRANSFER)
+COPY: Final = slice(17, 33)
+"""The bytes of a sealed text that name its tree and its leaf."""
+COPY_DTYPE: Final = np.dtype([("tree", f"V{TREE_ID_BYTES}"), ("leaf", "<u8")])
+ERASED_TEXT: Final = bytes((SEALED_TRANSFER_KIND,)) + bytes(34)
+"""A sealed text without contents."""
+LEAVES_PER_RANGE: Final = 1 << 20
+LEAVES_PER_DERIVATION: Final = 1 << 9
+_KIND, _PAIR_COUNT, _DIGESTS = 33, 34, 35
+_DESCRIPTION: Final = int(TextKind.DESCRIPTION)
+_PREFIX: Final = ERASED_TEXT[:1]
+_PADDINGS: Final = tuple(b"\xff" * (-size % 16) for size in range(16))
+"""UTF-8 never contains this byte."""
+
+
+class TextSealer:
+    """Seals texts with leaves of one tree that nobody has used. Use it on one thread."""
+
+    def __init__(self, tree: KeyTree, first_leaf: int | None = None) -> None:
+        """Without `first_leaf`, each range of leaves starts at a random place among the 2^64 leaves."""
+        starts = iter(_choose_range, None) if first_leaf is None else count(first_leaf, LEAVES_PER_RANGE)
+        self._leaves = _generate_leaves(tree, starts)
+
+    def seal(self, texts: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """Return keys with their encoded texts, of which the descriptions and metadata of transfers are sealed."""
+        return [
+            (key, _seal(value, *next(self._leaves)) if _DESCRIPTION <= value[0] <= FIRST_METADATA_KIND else value)
+            for key, value in texts
+        ]
+
+
+def needs_sealing(value: bytes) -> bool:
+    """Return whether an encoded text is a plain description or plain metadata that a transfer can have."""
+    return _DESCRIPTION <= value[0] <= FIRST_METADATA_KIND
+
+
+def list_pair_digests(value: bytes) -> list[bytes]:
+    """Return the 16-byte digest of each metadata pair in a transfer's text, which may be sealed."""
+    if value[0] == SEALED_TRANSFER_KIND:
+        return [value[start : start + 16] for start in range(_DIGESTS, _DIGESTS + 16 * value[_PAIR_COUNT], 16)]
+    return list(map(xxhash.xxh3_128_digest, extract_encoded_pairs(value))) if value[0] == FIRST_METADATA_KIND else []
+
+
+def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[dict[K, bytes], dict[K, NoKey]]:
+    """Do the work of `engine.storage.erasure.sealing.open_texts` for the texts of the kind SEALED_TRANSFER."""
+    by_tree = defaultdict[bytes, list[K]](list)
+    for key, value in values.items():
+        if value[0] == SEALED_TRANSFER_KIND:
+            by_tree[value[COPY][:TREE_ID_BYTES]].append(key)
+    opened, failures = dict[K, bytes](), dict[K, NoKey]()
+    for tree_id, keys in by_tree.items():
+        tree, leaves = ring.trees.get(tree_id), [values[key][COPY][TREE_ID_BYTES:] for key in keys]
+        leaf_keys = {} if tree is None else tree.derive_leaf_keys(leaves)
+        for key, leaf in zip(keys, leaves, strict=True):
+            value = values[key]
+            if (leaf_key := leaf_keys.get(leaf)) is None:
+                failures[key] = reason = NoKey.MISSING if tree is None and value[_KIND] else NoKey.DESTROYED
+                opened[key] = encode_description(extract_reference(value), reason.value)
+                continue
+            text = _apply_cipher(value[_DIGESTS + 16 * value[_PAIR_COUNT] :], leaf_key).rstrip(b"\xff")
+            reference = b"" if value[_KIND] == _DESCRIPTION else value[1 : 1 + ID_BYTES]
+            opened[key] = value[_KIND:_PAIR_COUNT] + reference + text
+    return opened, failures
+
+
+def _seal(value: bytes, copy: bytes, leaf_key: bytes) -> bytes:
+    reference, text = (NO_ID, value[1:]) if value[0] == _DESCRIPTION else (value[1:17], value[17:])
+    digests = list_pair_digests(value) if value[0] == FIRST_METADATA_KIND else ()
+    ciphertext = _apply_cipher(text + _PADDINGS[len(text) % 16], leaf_key)
+    return b"".join((_PREFIX, reference, copy, bytes((value[0], len(digests))), *digests, ciphertext))
+
+
+def _apply_cipher(data: bytes, leaf_key: bytes) -> bytes:
+    return (int.from_bytes(data) ^ int.from_bytes(shake_128(leaf_key).digest(len(data)))).to_bytes(len(data))
+
+
+def _choose_range() -> int:
+    return int.from_bytes(os.urandom(8)) // LEAVES_PER_RANGE * LEAVES_PER_RANGE
+
+
+def _generate_leaves(tree: KeyTree, starts: Iterable[int]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the bytes `COPY` and the key of each leaf in the ranges that begin at `starts`."""
+    for start in starts:
+        for first in range(start, start + LEAVES_PER_RANGE, LEAVES_PER_DERIVATION):
+            leaves = np.uint64(first) + np.arange(LEAVES_PER_DERIVATION, dtype=np.uint64)
+            for leaf, key in zip(leaves.view("V8").tolist(), tree.derive(leaves), strict=True):
+                if key is not None:
+                    yield tree.id + leaf, key

@@ -1,0 +1,169 @@
+"""After `erase`, no file of a cluster, its cold storage, its archive or its standby reveals the customer's texts.
+
+The cluster runs real processes. Each field has a marker of its own, which the search must find before the erasure.
+"""
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import Callable
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from engine.storage.erasure.key_ring import KEYS_FILE
+from postingengine import Account, Client, Flag, Kind, Transfer, id_of_name
+from tests.support.processes.backed_up_cluster import DEADLINE_S, back_up, restored
+from tests.support.processes.cluster import START_S_MAX, Cluster, run
+from tests.support.storage.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
+from tests.support.storage.recoverable_texts import find_markers
+
+pytestmark = pytest.mark.long
+BANK, SHOP, KEEPER = (id_of_name(name).bytes for name in ("bank", "shop", "keeper"))
+CUSTOMERS = [id_of_name(f"customer-{index}").bytes for index in range(4)]
+ACCOUNTS = [BANK, SHOP, KEEPER, *CUSTOMERS]
+MARKER = rb"qz[a-z0-9-]+zq"
+KEPT = {b"qzkept-namezq", b"qzkept-descriptionzq", b"qzkept-paymentzq", b"qzsharedzq"}
+ERASURE_S_MAX = 45
+
+
+def build_texts(name: str) -> dict:
+    return {"description": f"qz{name}-descriptionzq", "metadata": {f"qz{name}-keyzq": f"qz{name}-valuezq"}}
+
+
+def build_transfers(index: int) -> list[list[Transfer]]:
+    """Return requests with a transfer of each kind for one customer, whose balance is zero afterward."""
+    customer = CUSTOMERS[index]
+
+    def build(name: str, debit, credit, amount: int, kind: Kind = Kind.POST, **fields) -> Transfer:
+        fields |= {"followed": id_of_name(f"{fields['followed']}-{index}")} if "followed" in fields else {}
+        fields = build_texts(f"{name}-{index}") | fields
+        return Transfer(debit, credit, amount, 1, kind, id=id_of_name(f"{name}-{index}"), **fields)
+
+    return [
+        [build("top-up", BANK, customer, 100, reference=f"E2E-0000{index}")],
+        [build("hold", customer, SHOP, 30, Kind.RESERVE)],
+        [build("adjust", customer, SHOP, 40, Kind.ADJUST, followed="hold")],
+        [build("commit", customer, SHOP, 20, Kind.COMMIT, followed="hold", flags=Flag.KEEP_REST)],
+        [build("release", customer, SHOP, 0, Kind.RELEASE, followed="hold")],
+        [build("leg", customer, SHOP, 10, flags=Flag.LINKED), build("last-leg", customer, KEEPER, 70)],
+        [build("reversal", customer, SHOP, 5, Kind.REVERSE, followed="leg")],
+        [build("refused", customer, KEEPER, 71, Kind.REVERSE, followed="last-leg")],
+        [build("rest", customer, SHOP, 5, description="qzsharedzq", metadata={})],
+    ]
+
+
+def build_customer(index: int) -> Account:
+    blocks = {"debit_block": f"qzdebit-{index}zq", "credit_block": f"qzcredit-{index}zq"}
+    return Account(CUSTOMERS[index], 1, name=f"qzname-{index}zq", **build_texts(f"account-{index}"), **blocks)
+
+
+def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
+    keeper = Account(KEEPER, 1, name="qzkept-namezq", description="qzkept-descriptionzq")
+    client.create_accounts([Account(BANK, 1), Account(SHOP, 1), keeper, *map(build_customer, range(4))]).results()
+    for index, id in enumerate(CUSTOMERS):
+        changes = {"name": f"qzrenamed-{index}zq", "debit_block": "", "credit_block": ""}
+        assert client.update_account(client.account(id).changed(**changes, **build_texts(f"update-{index}"))).posted
+        for request in build_transfers(index):
+            posted = [result.posted for result in client.post_batch(request).results()]
+            assert posted == [not transfer.id.name.startswith("refused") for transfer in request]
+    for description in ("qzkept-paymentzq", "qzsharedzq"):
+        assert client.post(SHOP, KEEPER, 1, ledger=1, description=description).posted
+    today = datetime.now(UTC).date()
+    lines = "".join(f"{today},E2E-0000{index} qzpayer-{index}zq,1.00,{index + 1}.00\n" for index in range(4))
+    (statement := folder / "bank.csv").write_text(f"Date,Description,Amount,Balance\n{lines}")
+    assert "matched" in run("match", str(statement), "--account", "name:bank", "--server", cluster.router).stdout
+    (payroll := folder / "payroll.csv").write_text("account,amount,description\nname:customer-0,0.07,qzsalaryzq\n")
+    options = "--from", "name:shop", "--day", str(today - timedelta(days=1)), "--server", cluster.router
+    paid = run("job", "run", "payroll", str(payroll), *options)
+    assert paid.returncode == 0, paid.stderr
+    assert client.post(CUSTOMERS[0], SHOP, 7, ledger=1).posted
+    for _ in range(4):  # These push the texts into cold storage.
+        client.post_batch([Transfer(*pair, 1, 1) for pair in ((SHOP, KEEPER), (BANK, SHOP)) * 300]).results()
+    for id in CUSTOMERS:
+        assert client.update_account(client.account(id).changed(closed=True)).posted
+
+
+def erase(cluster: Cluster, *options: str) -> dict:
+    names = [f"name:customer-{index}" for index in range(len(CUSTOMERS))]
+    done = run("erase", *names, *options, "--json", "--server", cluster.router, "--deadline", DEADLINE_S)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def wait_until(condition: Callable[[], object], explain: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + ERASURE_S_MAX
+    while not condition():
+        assert time.monotonic() < deadline_s, explain()
+        time.sleep(1.0)
+
+
+def read_kept_texts(client: Client, **options) -> set[bytes]:
+    texts = [client.account(KEEPER, **options), *client.find_transfers(account=KEEPER, **options)]
+    return set(re.findall(MARKER, repr(texts).encode()))
+
+
+@pytest.mark.timeout(300)
+def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: Path) -> None:
+    archive, files = tmp_path / "archive", [tmp_path / name for name in ("cluster", "archive", "standby")]
+
+    def search() -> dict[bytes, set[Path]]:
+        return find_markers(files, MARKER, ACCOUNTS)
+
+    with (
+        closing(Cluster(files[0], groups=2, unique_ids=True)) as cluster,
+        Client(cluster.router, timeout_s=START_S_MAX) as client,
+    ):
+        enable_cold_history(cluster)
+        cluster.start(*cluster.nodes, *cluster.routers)
+        write_history(cluster, client, tmp_path)
+        asyncio.run(wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", 100))
+        back_up(cluster, archive)
+        run("standby", str(archive), "--to", str(files[2]), "--replicas", "1").check_returncode()
+        audit = json.loads(run("audit", "--json", "--server", cluster.router).stdout)
+        heads = {group["group"]: f"{group['log_index']}:{group['state_hash']}" for group in audit}
+
+        planted = search()
+        requests = [build_customer(index) for index in range(4)], [build_transfers(index) for index in range(4)]
+        expected = {
+            *re.findall(MARKER, repr(requests).encode()),
+            *KEPT,
+            b"qzsalaryzq",
+            b"qzpayer-3zq",
+            b"qzrenamed-0zq",
+        }
+        assert expected - planted.keys() == set()
+        assert any("cold" in path.parts for path in planted[b"qztop-up-0-descriptionzq"])
+        counts = {"accounts": 4, "transfers": 41, "statement_lines": 4, "import_batches": 0}
+        assert erase(cluster, "--dry-run")["erased"] == counts
+        assert client.account(CUSTOMERS[0]).name == "qzrenamed-0zq"
+
+        cluster.kill("c")  # It misses the redactions.
+        cluster.stop("1c")
+        (cluster.data_folder("1c") / "store" / KEYS_FILE).write_bytes(b"damaged")
+        report = erase(cluster)
+        assert (report["erased"], set(report["only_hidden"].values())) == (counts, {0})
+        assert set(erase(cluster)["erased"].values()) == {0}
+        assert client.create_accounts([build_customer(0)]).results()[0].replayed
+        assert all(result.replayed for result in client.post_batch(build_transfers(1)[5]).results())
+
+        cluster.start("c", "1c")
+        follow = ["backup", str(archive), "--follow", "--server", cluster.router]
+        cluster.running["backup"] = cluster.start_process("backup", follow, {})
+        with closing(Cluster.of(files[2])) as standby:
+            standby.start(*standby.nodes)
+            time.sleep(20)  # No key of a transfer is destroyed sooner, and each search is expensive.
+            wait_until(lambda: search().keys() == KEPT, lambda: search().keys() - KEPT)
+        assert read_kept_texts(client) == KEPT
+        cluster.kill("backup")
+        assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
+        for group, head in heads.items():
+            folder = cluster.data_folder(cluster.replicas_of(group)[-1])
+            checked = run("verify", str(folder), "--head", head, "--config", str(cluster.path))
+            assert checked.returncode == 0, checked.stderr
+    with restored(archive, tmp_path / "restored") as copy, Client(copy.router, timeout_s=START_S_MAX) as client:
+        assert read_kept_texts(client) == KEPT
+        assert find_markers([*files, copy.folder], MARKER, ACCOUNTS).keys() == KEPT

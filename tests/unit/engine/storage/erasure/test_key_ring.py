@@ -1,0 +1,63 @@
+"""Tests that removing keys from a ring keeps all other keys, in any order of merges."""
+
+import random
+from pathlib import Path
+
+import numpy as np
+
+from engine.storage.erasure.key_ring import KeyFile, KeyRing
+from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
+from engine.storage.erasure.sealing import NoKey, open_names
+from engine.storage.erasure.transfer_sealing import TextSealer, open_transfer_texts
+
+FIXED_TREE = KeyTree(b"fixed id", np.array([(0, 0, (1, 2))], NODE_DTYPE))
+
+
+def test_a_tree_loses_exactly_the_removed_keys_and_keeps_no_node_above_them() -> None:
+    rng = random.Random(1)
+    accounts = [rng.randbytes(16) for _ in range(200)]
+    leaves = np.array([0, 1, 2**64 - 1, *range(2**63 - 100, 2**63 + 100)], np.uint64)
+    account_keys, leaf_keys, tree = FIXED_TREE.derive_keys(accounts), FIXED_TREE.derive(leaves), FIXED_TREE
+    assert len({*account_keys.values(), *leaf_keys}) == len(accounts) + len(leaves)
+    for step in range(3):
+        tree = tree.without(accounts[step::7], leaves[step::7])
+    assert tree.derive_keys(accounts) == {id: account_keys[id] for index, id in enumerate(accounts) if index % 7 > 2}
+    assert tree.derive(leaves) == [key if index % 7 > 2 else None for index, key in enumerate(leaf_keys)]
+    covered = sum(1 << 64 - int(depth) for depth in tree.nodes["depth"])
+    assert covered == 2**64 - len(tree.erased) - len(tree.erased_leaves)
+
+
+def test_merged_rings_have_every_tree_and_no_key_that_either_has_removed() -> None:
+    ann, bob, other = b"a" * 16, b"b" * 16, KeyTree.generate()
+    first, second = KeyRing([FIXED_TREE.without([ann])]), KeyRing([other, FIXED_TREE.without([bob])])
+    merged = KeyRing.decode(first.merge(second).encoded)
+    assert merged.fingerprint == second.merge(first).fingerprint != first.fingerprint
+    assert merged.trees[FIXED_TREE.id].derive_keys([ann, bob]) == {}
+    assert merged.merge(KeyRing([FIXED_TREE])) is merged
+    assert merged.trees[other.id].derive_keys([ann]) == other.derive_keys([ann])
+
+
+def test_a_damaged_file_counts_as_empty_and_a_running_process_writes_it_again(tmp_path: Path) -> None:
+    (key_file := KeyFile(tmp_path)).merge(KeyRing([FIXED_TREE]))
+    key_file.path.write_bytes(key_file.path.read_bytes()[:-1])
+    assert KeyFile(tmp_path).ring.trees == {}
+    key_file.repair()
+    assert KeyFile(tmp_path).ring.fingerprint == key_file.ring.fingerprint
+
+
+def test_the_stored_forms_of_sealed_texts_do_not_change() -> None:
+    ring, texts = KeyRing([FIXED_TREE]), [(b"k", b"\x04" + b"r" * 16 + b"Rent\0a=b")]
+    assert TextSealer(FIXED_TREE, 5).seal(texts) == [
+        (
+            b"k",
+            bytes.fromhex(
+                "0a72727272727272727272727272727272666978656420696405000000000000000401"
+                "6863878138a1e38013b47f4c75263e178f61430114939ec17d7181af98ba4b20"
+            ),
+        )
+    ]
+    assert open_transfer_texts(dict(TextSealer(FIXED_TREE).seal(texts)), ring) == (dict(texts), {})
+    name = "Zml4ZWQgaWT+EF2BaXw8j+e56h/JhgKD/kP/uXruRItMKvrxFg7L+aWQ4xjKS2ebSa0BsEulsnM="
+    assert open_names([(b"a" * 16, name)], ring) == ["Ann"]
+    assert open_names([(b"a" * 16, name)], ring.without([b"a" * 16])) == [NoKey.DESTROYED]
+    assert open_names([(b"a" * 16, name)], KeyRing()) == [NoKey.MISSING]
