@@ -171,5 +171,5 @@ def _store(proposals: Proposals, updated: Proposal) -> Proposals:
     if updated.is_pending:
         return tuple(updated if proposal.id == updated.id else proposal for proposal in proposals)
     pending = list_pending(proposals)
-    ended = (*proposals[: -len(pending)], replace(updated, content=b""))
+    ended = (*proposals[: -len(pending)], replace(updated, content=b"", sealed_by=()))
     return (*ended[-ENDED_MAX:], *(proposal for proposal in pending if proposal.id != updated.id))

@@ -63,6 +63,8 @@ class Proposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """A hash of the command without its erasable texts, which identifies a retry after `content` is gone."""
     content: bytes
     """A random salt and the request, which hold all texts. It is empty after the proposal has ended."""
+    sealed_by: tuple[tuple[bytes, bytes], ...] = ()
+    """The account and the key tree of each key that encrypts `content` (`engine.storage.erasure.proposal_sealing`)."""
     number: int = 0
     """The proposal's position among all proposals, from 1."""
     proposed_ns: int = 0
@@ -98,6 +100,8 @@ class AddProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="
 
     proposal: Proposal
     lifetime_s: int
+    accounts: tuple[bytes, ...] = ()
+    """The accounts that the command names. The leader replaces them with `Proposal.sealed_by`."""
 
 
 class DecideProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="decide proposal"):

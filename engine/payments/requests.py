@@ -1,6 +1,7 @@
 """Parses the message of a payment."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from decimal import Decimal
 from typing import Final
 
@@ -40,6 +41,15 @@ def parse_payment(message: api.Payment) -> Payment:
         effective_at=parse_time(message.effective_at or None, "effective_at"),
         keyed_legs=message.keyed_legs,
     )
+
+
+def list_moved_accounts(pay: api.Payment.Pay) -> list[bytes]:
+    """Return the accounts that a payment moves money between. Misspelled ones are left to `parse_payment`."""
+    accounts = list[bytes]()
+    for text in (*pay.sources, *(destination.account for destination in pay.destinations), pay.via):
+        with suppress(MisspelledField):
+            accounts.append(parse_id(text, "account"))
+    return accounts
 
 
 def _parse_action(message: api.Payment) -> Pay | Commit | Release | Adjust | Refund:

@@ -310,6 +310,9 @@ IDS_NOT_CLAIMED: Final = stale_placement(
 PROPOSAL_NOT_FOUND: Final = Fault(
     NOT_FOUND, Reason.PROPOSAL_NOT_FOUND, "no proposal that you have made or may decide has this id", field="id"
 )
+PROPOSAL_KEY_MISSING: Final = unavailable(
+    Reason.NOT_READY, "the first group's leader lacks the key of the proposal: retry, and check its file store/keys"
+)
 
 
 def needs_explicit_claims(fault: Fault) -> bool:

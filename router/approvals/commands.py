@@ -12,6 +12,7 @@ from engine.core.proposals import CONTENT_BYTES_MAX, AddProposal, Proposal, Prop
 from engine.core.roles import ALL_LEDGERS, Role, rebind_name
 from engine.messages.account_codec import encode_accounts, encode_updates
 from engine.messages.batch import batch_from_request, find_item_faults, refuse_commands, require_count
+from engine.payments.requests import list_moved_accounts
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.settings.days import is_known_zone, parse_day
 from postingengine.v1 import admin_service_pb2 as api
@@ -145,7 +146,16 @@ def build_addition(
     kind = ProposalKind(request.command.WhichOneof("request") or "")
     digest = blake3(content).digest(DIGEST_BYTES)
     proposal = Proposal(request.id, kind, cluster_id, proposer, rights, digest, _compute_fingerprint(request), content)
-    return AddProposal(proposal, request.expires_after_s or LIFETIME_S_DEFAULT)
+    return AddProposal(proposal, request.expires_after_s or LIFETIME_S_DEFAULT, _list_accounts(request.command))
+
+
+def _list_accounts(command: api.ProposedCommand) -> tuple[bytes, ...]:
+    """Return the accounts that a command names. A commit or a refund of a payment names none."""
+    ids = {id for item in command.transfers.transfers for id in (item.debit_account, item.credit_account)}
+    ids |= {item.id for item in command.new_accounts.accounts}
+    ids |= {item.account for item in command.account_updates.updates}
+    ids |= {id for item in command.payments.payments for id in list_moved_accounts(item.pay)}
+    return tuple(sorted(filter(any, ids)))
 
 
 def _compute_fingerprint(request: api.ProposeRequest) -> bytes:

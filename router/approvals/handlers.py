@@ -13,6 +13,7 @@ from engine.core.caller_names import PARTY_NAME_BYTES_MAX, name_approved_caller
 from engine.core.proposal_rules import find_missing_right
 from engine.core.proposals import (
     DecideProposal,
+    FinishProposal,
     Proposal,
     ProposalChange,
     Proposals,
@@ -23,7 +24,15 @@ from engine.core.settings_change import encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeProposalsRequest, ChangeProposalsResponse
 from engine.process.capacities import PROPOSALS_RESOURCE
 from engine.reading.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.faults import PROPOSAL_NOT_FOUND, CallFailed, Reason, invalid, outcome_unknown, refused
+from engine.rpc.faults import (
+    PROPOSAL_KEY_MISSING,
+    PROPOSAL_NOT_FOUND,
+    CallFailed,
+    Reason,
+    invalid,
+    outcome_unknown,
+    refused,
+)
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.rpc.grpc.server import UnaryHandler
 from engine.settings.roles import UNAUTHENTICATED_PORT
@@ -49,6 +58,8 @@ CHANGE_PROPOSALS: Final = "/engine.peer.v1.PeerService/ChangeProposals"
 PAGE_SIZE_MAX: Final = 100
 """The most proposals in a response, which then fits in gRPC's default limit of 4 MiB."""
 BACKGROUND_TIMEOUT_S: Final = 10.0
+ERASED: Final = "ERASED"
+"""The outcome of a command that was erased with one of its accounts before a router had reported its outcomes."""
 _PENDING_STATES: Final = (ProposalState.OPEN, ProposalState.APPROVED)
 _NAME_TOO_LONG: Final = refused(
     Reason.REQUEST_INVALID,
@@ -187,8 +198,12 @@ class ProposalHandlers:
 
     async def _finish(self, proposal: Proposal, deadline_s: float, *, is_first_attempt: bool) -> Proposal:
         """Run an approved proposal, log its outcomes, and return its final state. Raises `CallFailed`."""
-        request = read_request(proposal, self._cluster_id) or api.ProposeRequest()
-        finish = await self._runner.run(proposal, request.command, deadline_s, is_first_attempt=is_first_attempt)
+        if proposal.sealed_by:
+            raise CallFailed(PROPOSAL_KEY_MISSING)
+        if (request := read_request(proposal, self._cluster_id)) is None:
+            finish = FinishProposal(proposal.id, proposal.digest, False, (ERASED,))
+        else:
+            finish = await self._runner.run(proposal, request.command, deadline_s, is_first_attempt=is_first_attempt)
         name = name_approved_caller(proposal.name_proposer(self._cluster_id), proposal.name_decider(self._cluster_id))
         return (await self._change(proposal.id, finish, CallerContext(deadline_s, ((CALLER_KEY, name),))))[0]
 

@@ -36,6 +36,7 @@ from engine.peer.v1.peer_service_pb2 import ChangeProposalsRequest, ChangePropos
 from engine.process.logs import get_audit_logger
 from engine.rpc.faults import (
     PERMISSION_DENIED,
+    PROPOSAL_KEY_MISSING,
     PROPOSAL_NOT_FOUND,
     CallFailed,
     Fault,
@@ -46,6 +47,7 @@ from engine.rpc.faults import (
     refused,
 )
 from engine.service.replica import Replica
+from engine.storage.erasure.proposal_sealing import open_proposal, seal_proposal
 from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.types_pb2 import Consistency
 
@@ -92,11 +94,16 @@ async def change_proposals(
     is_logged = change is not None and _is_new(proposals, settings, change)
     if change is not None and is_logged:
         replica.gate.require("proposals", LEVEL_12)
+        if isinstance(change, AddProposal):
+            change = await _seal(replica, change, deadline_s)
+        elif isinstance(change, DecideProposal) and change.approves:
+            _require_content(_open(replica, _get_subject(proposals, change)))
         _audit_change(proposals, change, identity)
         proposals, settings = await _log_change(replica, change, identity, deadline_s)
         if _is_new(proposals, settings, change):  # The record had no effect, although the rules allow it now.
             raise CallFailed(overloaded("other requests are changing proposals or roles right now; retry shortly"))
-    return ChangeProposalsResponse(proposals=encode_proposals(_select(proposals, settings, request)), is_new=is_logged)
+    selected = tuple(_open(replica, proposal) for proposal in _select(proposals, settings, request))
+    return ChangeProposalsResponse(proposals=encode_proposals(selected), is_new=is_logged)
 
 
 def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
@@ -112,6 +119,24 @@ def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
         False,
     ):
         raise CallFailed(overloaded("the proposal has changed meanwhile; retry to get its state"))
+
+
+async def _seal(replica: Replica, addition: AddProposal, deadline_s: float) -> AddProposal:
+    accounts = sorted(set(addition.accounts) - replica.machine.store.keys.ring.erased)
+    keys = await replica.key_exchange.acquire_keys(accounts, deadline_s)
+    return AddProposal(seal_proposal(addition.proposal, keys), addition.lifetime_s)
+
+
+def _open(replica: Replica, proposal: Proposal) -> Proposal:
+    return open_proposal(proposal, replica.machine.store.keys.ring)
+
+
+def _require_content(opened: Proposal) -> None:
+    if opened.sealed_by:
+        raise CallFailed(PROPOSAL_KEY_MISSING)
+    if not opened.content:
+        message = "the proposal was erased together with one of its accounts, so it cannot be approved: reject it"
+        raise CallFailed(refused(Reason.PROPOSAL_ENDED, message))
 
 
 async def _read_current(replica: Replica, deadline_s: float) -> tuple[Proposals, Settings]:

@@ -42,8 +42,8 @@ def grant(caller: str, role: str, ledger: int = 0) -> RoleGrant:
 class Bank:
     """The cluster with a client for each caller. The accounts `payer` and `payee` are in different groups."""
 
-    def __init__(self, cluster: Running, clients: dict[str, AsyncClient]) -> None:
-        self.cluster, self.clients = cluster, clients
+    def __init__(self, cluster: Running, clients: dict[str, AsyncClient], folder: Path) -> None:
+        self.cluster, self.clients, self.folder = cluster, clients, folder
         self.maker, self.checker, self.operator = clients["maker"], clients["checker"], clients[OPERATOR]
         (self.payer,), (self.payee,) = cluster.accounts(0), cluster.accounts(1)
 
@@ -69,7 +69,7 @@ async def approval_cluster(folder: Path) -> AsyncIterator[Bank]:
         clients = {name: open_client(cluster, AsyncClient, name) for name in GRANTS}
         for client in clients.values():
             stack.push_async_callback(client.close)
-        bank = Bank(cluster, clients)
+        bank = Bank(cluster, clients, folder)
         await bank.operator.create_accounts(
             [
                 Account(bank.payer, "EUR"),

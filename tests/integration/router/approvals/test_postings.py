@@ -30,6 +30,7 @@ from postingengine import (
 )
 from router.approvals.handlers import ProposalHandlers
 from tests.support.security.approval_cluster import DOLLARS, MORE_DOLLARS, approval_cluster, grant, name_caller
+from tests.support.storage.recoverable_texts import find_markers
 
 pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 
@@ -168,6 +169,35 @@ async def test_accounts_are_created_and_changed_through_proposals(bank):
     assert (await approve(bank, proposal)).outcomes == ("ACCOUNT_UPDATED",)
     state = await bank.operator.account(account.id)
     assert (state.overdraft_limit, state.debit_block) == (5000, "court order")
+
+
+@pytest.mark.parametrize("kind", ["transfer", "payment", "update"])
+async def test_erasing_an_account_erases_the_proposals_that_name_it(bank, kind):
+    customer = Account(bank.cluster.accounts(1, 4)[1 + ["transfer", "payment", "update"].index(kind)], "EUR")
+    assert (await approve(bank, await bank.maker.propose(customer, reason="qzcreatedzq"))).state is ProposalState.DONE
+    command = {
+        "transfer": Transfer(bank.payer, customer.id, 1, "EUR", description="qztransferzq"),
+        "payment": Payment(Pay([bank.payer], [customer.id]), 1, "EUR", description="qzpaymentzq"),
+        "update": AccountUpdate(customer.id, "EUR", 1, name="qzupdatezq"),
+    }[kind]
+    erased = await bank.maker.propose(command, reason="qzreasonzq")
+    kept = await bank.maker.propose(pay(bank), reason="qzkeptzq")
+    plain = await bank.maker.propose(
+        Payment(Refund((await bank.operator.post_transfer(pay(bank))).id), 1, "EUR"), reason="qzplainzq"
+    )
+    assert (await bank.checker.proposal(erased.id)).reason == "qzreasonzq"
+    assert find_markers([bank.folder], rb"qz[a-z]+zq", []).keys() == {b"qzplainzq"}
+
+    for changes in ({"closed": True}, {"redact": True}):
+        state = await bank.operator.account(customer.id)
+        assert (await bank.operator.update_account(state.changed(**changes))).posted
+    async with asyncio.timeout(30):
+        while (await bank.checker.proposal(erased.id)).items:
+            await asyncio.sleep(0.1)
+    assert (await bank.checker.proposal(erased.id)).reason == ""
+    assert "erased" in (await fail(approve(bank, erased))).message
+    assert (await bank.checker.reject(erased.id, erased.digest)).state is ProposalState.REJECTED
+    assert {(await approve(bank, proposal)).state for proposal in (kept, plain)} == {ProposalState.DONE}
 
 
 async def test_an_id_names_one_command_also_after_the_end(bank):
