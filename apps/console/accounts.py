@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from apps.console.paging import Page
 from apps.console.periods import Period
 from apps.console.reading import PageReader, list_parties
+from apps.console.statement_csv import StatementPeriod, render_entries_csv
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import ChartOfAccounts
-from operations.files.spreadsheet import StatementPeriod, render_entries_csv
 from postingengine.account_history import AccountRevision, decode_revision
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState

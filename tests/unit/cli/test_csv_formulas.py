@@ -7,13 +7,14 @@ from typing import Any, cast
 
 import pytest
 
+from apps.console.statement_csv import render_entries_csv
 from apps.jobs.commands.output import write_unserved
 from apps.jobs.payroll import read_payroll
 from cli.day.report import format_report_csv
 from operations.common.values import parse_id
 from operations.files.amounts import AccountCurrency
 from operations.files.formulas import escape_formulas, unescape_formulas
-from operations.files.spreadsheet import escape_cell, render_entries_csv
+from operations.files.spreadsheet import escape_cell
 from postingengine import TrialBalanceLine
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger

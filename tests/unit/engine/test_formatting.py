@@ -5,10 +5,11 @@ import logging
 
 import pytest
 
+from apps.console.statement_csv import COLUMNS, render_entries_csv
 from engine.formatting import escape_json_for_terminal
 from engine.process.logs import JsonFormatter
 from operations.common.output import print_json
-from operations.files.spreadsheet import COLUMNS, escape_cell, render_entries_csv
+from operations.files.spreadsheet import escape_cell
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 
