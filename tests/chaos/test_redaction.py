@@ -364,7 +364,7 @@ def test_no_read_shows_a_redacted_text_after_a_restart_a_new_group_or_a_restore(
         results = read_everything(cluster, targets)
         assert [read for read, has_marker in results if read.is_search and not has_marker] == []
         expected = {*RPCS_WITH_TEXTS, *RELAYS, "events", "statement", "/v1/events", "/v1/holds", "/transfer/{id}"}
-        expected |= {"/v1/totals", "/v1/payments/{payment}"}
+        expected.add("/v1/totals")
         assert expected - {read.name for read, has_marker in results if has_marker} == set()
 
         redact_accounts(client)

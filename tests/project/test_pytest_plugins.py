@@ -11,9 +11,11 @@ import pytest
 
 from tests.support.collection import find_area_folders
 from tests.support.durations import read_cpu_s
+from tests.support.hash_seeds import CLUSTER_HASH_SEED
 from tests.support.money import QUICK_AND_LONG_TESTS, QUICK_TESTS, is_below
 from tests.support.ordering import LONGEST_PATHS, WAITING_PATHS, order_tests
 from tests.support.paths import ROOT, TESTS
+from tests.support.processes.cluster import Cluster
 
 SAMPLE_TESTS = """
 import pytest
@@ -187,3 +189,7 @@ def test_recorded_cpu_time_includes_a_server_that_is_still_running():
         used_s = read_cpu_s() - before_s
         server.communicate(b"\n")
     assert used_s > 0.15
+
+
+def test_cluster_of_forked_processes_gets_the_fixed_hash_seed(tmp_path) -> None:
+    assert Cluster(tmp_path / "cluster", replicas=1).config["hash_seed"] == CLUSTER_HASH_SEED

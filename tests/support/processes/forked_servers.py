@@ -16,6 +16,7 @@ from unittest import mock
 
 from cli.cluster.fork_server.client import ForkRequest, ForkServer
 from engine.short_path import SHORT_PATH_VARIABLE
+from operations.common.cluster_file import HASH_SEED_VARIABLE
 
 STARTED_S_MAX: Final = 180.0
 LOADER: Final = "LD_PRELOAD"
@@ -57,8 +58,9 @@ class Forked:
         `release` is a folder with the source of an earlier release, which then runs instead of the code under test.
         """
         paths = [str(one.absolute()) for one in (output, errors or output)]
-        # The fork server keeps the environment with which it started, but test modules choose their own paths.
-        variables = {SHORT_PATH_VARIABLE: os.environ.get(SHORT_PATH_VARIABLE, ""), **environment}
+        # The fork server keeps the environment of this module's import, which precedes the choice of these variables.
+        variables = {name: os.environ.get(name, "") for name in (SHORT_PATH_VARIABLE, HASH_SEED_VARIABLE)}
+        variables.update(environment)
         server = _start_server(release, environment.get(LOADER))
         self._channel = server.request_fork(ForkRequest(list(arguments), *paths, variables))
         self._lines = b""
