@@ -91,7 +91,9 @@ def approve(server: Server, id: bytes, digest: str, as_json: bool) -> None:
     repeat the command to get the outcome. The command fails with `REFUSED` if the ledger refuses any item.
     """
     if not _DIGEST.fullmatch(digest):
-        message = f"must be the 32 hexadecimal digits that `posting-engine proposals show` prints; got {digest[:80]!r}"
+        message = (
+            f"must be the 32 hexadecimal digits that `posting-engine proposals show ID` prints; got {digest[:80]!r}"
+        )
         raise click.BadParameter(message, param_hint="DIGEST")
     proposal = _decide(server, id, digest, approves=True, as_json=as_json)
     if proposal.state is not ProposalState.DONE:

@@ -55,7 +55,7 @@ class SubscriptionStatus(NamedTuple):
         if self.is_late:
             yield (
                 f"subscription {self.name} is more than {WAITING_MS_MAX // 60_000} minutes behind: check its consumer, "
-                "or delete it with `posting-engine subscriptions forget`"
+                "or delete it with `posting-engine subscriptions forget NAME`"
             )
 
 

@@ -16,6 +16,7 @@ from confluent_kafka import Producer
 from postingengine import Account, Client, id_of_name
 from tests.support.apps.relay_targets import SILENT, create_topic
 from tests.support.browser import NEEDS_CHROMIUM, Window, launch_chromium, start_console
+from tests.support.manual.runbook import advised
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 from tests.support.servers.nats_server import NatsServer
 from tests.support.servers.postgres_server import postgres_server
@@ -151,6 +152,8 @@ def test_webhook_relay_with_dead_letters_is_not_shown_as_fine(cluster: Cluster, 
         assert wait_for_row(window, "relay:webhook", "a dead letter").endswith(" 1")
         assert "has dead letters (1)" in window.read("#strip")
         assert "has dead letters (1)" in run("describe", "--server", cluster.router).stdout
+        listing = run(*advised("RelayFailing"), "--server", cluster.router, "--json").stdout
+        assert [row["dead_letters"] for row in json.loads(listing) if row["name"].startswith("relay:webhook")] == [1]
         assert read_metric(cluster, "dead_letters", "relay:webhook") == 1
         window.photograph("dead-letters")
         receiver.answer = lambda _: 204

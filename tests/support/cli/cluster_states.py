@@ -11,6 +11,7 @@ COMMANDS = (
     *("upgrade --check", "upgrade", "up --reload", "promote", "backup FOLDER/archive"),
     *("restore FOLDER/none --to FOLDER/restored", "standby FOLDER/none --to FOLDER/standby"),
     *("replace --config FOLDER/cluster.yml --replica a", "verify FOLDER/nowhere"),
+    *("proposals list", "proposals show 7", "proposals reject 7", f"proposals approve 7 {'0' * 32}"),
     *("roles policy enforced", "groups add"),
 )
 WITHOUT_DEADLINE = ("targets", "certs", "up", "promote", "restore", "standby", "replace", "verify")
