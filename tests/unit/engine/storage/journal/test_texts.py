@@ -126,7 +126,7 @@ def test_unknown_text_type_stops_the_engine_with_upgrade_advice(tmp_path: Path) 
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record()])
         with pytest.raises(EngineStopped, match="upgrade this server") as stopped:
-            apply_all(machine, [texts_record([(RENT, b"\x09hm")])])
+            apply_all(machine, [texts_record([(RENT, b"\x7fhm")])])
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
