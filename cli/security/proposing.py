@@ -1,6 +1,7 @@
 """The option `--propose`, with which a command sends its request as a proposal instead of running it."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import wraps
 from typing import Any, Final, NamedTuple
 
@@ -11,6 +12,7 @@ from operations.common.connection import Server
 from operations.common.output import print_json, print_line
 from operations.common.values import format_timestamp, id_text
 from postingengine import Transfer, new_id
+from postingengine.amounts import minor_units
 from postingengine.messages import transfer_message
 from postingengine.v1.admin_service_pb2 import Proposal, ProposedCommand, ProposeRequest
 
@@ -39,7 +41,8 @@ class Proposing(NamedTuple):
             print_line(f"a caller with the role approve continues with `posting-engine proposals show {id}`")
 
     def submit_chain(self, server: Server, legs: Sequence[Transfer], *, as_json: bool) -> None:
-        """Propose one transfer or one chain, whose legs have minor units. Raises `EngineStopped`."""
+        """Propose one transfer or one chain. Raises `EngineStopped`, or `InvalidItem` for a usage error."""
+        legs = [replace(leg, amount=minor_units(leg.amount, server.scale(int(leg.ledger)))) for leg in legs]
         transfers = [transfer_message(leg, is_linked=leg is not legs[-1]) for leg in legs]
         self.submit(server, transfers={"transfers": transfers}, as_json=as_json)
 

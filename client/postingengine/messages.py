@@ -4,6 +4,7 @@ Decoding limits how many reads one process can make. The decoders therefore avoi
 fields that cannot be set. They slice repeated fields, because iterating over one ends in a costly IndexError.
 """
 
+import operator
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, lru_cache
 from typing import Any, Final, cast
@@ -92,7 +93,10 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
 
 
 def transfer_message(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer:
-    """Encode a transfer that has minor units and a ledger number. Raise `InvalidItem`."""
+    """Encode a transfer that has minor units and a ledger number. Raise `InvalidItem`.
+
+    A `Decimal` raises `TypeError`, because its major units would otherwise be sent as minor units.
+    """
     reference, reference_text = reference_fields(leg.reference)
     flags, followed = int(leg.flags) & ~_LINKED | is_linked, as_id(leg.followed)
     if leg.expected_total is not None:
@@ -101,7 +105,7 @@ def transfer_message(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer
         id=as_id(leg.id),
         debit_account=as_id(leg.debit),
         credit_account=as_id(leg.credit),
-        amount=uint128(int(leg.amount)),
+        amount=uint128(operator.index(cast(int, leg.amount))),
         ledger=int(leg.ledger),
         kind=cast(Any, leg.kind),
         flags=cast(Any, [bit for bit in _FLAG_BITS if flags & bit] if flags else None),
@@ -113,7 +117,7 @@ def transfer_message(leg: Transfer, *, is_linked: bool) -> transfer_pb2.Transfer
         effective_at=time_ns(leg.effective_at, "effective_at"),
         description=leg.description,
         metadata=leg.metadata,
-        expected_total=None if leg.expected_total is None else uint128(int(leg.expected_total)),
+        expected_total=None if leg.expected_total is None else uint128(operator.index(cast(int, leg.expected_total))),
     )
 
 

@@ -4,6 +4,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import date
 from enum import StrEnum
+from functools import reduce
+from operator import or_
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -11,19 +13,28 @@ from google.protobuf.message import Message
 
 from postingengine.accounts import OVERDRAFT_UNCHANGED, Ledger
 from postingengine.amounts import AMOUNT_ALL, unsigned
+from postingengine.conditions import is_condition, read_condition
 from postingengine.faults import invalid
 from postingengine.ids import NO_ID, Id, IdBytes, as_id
 from postingengine.spelling import ALL, format_amount, format_id, format_time
+from postingengine.transfers import Flag, Kind, Transfer
 from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1 import transfer_pb2
 from postingengine.v1.types_pb2 import Uint128
 
 _ITEM_FIELDS: Final = {
-    "transfers": "transfers",
     "payments": "payments",
     "new_accounts": "accounts",
     "account_updates": "updates",
 }
 _REMOVED: Final = "(none)"
+_CONDITION_ENCODING: Final = ("credit_account", "kind", "code")
+"""The fields of a condition's leg that have no meaning for an approver."""
+_EFFECTS_BY_FLAG: Final = {
+    Flag.REMAINDER: "moves only the part of the amount that the previous items leave unpaid",
+    Flag.BALANCING_DEBIT: "moves no more than the debit account has",
+    Flag.BALANCING_CREDIT: "moves no more than the credit account owes",
+}
 
 
 class ProposalState(StrEnum):
@@ -71,7 +82,10 @@ class Proposal:
     reason: str
     """The proposer's explanation. It is empty after the proposal has ended."""
     items: tuple[Mapping[str, str], ...]
-    """Every field of every item of the command as text, with amounts in major units. It is empty after the end."""
+    """Every field of every item of the command as text, with amounts in major units. It is empty after the end.
+
+    A condition, a reversal and a transfer with a variable amount also have an `effect`, which explains them.
+    """
     decider: str
     """The caller that has approved or rejected the proposal, or empty."""
     decided_at: int
@@ -111,7 +125,9 @@ def decode_proposal(message: admin.Proposal, ledgers: Mapping[int, Ledger]) -> P
 def _describe_items(command: admin.ProposedCommand, ledgers: Mapping[int, Ledger]) -> Iterator[dict[str, str]]:
     """Yield the fields of each item. They come from the message's descriptor, so that no new field can stay hidden."""
     kind = command.WhichOneof("request")
-    if kind in _ITEM_FIELDS:
+    if kind == "transfers":
+        yield from (_describe_transfer(item, ledgers) for item in command.transfers.transfers)
+    elif kind in _ITEM_FIELDS:
         for item in getattr(getattr(command, kind), _ITEM_FIELDS[kind]):
             yield dict(_describe_fields(item, ledgers))
     elif kind == "unlock":
@@ -123,6 +139,25 @@ def _describe_items(command: admin.ProposedCommand, ledgers: Mapping[int, Ledger
             else:
                 action = field.name.removesuffix("_for_owners")
                 yield from ({"action": action} | dict(_describe_fields(grant, ledgers)) for grant in value)
+
+
+def _describe_transfer(message: transfer_pb2.Transfer, ledgers: Mapping[int, Ledger]) -> dict[str, str]:
+    """Return a transfer's fields, after an explanation if they would suggest another effect than it has."""
+    fields, flags = dict(_describe_fields(message, ledgers)), Flag(reduce(or_, message.flags, 0))
+    leg = Transfer(NO_ID, NO_ID, 1, message.ledger, Kind(message.kind), NO_ID, flags=flags, code=message.code)
+    if is_condition(leg):
+        condition = read_condition(leg)
+        relation, sign = (
+            ("at most", condition.at_most) if condition.at_least is None else ("at least", condition.at_least)
+        )
+        bound = f"{'-' * (sign == -1)}{fields.pop('amount', '0')}"
+        balance = "available balance" if condition.available else "balance"
+        effect = f"moves nothing, and requires that the debit account's {balance} is {relation} {bound}"
+        return {"effect": effect} | {name: text for name, text in fields.items() if name not in _CONDITION_ENCODING}
+    effects = [effect for flag, effect in _EFFECTS_BY_FLAG.items() if flag in flags]
+    if leg.kind is Kind.REVERSE:
+        effects.insert(0, "moves the money back, from the credit account to the debit account")
+    return {"effect": "; ".join(effects)} | fields if effects else fields
 
 
 def _describe_fields(

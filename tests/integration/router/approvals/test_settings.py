@@ -150,7 +150,7 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
         (("post", "name:a", "name:b", "12.50", "--force"), "name:b"),
         (("pay", "5", "--from", "name:a", "--to", "name:b", "--reserve", *hold), "reserve"),
         (("commit", "name:hold", "3"), "3.00"),
-        (("refund", "1", "name:hold"), "reverse"),
+        (("refund", "1", "name:hold"), "moves the money back"),
         (("accounts", "update", "name:a", "--freeze"), "frozen"),
         (("period", "unlock", "2026-06-01"), "2026-06-01"),
         (("roles", "grant", "client/shop", "force", "--needs-approval"), "force:needs-approval"),
@@ -163,6 +163,13 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
         assert shown in details and "month end" in details
         assert "is done" in await run("checker", *details.rpartition("posting-engine")[2].split())
     assert json.loads(await run("maker", "balance", "name:b", "--json"))[0]["balance"] == 1450
+    for command in (("post", "name:b", "name:a", "1"), ("pay", "1", "--from", "name:b", "--to", "name:a")):
+        await run("maker", *command, "--if", "name:b:balance>=20", "--if", "name:a:available<=-0.5", "--propose")
+        (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
+        effects = [item.get("effect", "").partition("account's ")[2] for item in listed["items"]]
+        assert effects == ["balance is at least 20.00", "available balance is at most -0.50", ""]
+        refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
+        assert "is refused: CONDITION_FAILED" in refusal
     await run("maker", "post", "name:a", "name:b", "1", "--propose")
     (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
     refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
