@@ -34,6 +34,12 @@ _ERRORS_BY_CODE: Final = {
 """The exceptions for S3's error codes. A missing bucket is an outage, like a folder that is not mounted."""
 
 
+def find_error_code(error: BaseException | None) -> str:
+    """Return the code with which an S3 server has refused a request, or an empty string."""
+    code = _ERROR_CODE.search(str(error))
+    return code[1] if code else ""
+
+
 def connect_bucket(config: ColdHistoryConfig, purpose: str) -> S3Store:
     """Set up a client without connecting. Raises `EngineStopped`, whose message starts with `purpose`."""
     from obstore.store import S3Store  # noqa: PLC0415 - processes without a bucket need not load the library
@@ -91,6 +97,4 @@ def translate_bucket_errors() -> Iterator[None]:
     except BaseException as error:  # A panic in the library is not an `Exception`, and its class cannot be imported.
         text = str(error).partition("Debug source")[0]
         error_type: type[OSError] = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-        if code := _ERROR_CODE.search(text):
-            error_type = _ERRORS_BY_CODE.get(code[1], error_type)
-        raise error_type(" ".join(text.split())[:500]) from error
+        raise _ERRORS_BY_CODE.get(find_error_code(error), error_type)(" ".join(text.split())[:500]) from error

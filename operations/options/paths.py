@@ -9,11 +9,13 @@ import click
 from engine.config import S3_SCHEME
 from engine.redaction import redact_address
 
-_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")
 
 
 class LocalPath(click.Path):
     """A click parameter type for the path of a file or folder, which rejects a URL."""
+
+    advice = "name a local path, and copy from or to remote storage with a tool such as rclone"
 
     def __init__(self, original: click.Path) -> None:
         """Take over all checks of `original`."""
@@ -22,13 +24,14 @@ class LocalPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, or fail with a usage error."""
         if isinstance(value, str) and _URL.match(value):
-            advice = "name a local path, and copy from or to remote storage with a tool such as rclone"
-            self.fail(f"{redact_address(value)!r} is a URL: {advice}", param, ctx)
+            self.fail(f"{redact_address(value)!r} is a URL: {self.advice}", param, ctx)
         return super().convert(value, param, ctx)
 
 
 class FolderOrBucket(LocalPath):
     """A click parameter type for an archive, which is a folder or a URL of the form `s3://BUCKET/PREFIX`."""
+
+    advice = "name a folder, or a bucket as s3://BUCKET/PREFIX"
 
     def __init__(self) -> None:
         super().__init__(click.Path(file_okay=False, path_type=Path))

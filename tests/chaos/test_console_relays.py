@@ -153,7 +153,9 @@ def test_webhook_relay_with_dead_letters_is_not_shown_as_fine(cluster: Cluster, 
         assert "has dead letters (1)" in window.read("#strip")
         assert "has dead letters (1)" in run("describe", "--server", cluster.router).stdout
         listing = run(*advised("RelayFailing"), "--server", cluster.router, "--json").stdout
-        assert [row["dead_letters"] for row in json.loads(listing) if row["name"].startswith("relay:webhook")] == [1]
+        assert [
+            row["dead_letters"] for row in json.loads(listing)["consumers"] if "webhook" in row["subscription"]
+        ] == [1]
         assert read_metric(cluster, "dead_letters", "relay:webhook") == 1
         window.photograph("dead-letters")
         receiver.answer = lambda _: 204

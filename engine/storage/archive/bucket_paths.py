@@ -15,7 +15,13 @@ from urllib.parse import parse_qsl, urlencode
 from engine.config import ColdHistoryConfig, list_cold_history_problems
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.redaction import redact_address
-from engine.storage.buckets import ENDPOINT_VARIABLE, RangePastEnd, connect_bucket, translate_bucket_errors
+from engine.storage.buckets import (
+    ENDPOINT_VARIABLE,
+    RangePastEnd,
+    connect_bucket,
+    find_error_code,
+    translate_bucket_errors,
+)
 
 if TYPE_CHECKING:
     from obstore import PutMode
@@ -28,6 +34,14 @@ _VARIABLES_BY_OPTION: Final = {
     "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
 }
 """The options of an archive's URL, each with the environment variables that can supply it."""
+_ADVICE_BY_CODE: Final = {
+    "AccessDenied": "let these credentials list and get objects, and for a backup also put and delete them",
+    "InvalidAccessKeyId": "correct AWS_ACCESS_KEY_ID",
+    "SignatureDoesNotMatch": "correct AWS_SECRET_ACCESS_KEY",
+    "ExpiredToken": "renew AWS_SESSION_TOKEN",
+    "AuthorizationHeaderMalformed": "correct the region",
+    "NoSuchBucket": "create the bucket, or correct its name",
+}
 
 
 class BucketFailed(EngineStopped):
@@ -147,8 +161,10 @@ class BucketPath:
             message = f"another backup has changed {self}: wait for it to finish, or name another prefix"
             raise BucketFailed(ExitCode.FOLDER_IN_USE, message) from error
         except OSError as error:
-            advice = "check that the bucket exists, and that the credentials may list, read, write and delete objects"
-            raise BucketFailed(ExitCode.UNREACHABLE, f"{self} cannot be used ({error}): {advice}") from error
+            if advice := _ADVICE_BY_CODE.get(code := find_error_code(error.__cause__)):
+                raise BucketFailed(ExitCode.CONFIG_INVALID, f"{self} gives the error {code}: {advice}") from error
+            message = f"{self} cannot be used ({error}): check the server and its URL, and try again"
+            raise BucketFailed(ExitCode.UNREACHABLE, message) from error
 
 
 class _ObjectReader(io.BufferedIOBase):

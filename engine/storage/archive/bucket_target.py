@@ -90,8 +90,8 @@ class BucketTarget:
         self._sizes = self._root.list_objects()
         if self._etag is not None:
             return decode_manifest(self._manifest_data, self._root / MANIFEST_FILE)
-        message = f"{self._root} holds other objects, and no archive: name an unused prefix"
-        require(not self._sizes, ExitCode.REFUSED, message)
+        advice = "name an unused prefix, or add --keep if earlier backups had that option"
+        require(not self._sizes, ExitCode.REFUSED, f"{self._root} holds other objects, and no archive: {advice}")
         return None
 
     def measure_file(self, group: int, name: str) -> int:

@@ -37,9 +37,10 @@ def test_every_path_parameter_rejects_a_url_without_repeating_its_password() -> 
         assert "hunter2" not in str(refusal.value)
 
 
-def test_backup_to_a_url_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("url", ["http://127.0.0.1/ledger", "s3:/bucket/ledger", "S3://bucket/ledger"])
+def test_backup_to_a_url_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.chdir(tmp_path)
-    result = CliRunner().invoke(main.posting_engine, ["backup", "http://127.0.0.1/ledger"])
+    result = CliRunner().invoke(main.posting_engine, ["backup", url])
     assert "is a URL" in result.output and result.exit_code and not any(tmp_path.iterdir())
 
 

@@ -159,13 +159,13 @@ def test_tail_and_the_mark_of_tls_are_stored(archive, blocks):
     assert is_secure(archive)
 
 
-def test_outage_is_reported_as_neither_damage_nor_a_missing_archive(bucket, archive, blocks):
+def test_denied_access_is_reported_as_neither_damage_nor_a_missing_archive(bucket, archive, blocks):
     (group,) = extend(archive, blocks).groups
     bucket.writes_left = -1
     for read in (lambda: is_archive(archive), lambda: list(read_blocks(archive, group))):
         with pytest.raises(EngineStopped, match="AccessDenied") as failure:
             read()
-        assert failure.value.code is ExitCode.UNREACHABLE
+        assert failure.value.code is ExitCode.CONFIG_INVALID
 
 
 def test_missing_block_file_is_damage(bucket, archive, blocks):
