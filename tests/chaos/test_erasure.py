@@ -16,6 +16,7 @@ import pytest
 
 from engine.storage.erasure.key_ring import KEYS_FILE
 from postingengine import Account, Client, Flag, Kind, Transfer, id_of_name
+from tests.support.apps.old_books import import_books
 from tests.support.processes.backed_up_cluster import DEADLINE_S, back_up, restored
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 from tests.support.storage.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
@@ -167,3 +168,30 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
     with restored(archive, tmp_path / "restored") as copy, Client(copy.router, timeout_s=START_S_MAX) as client:
         assert read_kept_texts(client) == KEPT
         assert find_markers([*files, copy.folder], MARKER, ACCOUNTS).keys() == KEPT
+
+
+def test_erase_reaches_an_imported_customer_and_the_work_folder_of_the_import(tmp_path: Path) -> None:
+    folder, accounts = tmp_path / "data", [BANK, SHOP, CUSTOMERS[0]]
+    transfers = (
+        "id,date,debit,credit,amount,description\n"
+        "in,2001-01-01,bank,customer-0,5,qzinzq\n"
+        "out,2001-01-02,customer-0,shop,5,qzoutzq\n"
+        "other,2001-01-03,shop,bank,1,qzkeptzq\n"
+    )
+    import_books(folder, 2, accounts="id,name\nbank,\nshop,\ncustomer-0,qznamezq\n", transfers=transfers)
+
+    def search() -> set[bytes]:
+        return set(find_markers([folder], MARKER, accounts))
+
+    with closing(Cluster.of(folder)) as cluster, Client(cluster.router, timeout_s=START_S_MAX) as client:
+        cluster.start(*cluster.nodes, *cluster.routers)
+        cluster.until_level()
+        assert search() == {b"qzinzq", b"qzoutzq", b"qzkeptzq", b"qznamezq"}
+        assert client.update_account(client.account(CUSTOMERS[0]).changed(closed=True)).posted
+        done = run("erase", "name:customer-0", "--json", "--folder", str(folder), "--deadline", DEADLINE_S)
+        assert done.returncode == 0, done.stderr
+        report = json.loads(done.stdout)
+        assert report["erased"] == {"accounts": 1, "transfers": 2, "statement_lines": 0, "import_batches": 1}
+        assert set(report["only_hidden"].values()) == {0}
+        time.sleep(20)
+        wait_until(lambda: search() == {b"qzkeptzq"}, search)
