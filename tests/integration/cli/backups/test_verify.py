@@ -51,9 +51,13 @@ async def copy(tmp_path: Path) -> AsyncIterator[Path]:
             one.chmod(0o755)
 
 
-def test_verify_checks_a_read_only_copy_without_modifying_it(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_checks_a_read_only_copy_without_modifying_it(
+    copy: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     before = {one: one.stat().st_mtime_ns for one in copy.rglob("*")}
-    CliRunner().invoke(posting_engine, ["verify", str(copy.parent / "none")])  # loads what only root may read here
+    # A whole run imports every module that the command needs, because only root may be able to read those files.
+    warm_up_folder = shutil.copytree(copy, tmp_path / "warm-up", copy_function=shutil.copyfile)
+    CliRunner().invoke(posting_engine, ["verify", str(warm_up_folder), "--json"])
     monkeypatch.setattr(
         kernels, "is_cache_complete", lambda: True
     )  # the machine code, too, may be in root's own folder
