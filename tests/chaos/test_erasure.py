@@ -82,8 +82,9 @@ def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
     paid = run("job", "run", "payroll", str(payroll), *options)
     assert paid.returncode == 0, paid.stderr
     assert client.post(CUSTOMERS[0], SHOP, 7, ledger=1).posted
-    for _ in range(4):  # These push the texts into cold storage.
-        client.post_batch([Transfer(*pair, 1, 1) for pair in ((SHOP, KEEPER), (BANK, SHOP)) * 300]).results()
+    client.create_accounts([Account(id, 1) for id in range(1, 21)]).results()
+    for _ in range(4):  # These push the texts of both groups into cold storage.
+        client.post_batch([Transfer(BANK, 1 + index % 20, 1, 1) for index in range(600)]).results()
     for id in CUSTOMERS:
         assert client.update_account(client.account(id).changed(closed=True)).posted
 

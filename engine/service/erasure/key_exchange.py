@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
+import cryptography.hazmat.primitives.ciphers.aead  # noqa: F401 - otherwise the first text would wait for this import
 import grpc
 
 from engine.rpc.faults import CallFailed, Reason, unavailable
