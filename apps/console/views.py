@@ -56,9 +56,10 @@ def build_live_context(live: LiveFeed, visitor: Visitor, *, only_health: bool) -
 
 def _warn_processes(snapshot: ClusterSnapshot) -> Iterator[ClusterWarning]:
     """Yield the warnings that only the processes' metrics reveal."""
-    silent = {one.address for group in snapshot.description.groups for one in group.replicas if one.HasField("fault")}
+    described_replicas = (replica for group in snapshot.description.groups for replica in group.replicas)
+    unresponsive_addresses = {replica.address for replica in described_replicas if replica.HasField("fault")}
     for replica in (replica for group in snapshot.groups if not group.fault for replica in group.replicas):
-        if replica.address in silent and not replica.fault:
+        if replica.address in unresponsive_addresses and not replica.fault:
             yield ClusterWarning(
                 f"{replica.name} serves metrics but has not described itself, so its state is not known"
             )

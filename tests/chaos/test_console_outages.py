@@ -1,4 +1,4 @@
-"""Tests in a real browser what the console tells operators while a part of the cluster is down or in trouble."""
+"""Tests in a real browser the console's pages for operators while a part of the cluster is down or unhealthy."""
 
 import re
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Tests in a real browser what the console tells support staff: payments, statements, searches and long lists.
+"""Tests in a real browser the console's pages for support staff: payments, statements, searches and long lists.
 
 The tests share a cluster with an imported November 2025. Each test creates its own accounts.
 """
@@ -229,7 +229,7 @@ def test_lines_of_zero_do_not_fill_a_page_of_a_statement(client: Client, window:
     zeros = [Transfer(empty, shop, 1, 1, flags=Flag.BALANCING_DEBIT) for _ in range(1200)]
     assert all(result.posted for result in client.post_batch(zeros).results())
     window.visit(f"/account/{shop}")
-    assert window.page.locator("#statement td a.id").all_inner_texts() == [str(one.id) for one in reversed(paid)]
+    assert window.page.locator("#statement td a.id").all_inner_texts() == [str(result.id) for result in reversed(paid)]
 
 
 def test_search_finds_stored_texts_as_they_are_typed(client: Client, window: Window) -> None:

@@ -4,8 +4,9 @@
 2. A replica with another fingerprint responds with its ring, which the caller merges. It also starts step 1 itself.
 3. Each replica repeats its request until the response has its own fingerprint. Equal rings cause no traffic.
 
-Merging only adds trees and removes keys, so the rings converge in any order. A leader seals texts with a tree only
-after a majority of its group has that tree on disk, so an acknowledged name is as durable as its log record.
+Merging only adds trees and removes keys, so the rings converge in any order. A leader encrypts an account's texts with
+a tree only after a majority of its group has that tree on disk, so an acknowledged name is as durable as its log
+record. A transfer waits at most `PAYMENTS_WAIT_S_MAX` for that majority, because payments must not depend on keys.
 
 For example, replica c starts without its file `keys`. It applies records as usual, receives the ring from replica a in
 step 2, and can then show all texts.

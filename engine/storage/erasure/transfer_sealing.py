@@ -55,7 +55,7 @@ _PADDINGS: Final = tuple(b"\xff" * (-size % 16) for size in range(16))
 
 
 class TextSealer:
-    """Seals texts with leaves of one tree that nobody has used. Use it on one thread."""
+    """Encrypts each text with an unused key of one key tree. Use it on one thread."""
 
     def __init__(self, tree: KeyTree, first_leaf: int | None = None) -> None:
         """Without `first_leaf`, each range of leaves starts at a random place among the 2^64 leaves."""

@@ -56,7 +56,7 @@ _PENDING: Final = (admin.PROPOSAL_STATE_OPEN, admin.PROPOSAL_STATE_APPROVED)
 
 
 class Plan(Enum):
-    """What happens to a proposal. Only the first two send a valid approval."""
+    """A way in which the checker handles a proposal. Only the first two members send a valid approval."""
 
     APPROVE = auto()
     RACE = auto()

@@ -220,8 +220,8 @@ def test_restore_refuses_a_non_empty_target_folder(archive: Path, tmp_path: Path
 def test_restore_time_outside_the_archive_reports_the_available_range(
     archive: Path, tmp_path: Path, moment: str
 ) -> None:
-    told = refused(restored(archive, tmp_path / "new", "--at", moment, "--calendar", "utc"), ExitCode.REFUSED)
-    rejected, first, last = re.findall(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?", told.removeprefix(str(archive)))
+    message = refused(restored(archive, tmp_path / "new", "--at", moment, "--calendar", "utc"), ExitCode.REFUSED)
+    rejected, first, last = re.findall(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?", message.removeprefix(str(archive)))
     assert rejected == moment
     for number, one in enumerate((first, last)):
         assert restored(archive, tmp_path / str(number), "--at", one).exit_code == 0
