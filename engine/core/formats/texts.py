@@ -73,6 +73,9 @@ class TextKind(IntEnum):
 
 
 _FIRST_KIND_WITH_REFERENCE: Final = int(TextKind.DESCRIPTION_WITH_REFERENCE)
+_DESCRIPTION_PREFIX: Final = bytes((TextKind.DESCRIPTION,))
+_DESCRIPTION_WITH_REFERENCE_PREFIX: Final = bytes((TextKind.DESCRIPTION_WITH_REFERENCE,))
+_KINDS: Final = frozenset(map(int, TextKind))
 FIRST_METADATA_KIND: Final = int(TextKind.METADATA)
 BLOCK_REASONS_KIND: Final = int(TextKind.BLOCK_REASONS)
 _BLOCK_PAIR_COUNT: Final = 3
@@ -114,8 +117,8 @@ def encode_reference_text(text: str) -> bytes:
 def encode_description(reference: bytes, text: str) -> bytes:
     """Encode a transfer's description and its 16-byte reference for storage. A reference of zeros is omitted."""
     if reference == NO_ID:
-        return bytes((TextKind.DESCRIPTION,)) + text.encode()
-    return bytes((TextKind.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
+        return _DESCRIPTION_PREFIX + text.encode()
+    return _DESCRIPTION_WITH_REFERENCE_PREFIX + reference + text.encode()
 
 
 def add_block_reasons(value: bytes, reasons: BlockReasons) -> bytes:
@@ -139,7 +142,7 @@ def encode_texts(texts: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Encode descriptions and reference texts, given as pairs of key and encoded value, as a TEXTS log record's
     payload.
     """
-    return b"".join(piece for key, value in texts for piece in (_TEXT_HEADER.pack(key, len(value)), value))
+    return b"".join([_TEXT_HEADER.pack(key, len(value)) + value for key, value in texts])
 
 
 def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
@@ -154,7 +157,7 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
         key, size = _TEXT_HEADER.unpack_from(payload, offset)
         offset += _TEXT_HEADER.size
         value = payload[offset : offset + size]
-        if len(value) < size or not value or value[0] not in TextKind._value2member_map_:
+        if len(value) < size or not value or value[0] not in _KINDS:
             raise TextsDamaged(
                 "the descriptions and metadata in a log record are truncated, or of a type that this engine does not "
                 "know"

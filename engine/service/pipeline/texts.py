@@ -6,7 +6,6 @@ logged texts are skipped. An older text must be logged again, because its key ma
 """
 
 from bisect import bisect_left
-from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final, Protocol, TypeAlias
@@ -38,8 +37,7 @@ class RecentTexts:
     """The keys of the texts that this leader has recently queued or logged."""
 
     def __init__(self) -> None:
-        self._keys = OrderedDict[bytes, None]()
-        self._unapplied_keys, self._expires_s = set[bytes](), 0.0
+        self._keys, self._unapplied_keys, self._expires_s = set[bytes](), set[bytes](), 0.0
 
     def expire(self, now_s: float) -> None:
         """Forget all texts if any of them may be older than `TEXT_REUSE_S`."""
@@ -53,18 +51,18 @@ class RecentTexts:
 
     def track(self, write: Write[TextItems, None]) -> None:
         """Remember the texts of a queued write, unless that write fails."""
-        keys, write.on_end = dict(write.items).keys(), self._record_end
+        keys, write.on_end = dict(write.items), self._record_end
+        if len(self._keys) + len(keys) > RECENT_TEXTS_MAX:
+            self.forget()
         self._unapplied_keys.update(keys)
-        self._keys.update(dict.fromkeys(keys))
-        while len(self._keys) > RECENT_TEXTS_MAX:
-            self._keys.popitem(last=False)
+        self._keys.update(keys)
 
     def are_applied(self, texts: Texts) -> bool:
         """Return whether all of the texts are known to be stored."""
-        return texts.keys() <= self._keys.keys() and self._unapplied_keys.isdisjoint(texts)
+        return self._keys.issuperset(texts) and self._unapplied_keys.isdisjoint(texts)
 
     def forget(self) -> None:
-        """Forget all texts, because the records in flight may be lost."""
+        """Forget all texts, so that the next request logs its texts again."""
         self._keys.clear()
 
     def _record_end(self, write: Write[TextItems, None]) -> None:

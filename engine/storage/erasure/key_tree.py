@@ -66,17 +66,15 @@ class KeyTree:
     def derive(self, leaves: npt.NDArray[np.uint64]) -> list[bytes | None]:
         """Return the 16-byte key of each leaf, or None if it was removed. There must be at least one leaf."""
         nodes = self.nodes[self._first_leaves.searchsorted(leaves, "right") - 1]
-        depths, keys, encrypt = nodes["depth"], nodes["key"].copy(), _create_cipher()
-        has_key = leaves & ~_LEAF_MASKS[depths] == nodes["first_leaf"]
-        is_below = (np.arange(DEPTH)[:, None] >= depths)[:, :, None]
-        turns = np.zeros((DEPTH, len(leaves), 2), np.uint64)
-        turns[:, :, 0] = leaves >> _BIT_SHIFTS & is_below[:, :, 0]
-        for depth in range(int(depths.min()), deepest := int(depths.max())):
-            keys ^= turns[depth]
-            np.bitwise_xor(keys, encrypt(keys), out=keys, where=is_below[depth])
-        for turn in turns[deepest:]:
-            keys ^= turn
-            keys ^= encrypt(keys)
+        depths, encrypt = nodes["depth"], _create_cipher()
+        has_key, deepest = leaves & ~_LEAF_MASKS[depths] == nodes["first_leaf"], int(depths.max())
+        # Neighboring leaves share most of their path, so only the first leaf walks the levels that all of them share.
+        fork = DEPTH - int(np.bitwise_or.reduce(leaves ^ leaves[0])).bit_length()
+        if deepest <= fork and (depths == deepest).all():
+            shared_key = _descend(nodes["key"][:1], leaves[:1], depths[:1], range(deepest, fork), encrypt)
+            keys = _descend(shared_key.repeat(len(leaves), 0), leaves, depths, range(fork, DEPTH), encrypt)
+        else:
+            keys = _descend(nodes["key"], leaves, depths, range(int(depths.min()), DEPTH), encrypt)
         leaf_keys = zip(keys.view("V16").ravel().tolist(), has_key.tolist(), strict=True)
         return [key if is_kept else None for key, is_kept in leaf_keys]
 
@@ -118,6 +116,27 @@ class KeyTree:
             cache.update(derived if len(derived) <= CACHED_KEYS_MAX else {})
             keys |= derived
         return keys
+
+
+def _descend(
+    keys: Words,
+    leaves: npt.NDArray[np.uint64],
+    depths: npt.NDArray[np.uint8],
+    levels: range,
+    encrypt: Callable[[Words], Words],
+) -> Words:
+    """Return the keys, shape (n, 2), after some `levels` towards the `leaves`. Each key joins at its own depth."""
+    keys, deepest = keys.copy(), int(depths.max())
+    is_below = (np.array(levels)[:, None] >= depths)[:, :, None]
+    turns = np.zeros((len(levels), len(leaves), 2), np.uint64)
+    turns[:, :, 0] = leaves >> _BIT_SHIFTS[levels.start : levels.stop] & is_below[:, :, 0]
+    for level, turn, is_moving in zip(levels, turns, is_below, strict=True):
+        keys ^= turn
+        if level < deepest:
+            np.bitwise_xor(keys, encrypt(keys), out=keys, where=is_moving)
+        else:
+            keys ^= encrypt(keys)
+    return keys
 
 
 def _create_cipher() -> Callable[[Words], Words]:

@@ -5,7 +5,9 @@ sealed with a leaf of its own, at most `TEXT_REUSE_S` before it admits a transfe
 therefore be destroyed if every transfer that used the text is redacted, and if the copy is older than
 `ERASURE_DELAY_NS`, because a later transfer brings a new copy.
 
-These entries follow each text's 16-byte key in the database `texts`:
+Most texts have one copy and one user, which arrive in the same save. That user's 8-byte hash is appended to the stored
+text, because a second entry would double the cost of the save. All other uses, and the redactions, are entries that
+follow the text's 16-byte key in the database `texts`:
 
 =================  =====================================================================================================
 key suffix         value
@@ -46,7 +48,14 @@ from engine.core.formats.texts import ID_BYTES, may_have_texts
 from engine.formatting import NS_PER_S
 from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
 from engine.storage.erasure.key_ring import KeyFile, KeyRing
-from engine.storage.erasure.transfer_sealing import COPY, COPY_DTYPE, ERASED_TEXT, SEALED_TRANSFER_KIND
+from engine.storage.erasure.transfer_sealing import (
+    COPY,
+    COPY_DTYPE,
+    ERASED_TEXT,
+    SEALED_TRANSFER_KIND,
+    USER_BYTES,
+    split_first_user,
+)
 
 DATABASE: Final = b"erasure"
 TEXT_REUSE_S: Final = 5.0
@@ -109,27 +118,41 @@ class TextUses:
         `end` is the log index and the time of the save's last block.
         """
         log_index, self._now_ns = end
-        users, copies_by_key = _group_users(rows), defaultdict[bytes, bytes](bytes)
-        for key, value in copies:
-            copies_by_key[key] += value[COPY]
         if copies and not self.is_in_use:
             transaction.put(_IN_USE, b"", db=self._work)
             self.is_in_use = True
+        users, first_copies = _group_users(rows), dict(reversed(copies))
         with transaction.cursor(db=self._texts) as cursor:
-            stored = dict(cursor.getmulti(sorted(copies_by_key.keys() | (users.keys() - texts.keys()))))
-            # The users of a plain text are not tracked, so no erasable copy may replace it.
-            entries = {
-                key: value for key, value in texts.items() if stored.get(key, ERASED_TEXT)[0] == SEALED_TRANSFER_KIND
+            single_uses = {
+                key: value + hashes
+                for key, hashes in users.items()
+                if len(hashes) == USER_BYTES and (value := first_copies.get(key)) and value is texts[key]
             }
+            _, added_count = cursor.putmulti(single_uses.items(), overwrite=False)
+            if added_count < len(single_uses):
+                single_uses = dict(single_uses.items() & set(cursor.getmulti(list(single_uses))))
+            if len(single_uses) == len(texts) == len(users):
+                return
+            keys, copies_by_key = (texts.keys() | users.keys()) - single_uses.keys(), defaultdict[bytes, bytes](bytes)
+            for key, value in copies:
+                if key in keys:
+                    copies_by_key[key] += value[COPY]
+            stored, entries = dict(cursor.getmulti(sorted(keys))), dict[bytes, bytes]()
             suffix = _USES + log_index.to_bytes(8, "big")
-            for key in copies_by_key.keys() | users.keys():
-                own_copies = copies_by_key.get(key, b"")
-                if own_copies or stored.get(key, b"\0")[0] == SEALED_TRANSFER_KIND:
-                    entries[key + suffix] = _USE_HEADER.pack(end[1], len(own_copies)) + own_copies + users.get(key, b"")
+            for key in keys:
+                own_copies, own_users, previous = copies_by_key.get(key, b""), users.get(key, b""), stored.get(key)
+                is_sealed = previous is not None and previous[0] == SEALED_TRANSFER_KIND
+                # The users of a plain text are not tracked, so no erasable copy may replace it.
+                if key in texts and (is_sealed or previous is None):
+                    entries[key] = texts[key]
+                    if previous and (first_user := split_first_user(bytes(previous))[1]):
+                        own_copies, own_users = own_copies + previous[COPY], own_users + first_user
+                if own_copies or (own_users and is_sealed):
+                    entries[key + suffix] = _USE_HEADER.pack(self._now_ns, len(own_copies)) + own_copies + own_users
             cursor.putmulti(sorted(entries.items()))
             for key in copies_by_key.keys() & stored.keys():  # A retry of a redacted transfer logs its text again.
                 if cursor.set_range(key + _REDACTED) and bytes(cursor.key()).startswith(key + _REDACTED):
-                    self._schedule(transaction, key, end[1])
+                    self._schedule(transaction, key, self._now_ns)
 
     def save_redactions(self, transaction: lmdb.Transaction, targets: Sequence[Target], time_ns: int) -> None:
         """Record that transfers are redacted, and schedule the examination of their texts."""
@@ -183,8 +206,8 @@ class TextUses:
         copies, newest_copy_ns = bytearray(), 0
         for use in self._scan_uses(transaction, key):
             time_ns, size = _USE_HEADER.unpack_from(use)
-            for offset in range(_USE_HEADER.size + size, len(use), 8):
-                if transaction.get(key + _REDACTED + use[offset : offset + 8], db=self._texts) is None:
+            for offset in range(_USE_HEADER.size + size, len(use), USER_BYTES):
+                if transaction.get(key + _REDACTED + use[offset : offset + USER_BYTES], db=self._texts) is None:
                     return
             copies += use[_USE_HEADER.size : _USE_HEADER.size + size]
             newest_copy_ns = time_ns if size else newest_copy_ns
@@ -195,6 +218,10 @@ class TextUses:
             self._has_doomed, self._tried_ring = True, None
 
     def _scan_uses(self, transaction: lmdb.Transaction, key: bytes) -> Iterator[bytes]:
+        """Yield a text's uses in the order of their saves, each with the layout of a `u` entry."""
+        text, first_user = split_first_user(bytes(transaction.get(key, ERASED_TEXT, db=self._texts)))
+        if first_user:  # This copy needs no time, because it is older than any redaction that schedules its text.
+            yield _USE_HEADER.pack(0, COPY_DTYPE.itemsize) + text[COPY] + first_user
         with transaction.cursor(db=self._texts) as cursor:
             for entry, value in cursor if cursor.set_range(key + _USES) else ():
                 if not bytes(entry).startswith(key + _USES):
@@ -213,16 +240,23 @@ class TextUses:
 
 
 def _group_users(parts: Iterable[Words]) -> dict[bytes, bytes]:
-    """Return the concatenated hashes of the rows that refer to each possible key of a text."""
+    """Return the concatenated distinct hashes of the rows that refer to each possible key of a text, in key order."""
     selected = [rows[may_have_texts(rows[:, REFERENCE : REFERENCE + 2])] for rows in parts]
     if not any(map(len, selected)):
         return {}
     rows = np.concatenate(selected)
-    order = np.lexsort((rows[:, REFERENCE + 1], rows[:, REFERENCE]))
-    keys, hashes = rows[order, REFERENCE : REFERENCE + 2], hash_transfers(rows)[order].tobytes()
-    starts = np.flatnonzero(np.append(True, (keys[1:] != keys[:-1]).any(axis=1)))
-    bounds = pairwise([*(8 * starts).tolist(), len(hashes)])
-    return {
-        key: hashes[start:end]
-        for key, (start, end) in zip(keys[starts].view("V16").ravel().tolist(), bounds, strict=True)
-    }
+    uses = np.column_stack((rows[:, REFERENCE : REFERENCE + 2], hash_transfers(rows)))
+    uses = uses[uses[:, 0].byteswap().argsort()]
+    if (uses[1:, 0] != uses[:-1, 0]).all():
+        return dict(zip(_list_keys(uses), uses[:, 2].view("V8").tolist(), strict=True))
+    uses = uses[np.lexsort(uses.byteswap().T[::-1])]
+    uses = uses[np.append(True, (uses[1:] != uses[:-1]).any(axis=1))]
+    starts = np.flatnonzero(np.append(True, (uses[1:, :2] != uses[:-1, :2]).any(axis=1)))
+    hashes = uses[:, 2].tobytes()
+    bounds = pairwise([*(USER_BYTES * starts).tolist(), len(hashes)])
+    return {key: hashes[start:end] for key, (start, end) in zip(_list_keys(uses[starts]), bounds, strict=True)}
+
+
+def _list_keys(uses: Words) -> list[bytes]:
+    keys: list[bytes] = uses[:, :2].view("V16").ravel().tolist()
+    return keys

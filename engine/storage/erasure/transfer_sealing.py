@@ -14,13 +14,15 @@ layout::
     34      1       the number of metadata pairs
     35      16 * n  the digest of each pair, from which the search index is built without a key
                     the description and the metadata, padded to a multiple of 16 bytes and encrypted
+            0 or 8  only in a store: the hash of the text's first user (`engine.storage.erasure.text_uses`)
 """
 
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import shake_128
-from itertools import count
+from itertools import chain, count
+from operator import itemgetter
 from typing import Final
 
 import numpy as np
@@ -46,9 +48,11 @@ COPY_DTYPE: Final = np.dtype([("tree", f"V{TREE_ID_BYTES}"), ("leaf", "<u8")])
 ERASED_TEXT: Final = bytes((SEALED_TRANSFER_KIND,)) + bytes(34)
 """A sealed text without contents."""
 LEAVES_PER_RANGE: Final = 1 << 20
-LEAVES_PER_DERIVATION: Final = 1 << 9
+LEAVES_PER_DERIVATION: Final = 1 << 11
+USER_BYTES: Final = 8
 _KIND, _PAIR_COUNT, _DIGESTS = 33, 34, 35
 _DESCRIPTION: Final = int(TextKind.DESCRIPTION)
+_DESCRIPTION_OUTLINE: Final = bytes((_DESCRIPTION, 0))
 _PREFIX: Final = ERASED_TEXT[:1]
 _PADDINGS: Final = tuple(b"\xff" * (-size % 16) for size in range(16))
 """UTF-8 never contains this byte."""
@@ -60,7 +64,7 @@ class TextSealer:
     def __init__(self, tree: KeyTree, first_leaf: int | None = None) -> None:
         """Without `first_leaf`, each range of leaves starts at a random place among the 2^64 leaves."""
         starts = iter(_choose_range, None) if first_leaf is None else count(first_leaf, LEAVES_PER_RANGE)
-        self._leaves = _generate_leaves(tree, starts)
+        self._leaves = chain.from_iterable(_generate_leaves(tree, starts))
 
     def seal(self, texts: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Return keys with their encoded texts, of which the descriptions and metadata of transfers are sealed."""
@@ -73,6 +77,12 @@ class TextSealer:
 def needs_sealing(value: bytes) -> bool:
     """Return whether an encoded text is a plain description or plain metadata that a transfer can have."""
     return _DESCRIPTION <= value[0] <= FIRST_METADATA_KIND
+
+
+def split_first_user(value: bytes) -> tuple[bytes, bytes]:
+    """Return a stored text as it was logged, and the hash that the store has appended to it, which may be empty."""
+    end = len(value) - ((len(value) - _DIGESTS) % 16 if value[0] == SEALED_TRANSFER_KIND else 0)
+    return value[:end], value[end:]
 
 
 def list_pair_digests(value: bytes) -> list[bytes]:
@@ -93,7 +103,7 @@ def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[di
         tree, leaves = ring.trees.get(tree_id), [values[key][COPY][TREE_ID_BYTES:] for key in keys]
         leaf_keys = {} if tree is None else tree.derive_leaf_keys(leaves)
         for key, leaf in zip(keys, leaves, strict=True):
-            value = values[key]
+            value, _ = split_first_user(values[key])
             if (leaf_key := leaf_keys.get(leaf)) is None:
                 failures[key] = reason = NoKey.MISSING if tree is None and value[_KIND] else NoKey.DESTROYED
                 opened[key] = encode_description(extract_reference(value), reason.value)
@@ -105,10 +115,12 @@ def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[di
 
 
 def _seal(value: bytes, copy: bytes, leaf_key: bytes) -> bytes:
-    reference, text = (NO_ID, value[1:]) if value[0] == _DESCRIPTION else (value[1:17], value[17:])
-    digests = list_pair_digests(value) if value[0] == FIRST_METADATA_KIND else ()
-    ciphertext = _apply_cipher(text + _PADDINGS[len(text) % 16], leaf_key)
-    return b"".join((_PREFIX, reference, copy, bytes((value[0], len(digests))), *digests, ciphertext))
+    if value[0] == _DESCRIPTION:
+        reference, text, outline = NO_ID, value[1:], _DESCRIPTION_OUTLINE
+    else:
+        digests = list_pair_digests(value)
+        reference, text, outline = value[1:17], value[17:], bytes((value[0], len(digests))) + b"".join(digests)
+    return b"".join((_PREFIX, reference, copy, outline, _apply_cipher(text + _PADDINGS[len(text) % 16], leaf_key)))
 
 
 def _apply_cipher(data: bytes, leaf_key: bytes) -> bytes:
@@ -119,11 +131,12 @@ def _choose_range() -> int:
     return int.from_bytes(os.urandom(8)) // LEAVES_PER_RANGE * LEAVES_PER_RANGE
 
 
-def _generate_leaves(tree: KeyTree, starts: Iterable[int]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the bytes `COPY` and the key of each leaf in the ranges that begin at `starts`."""
+def _generate_leaves(tree: KeyTree, starts: Iterable[int]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+    """Yield the bytes `COPY` and the key of each leaf in the ranges that begin at `starts`, for many leaves at a
+    time."""
+    copies = np.zeros(LEAVES_PER_DERIVATION, COPY_DTYPE)
+    copies["tree"] = tree.id
     for start in starts:
         for first in range(start, start + LEAVES_PER_RANGE, LEAVES_PER_DERIVATION):
-            leaves = np.uint64(first) + np.arange(LEAVES_PER_DERIVATION, dtype=np.uint64)
-            for leaf, key in zip(leaves.view("V8").tolist(), tree.derive(leaves), strict=True):
-                if key is not None:
-                    yield tree.id + leaf, key
+            copies["leaf"] = np.uint64(first) + np.arange(LEAVES_PER_DERIVATION, dtype=np.uint64)
+            yield filter(itemgetter(1), zip(copies.view("V16").tolist(), tree.derive(copies["leaf"]), strict=True))  # type: ignore[arg-type]

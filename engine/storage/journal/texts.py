@@ -36,6 +36,7 @@ from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.rows import PackedBlock
 
 DATABASE: Final = b"texts"
+_REFERENCE_KIND: Final = int(TextKind.REFERENCE)
 
 
 class StoredTexts(RecordPayloadStore[bytes]):
@@ -57,8 +58,9 @@ class StoredTexts(RecordPayloadStore[bytes]):
         Raises `EngineStopped(DATA_DAMAGED)`.
         """
         self._unsaved.update(texts := self._decode_payload(payload))
-        self.has_sealed_account_texts |= any(value[0] == SEALED_KIND for _, value in texts)
-        self._unsaved_copies += [text for text in texts if text[1][0] == SEALED_TRANSFER_KIND]
+        self._unsaved_copies += (copies := [text for text in texts if text[1][0] == SEALED_TRANSFER_KIND])
+        if len(copies) < len(texts):
+            self.has_sealed_account_texts |= any(value[0] == SEALED_KIND for _, value in texts)
         self.keys.is_needed |= self.has_sealed_account_texts or bool(self._unsaved_copies)
         self.has_any = True
 
@@ -176,7 +178,7 @@ class StoredTexts(RecordPayloadStore[bytes]):
 
 def restore_references(rows: Words, values: Mapping[int, bytes]) -> Words:
     """Do the work of `StoredTexts.restore_references`, given the result of `StoredTexts.read_row_values`."""
-    indexes = [index for index, value in values.items() if value[0] != TextKind.REFERENCE]
+    indexes = [index for index, value in values.items() if value[0] != _REFERENCE_KIND]
     if not indexes:
         return rows
     restored_rows, references = rows.copy(), b"".join([extract_reference(values[index]) for index in indexes])

@@ -26,7 +26,7 @@ from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.cross_group.open_transactions import OpenTransaction, list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages, data_file_bytes
-from engine.storage.erasure.transfer_sealing import COPY, SEALED_TRANSFER_KIND
+from engine.storage.erasure.transfer_sealing import COPY, SEALED_TRANSFER_KIND, split_first_user
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH
@@ -241,7 +241,9 @@ def _is_stored_text(stored: bytes | None, logged: bytes) -> bool:
     """Return whether the store has a logged text. It keeps only one of the copies of a text that is sealed."""
     if stored is None or SEALED_TRANSFER_KIND not in (stored[0], logged[0]):
         return stored == logged
-    return extract_reference(stored) == extract_reference(logged) and (stored[COPY] != logged[COPY] or stored == logged)
+    return extract_reference(stored) == extract_reference(logged) and (
+        stored[COPY] != logged[COPY] or split_first_user(stored)[0] == logged
+    )
 
 
 def _apply_metadata_changes(metadata: MetadataByAccount, span: BlockSpan) -> None:

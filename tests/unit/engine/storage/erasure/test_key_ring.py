@@ -61,3 +61,13 @@ def test_the_stored_forms_of_sealed_texts_do_not_change() -> None:
     assert open_names([(b"a" * 16, name)], ring) == ["Ann"]
     assert open_names([(b"a" * 16, name)], ring.without([b"a" * 16])) == [NoKey.DESTROYED]
     assert open_names([(b"a" * 16, name)], KeyRing()) == [NoKey.MISSING]
+
+
+def test_a_leaf_has_the_same_key_alone_and_among_its_neighbors() -> None:
+    leaves = np.arange(2**40 - 5, 2**40 + 60, dtype=np.uint64)
+    scattered = FIXED_TREE.derive(np.append(leaves, np.uint64(2**64 - 1)))[:-1]
+    for tree, kept in ((FIXED_TREE, slice(None)), (FIXED_TREE.without((), leaves[:20]), slice(20, None))):
+        assert tree.derive(leaves[kept]) == scattered[kept]
+        assert tree.derive(leaves[30:]) == scattered[30:]
+        assert [tree.derive(leaves[index : index + 1])[0] for index in (20, 64)] == [scattered[20], scattered[64]]
+    assert FIXED_TREE.without((), leaves).derive(leaves[8:16]) == [None] * 8
