@@ -6,11 +6,12 @@ from unittest import mock
 
 import numpy as np
 
-from engine.core.formats.status_columns import GIVEN_BACK
+from engine.core.formats.status_columns import ADJUSTED_TOTAL, COMMITTED
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import Recalls
 from engine.settings.books import BookChanges
+from engine.storage.journal.row_reader import SIDES
 from engine.storage.reading import transfer_lookup, transfer_status
 from engine.storage.recovery import DEFAULT_LIMITS
 
@@ -31,9 +32,11 @@ _apply_effects = transfer_lookup._apply_effects
 def _total_foreign_reservations(rows, details, statuses, group, ids, key_indexes, entries, sums, *table):
     """Compute the amounts of reservations whose adjustments the group cannot see, and fail on a negative amount."""
     own_details, own_statuses = details.copy(), statuses.copy()
+    is_foreign = (details[:, [transfer_status.COORDINATOR, SIDES, SIDES + 1]] != group).all(axis=1)
     own_details[:, transfer_status.COORDINATOR] = group
     _apply_effects(rows, own_details, own_statuses, group, ids, key_indexes, entries, sums.copy(), *table)
-    if (own_statuses[:, GIVEN_BACK + 1].astype("i8") < 0).any():
+    # The stored difference is never negative, because a forced commit may exceed its reservation.
+    if (is_foreign & (own_statuses[:, COMMITTED] > own_statuses[:, ADJUSTED_TOTAL])).any():
         raise ValueError("a reservation has given back a negative amount")
     return _apply_effects(rows, details, statuses, group, ids, key_indexes, entries, sums, *table)
 

@@ -35,7 +35,7 @@ FINDING_SEEDS = {
     "promotion-ignores-cold-history": ("promote fails", (5,)),
     "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
     "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
-    "lookup-misses-foreign-adjustment": ("negative amount", (887,)),
+    "lookup-misses-foreign-adjustment": ("negative amount", (887, 1024)),
     "annotation-stays-in-coordinator": ("(annotations)", (40_002, 40_005)),
     "reads-show-redacted-texts": ("(request)", (40_002,)),
 }
