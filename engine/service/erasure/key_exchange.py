@@ -4,9 +4,8 @@
 2. A replica with another fingerprint responds with its ring, which the caller merges. It also starts step 1 itself.
 3. Each replica repeats its request until the response has its own fingerprint. Equal rings cause no traffic.
 
-Merging only adds trees and removes keys, so the rings converge in any order. A leader encrypts an account's texts with
-a tree only after a majority of its group has that tree on disk, so an acknowledged name is as durable as its log
-record. A transfer waits at most `PAYMENTS_WAIT_S_MAX` for that majority, because payments must not depend on keys.
+Merging only adds trees and removes keys, so the rings converge in any order. A leader encrypts with a tree only after
+a majority of its group has that tree on disk, so an acknowledged text is as durable as its log record.
 
 For example, replica c starts without its file `keys`. It applies records as usual, receives the ring from replica a in
 step 2, and can then show all texts.
@@ -36,15 +35,19 @@ LOG: Final = logging.getLogger(__name__)
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
 PAGE_TIMEOUT_S: Final = 5.0
 RETRY_PAUSE_S_MIN: Final = 0.01
-RETRY_PAUSE_S_MAX: Final = 5.0
+RETRY_PAUSE_S_MAX: Final = PAGE_TIMEOUT_S
+"""The longest time from the start of a failed exchange to the start of the next."""
 MAJORITY_WAIT_S_MAX: Final = 2.0
-PAYMENTS_WAIT_S_MAX: Final = 1.0
 KNOWN_FINGERPRINTS_MAX: Final = 1024
 _NO_MAJORITY: Final = unavailable(
     Reason.NOT_READY,
-    "a majority of the group's replicas has not stored the key for the account's texts yet; retry, and check that the "
-    "replicas reach each other's gRPC addresses",
+    "a majority of the group's replicas has not stored the key for new texts yet; retry, and check that the "
+    "replicas reach each other's gRPC addresses and can write their file store/keys",
 )
+
+
+class KeyFileUnwritable(CallFailed):
+    """Raised if this replica needs a new key tree, and cannot store it."""
 
 
 class KeyExchange:
@@ -111,25 +114,17 @@ class KeyExchange:
                     await self._generate_tree()
             keys = self._derive_keys(accounts)
         if new_trees := {tree for tree, _ in keys.values()} - self._durable_trees:
-            await self._wait_for_majority(new_trees, min(deadline_s, self._loop.time() + MAJORITY_WAIT_S_MAX))
+            until_s = min(deadline_s, self._loop.time() + MAJORITY_WAIT_S_MAX)
+            await self._wait_for_majority([new_trees], until_s)
             self._durable_trees |= new_trees
         return keys
 
-    async def acquire_tree(self) -> KeyTree:
-        """Return a tree for the texts of transfers, after a bounded wait for a majority. Raises `CallFailed`.
-
-        Payments must not depend on keys, so the tree is used even if the other replicas have not confirmed it.
-        """
+    async def acquire_tree(self, deadline_s: float) -> KeyTree:
+        """Return a tree that a majority of the group has, for the texts of transfers. Raises `CallFailed`."""
         async with self._generating:
             if not self._ring.trees:
                 await self._generate_tree()
-        tree_id = next(iter(self._ring.trees))
-        try:
-            await self._wait_for_majority({tree_id}, self._loop.time() + PAYMENTS_WAIT_S_MAX)
-        except CallFailed as error:
-            if error.fault is not _NO_MAJORITY:
-                raise
-            LOG.warning("a majority has not confirmed the key of new descriptions: check the replicas' gRPC addresses")
+        (tree_id,) = await self._wait_for_majority([{id} for id in self._ring.trees], deadline_s)
         return self._ring.trees[tree_id]
 
     def _derive_keys(self, accounts: Collection[bytes]) -> dict[bytes, AccountKey]:
@@ -145,27 +140,30 @@ class KeyExchange:
             await asyncio.to_thread(key_file.merge, KeyRing([KeyTree.generate()]))
         except OSError as error:
             message = f"{key_file.path} cannot be written ({error}), so no text can be encrypted: repair it"
-            raise CallFailed(unavailable(Reason.NOT_READY, message)) from error
+            raise KeyFileUnwritable(unavailable(Reason.NOT_READY, message)) from error
 
-    async def _wait_for_majority(self, trees: set[bytes], until_s: float) -> None:
+    async def _wait_for_majority(self, choices: list[set[bytes]], until_s: float) -> set[bytes]:
+        """Return the first of several sets of this replica's trees that a majority has. Raises `CallFailed`."""
         replica = self._replica
         self.check()
         self._end_pauses()
         while True:
-            voters = replica.log.status().voters or [member.id for member in replica.members.replicas]
-            holders = [
-                voter
-                for voter in voters
-                if voter == replica.identity.replica.id
-                or trees <= self._trees.get(replica.members.address_of(voter), set())
-            ]
-            if 2 * len(holders) > len(voters):
-                return
+            if trees := next(filter(self._has_majority, choices), None):
+                return trees
             if not replica.is_leader:
                 raise CallFailed(replica.not_leader_fault())
             if self._loop.time() + RETRY_PAUSE_S_MIN >= until_s:
                 raise CallFailed(_NO_MAJORITY)
             await asyncio.sleep(RETRY_PAUSE_S_MIN)
+
+    def _has_majority(self, trees: set[bytes]) -> bool:
+        replica = self._replica
+        voters = replica.log.status().voters or [member.id for member in replica.members.replicas]
+        holder_count = sum(
+            voter == replica.identity.replica.id or trees <= self._trees.get(replica.members.address_of(voter), set())
+            for voter in voters
+        )
+        return 2 * holder_count > len(voters)
 
     def _list_peers(self) -> dict[str, int]:
         """Return the group of every other replica, by its address."""
@@ -185,7 +183,7 @@ class KeyExchange:
         pause_s = RETRY_PAUSE_S_MIN
         try:
             while address in self._list_peers():
-                wake_up = self._wake_up
+                wake_up, due_s = self._wake_up, self._loop.time() + RETRY_PAUSE_S_MAX
                 with suppress(grpc.aio.AioRpcError, KeyRingDamaged):
                     await self._fetch(client, address)
                 # A request that arrived meanwhile may have come from this address, with a newer ring.
@@ -195,7 +193,7 @@ class KeyExchange:
                     return
                 else:
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(wake_up.wait(), pause_s)
+                        await asyncio.wait_for(wake_up.wait(), min(pause_s, due_s - self._loop.time()))
                     pause_s = RETRY_PAUSE_S_MIN if wake_up.is_set() else min(2 * pause_s, RETRY_PAUSE_S_MAX)
         finally:
             del self._tasks[address]
