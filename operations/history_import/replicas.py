@@ -69,7 +69,7 @@ class GroupWriter:
             Store(folder.store) as store,
             report_progress(f"Writing group {self._group}", row_count + self._summary.merged_rows, "rows") as advance,
         ):
-            store.keys.merge((sealer := BatchSealer(self._batch, self._group)).ring)
+            store.keys.merge((sealer := BatchSealer(self._batch, self._group, self._settings.hash_seed)).ring)
             blocks, stored = self._encode_blocks(journal, sealer, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):
                 pass  # An interrupted run has stored this block.

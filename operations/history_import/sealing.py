@@ -31,7 +31,8 @@ def generate_batch_keys(batch: BatchFiles) -> None:
 class BatchSealer:
     """Seals what one batch writes to one store. A batch of release 0.4.0 has no keys, and stays plain."""
 
-    def __init__(self, batch: BatchFiles, group: int) -> None:
+    def __init__(self, batch: BatchFiles, group: int, hash_seed: int) -> None:
+        self._hash_seed = hash_seed
         self.ring, self.plain_names, self.sealed_names = (
             KeyFile(batch.folder).ring,
             batch.read_names(),
@@ -49,14 +50,18 @@ class BatchSealer:
         """Return the payload of a block of texts with its descriptions and metadata sealed."""
         if self._sealer is None:
             return payload
-        texts = list[tuple[bytes, bytes]]()
+        texts, transfer_indexes = list[tuple[bytes, bytes]](), list[int]()
         for key, value in decode_texts(payload):
             copies = self._account_texts.get(key, {}).values()
             texts += ((compute_text_key(copy), copy) for copy in copies)
             if key in self._plain_keys:
                 texts.append((key, value))
             elif not copies or key in self._transfer_keys:
-                texts += self._sealer.seal([(key, value)])
+                transfer_indexes.append(len(texts))
+                texts.append((key, value))
+        sealed_texts = self._sealer.seal([texts[index] for index in transfer_indexes], self._hash_seed)
+        for index, text in zip(transfer_indexes, sealed_texts, strict=True):
+            texts[index] = text
         return encode_texts(texts)
 
     def replace_keys(self, rows: Words) -> Words:

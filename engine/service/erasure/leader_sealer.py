@@ -59,7 +59,9 @@ class LeaderSealer:
 
     def seal(self, texts: TextItems) -> TextItems:
         """Return the texts as they must be logged."""
-        return self._sealer.seal(texts) if self._sealer and self._replica.gate.allows(FORMAT_LEVEL) else texts
+        if self._sealer is None or not self._replica.gate.allows(FORMAT_LEVEL):
+            return texts
+        return self._sealer.seal(texts, self._replica.machine.ledger_state.hash_seed)
 
     async def _acquire_tree(self) -> None:
         """Try until a majority has a tree, or until this replica stops or loses its leadership."""

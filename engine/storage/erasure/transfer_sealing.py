@@ -12,21 +12,20 @@ layout::
     25      8       the leaf, little-endian
     33      1       the kind of the encrypted text
     34      1       the number of metadata pairs
-    35      16 * n  the digest of each pair, from which the search index is built without a key
+    35      16 * n  the short digest of each pair (`engine.storage.views.index.pair_hashes`)
                     the description and the metadata, padded to a multiple of 16 bytes and encrypted
             0 or 8  only in a store: the hash of the text's first user (`engine.storage.erasure.text_uses`)
 """
 
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import shake_128
-from itertools import chain, count
+from itertools import chain, count, islice
 from operator import itemgetter
 from typing import Final
 
 import numpy as np
-import xxhash
 
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.texts import (
@@ -40,6 +39,7 @@ from engine.core.formats.texts import (
 from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree
 from engine.storage.erasure.sealing import NoKey
+from engine.storage.views.index.pair_hashes import digest_pairs, shorten_pair_digests
 
 SEALED_TRANSFER_KIND: Final = int(TextKind.SEALED_TRANSFER)
 COPY: Final = slice(17, 33)
@@ -66,10 +66,20 @@ class TextSealer:
         starts = iter(_choose_range, None) if first_leaf is None else count(first_leaf, LEAVES_PER_RANGE)
         self._leaves = chain.from_iterable(_generate_leaves(tree, starts))
 
-    def seal(self, texts: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return keys with their encoded texts, of which the descriptions and metadata of transfers are sealed."""
+    def seal(self, texts: Sequence[tuple[bytes, bytes]], hash_seed: int) -> list[tuple[bytes, bytes]]:
+        """Return keys with their encoded texts, of which the descriptions and metadata of transfers are sealed.
+
+        `hash_seed` is the cluster's setting.
+        """
+        pairs = [pair for _, value in texts if value[0] == FIRST_METADATA_KIND for pair in extract_encoded_pairs(value)]
+        digests = iter(shorten_pair_digests(digest_pairs(pairs), hash_seed) if pairs else ())
         return [
-            (key, _seal(value, *next(self._leaves)) if _DESCRIPTION <= value[0] <= FIRST_METADATA_KIND else value)
+            (
+                key,
+                _seal(value, *next(self._leaves), digests)
+                if _DESCRIPTION <= value[0] <= FIRST_METADATA_KIND
+                else value,
+            )
             for key, value in texts
         ]
 
@@ -89,7 +99,7 @@ def list_pair_digests(value: bytes) -> list[bytes]:
     """Return the 16-byte digest of each metadata pair in a transfer's text, which may be sealed."""
     if value[0] == SEALED_TRANSFER_KIND:
         return [value[start : start + 16] for start in range(_DIGESTS, _DIGESTS + 16 * value[_PAIR_COUNT], 16)]
-    return list(map(xxhash.xxh3_128_digest, extract_encoded_pairs(value))) if value[0] == FIRST_METADATA_KIND else []
+    return digest_pairs(extract_encoded_pairs(value)) if value[0] == FIRST_METADATA_KIND else []
 
 
 def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[dict[K, bytes], dict[K, NoKey]]:
@@ -114,12 +124,14 @@ def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[di
     return opened, failures
 
 
-def _seal(value: bytes, copy: bytes, leaf_key: bytes) -> bytes:
+def _seal(value: bytes, copy: bytes, leaf_key: bytes, digests: Iterator[bytes]) -> bytes:
+    """Seal one text, and take the short digests of its pairs from `digests`."""
     if value[0] == _DESCRIPTION:
         reference, text, outline = NO_ID, value[1:], _DESCRIPTION_OUTLINE
     else:
-        digests = list_pair_digests(value)
-        reference, text, outline = value[1:17], value[17:], bytes((value[0], len(digests))) + b"".join(digests)
+        reference, text = value[1:17], value[17:]
+        pair_count = text.count(0)
+        outline = b"".join((bytes((value[0], pair_count)), *islice(digests, pair_count)))
     return b"".join((_PREFIX, reference, copy, outline, _apply_cipher(text + _PADDINGS[len(text) % 16], leaf_key)))
 
 

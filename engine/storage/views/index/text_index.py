@@ -6,12 +6,10 @@ that the row would get for a reference, so the same group reports the transfer i
 (`engine.storage.accounts.account_texts`).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from itertools import chain
-from typing import Final
 
 import numpy as np
-import xxhash
 
 from engine.core.formats.records import REFERENCE, Words, copy_word_pairs
 from engine.core.formats.words import LOW_32_MASK
@@ -21,21 +19,9 @@ from engine.core.routing.id_tables import hash_ids
 from engine.storage.erasure.transfer_sealing import list_pair_digests
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.views.index.block_rows import BlockRows
-from engine.storage.views.index.search_index import HASH_MASK, REFERENCE_SALT, SearchEntries, SearchIndexTail, U64Array
+from engine.storage.views.index.pair_hashes import hash_pair_digests
+from engine.storage.views.index.search_index import HASH_MASK, REFERENCE_SALT, SearchEntries, SearchIndexTail
 from engine.storage.views.index.tail import RUN_ROWS, ViewsTail
-
-METADATA_SALT: Final = 0x6D65746164617461
-
-
-def hash_pairs(encoded_pairs: Iterable[bytes], seed: int) -> U64Array:
-    """Return the term hash of each `key=value`. Pairs can collide, so the caller must check the matching rows."""
-    return _hash_pair_digests(map(xxhash.xxh3_128_digest, encoded_pairs), seed)
-
-
-def _hash_pair_digests(pair_digests: Iterable[bytes], seed: int) -> U64Array:
-    digests = np.frombuffer(bytearray().join(pair_digests), np.uint64)
-    hashes: U64Array = hash_ids(digests.reshape(-1, 2), seed ^ METADATA_SALT) & HASH_MASK
-    return hashes
 
 
 class TextIndexTail(SearchIndexTail):
@@ -85,7 +71,7 @@ def _build_pair_entries(
     indexes = np.flatnonzero(entries.words & HASH_MASK == reference_hashes[entry_rows])
     pair_lists = [pairs.get(row, ()) for row in entry_rows[indexes].tolist()]
     indexes = np.repeat(indexes, np.fromiter(map(len, pair_lists), np.int64, len(pair_lists)))
-    words = _hash_pair_digests(chain.from_iterable(pair_lists), seed) | (entries.words[indexes] & LOW_32_MASK)
+    words = hash_pair_digests(chain.from_iterable(pair_lists), seed) | (entries.words[indexes] & LOW_32_MASK)
     # If two pairs of one row have the same hash, a search must not find the row twice.
     words, first_indexes = np.unique(words, return_index=True)
     return SearchEntries(words, entries.times[indexes[first_indexes]])

@@ -21,10 +21,10 @@ from engine.core.ledger_state import LedgerState
 from engine.core.routing.id_tables import hash_ids
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts, restore_references
+from engine.storage.views.index.pair_hashes import hash_pairs
 from engine.storage.views.index.run import U64Array
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.index.search_index import HASH_MASK, ORIGINAL_SALT, REFERENCE_SALT, concatenate_ranges
-from engine.storage.views.index.text_index import hash_pairs
 from engine.storage.views.queries.dependents import DependentFinder
 from engine.storage.views.queries.query_types import ViewsSnapshot
 from engine.storage.views.queries.transfer_search import TransferSearchQuery, match_rows

@@ -49,6 +49,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
+from engine.storage.views.index.pair_hashes import hash_pairs
 from engine.storage.views.index.run import RunSection, U64Array
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import ViewRunReader
@@ -62,7 +63,6 @@ from engine.storage.views.index.search_index import (
     find_term_slice,
     hash_search_term,
 )
-from engine.storage.views.index.text_index import hash_pairs
 from engine.storage.views.queries.dependents import NO_DEPENDENTS, DependentFinder, Dependents
 from engine.storage.views.queries.entry_ranges import EntryRangeReader, SortKey
 from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis, ViewsProgress, ViewsSnapshot

@@ -8,7 +8,8 @@ import numpy as np
 from engine.storage.erasure.key_ring import KeyFile, KeyRing
 from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
 from engine.storage.erasure.sealing import NoKey, open_names
-from engine.storage.erasure.transfer_sealing import TextSealer, open_transfer_texts
+from engine.storage.erasure.transfer_sealing import TextSealer, list_pair_digests, open_transfer_texts
+from engine.storage.views.index.pair_hashes import digest_pairs, hash_pair_digests, hash_pairs
 
 FIXED_TREE = KeyTree(b"fixed id", np.array([(0, 0, (1, 2))], NODE_DTYPE))
 
@@ -47,16 +48,22 @@ def test_a_damaged_file_counts_as_empty_and_a_running_process_writes_it_again(tm
 
 def test_the_stored_forms_of_sealed_texts_do_not_change() -> None:
     ring, texts = KeyRing([FIXED_TREE]), [(b"k", b"\x04" + b"r" * 16 + b"Rent\0a=b")]
-    assert TextSealer(FIXED_TREE, 5).seal(texts) == [
+    assert TextSealer(FIXED_TREE, 5).seal(texts, 7) == [
         (
             b"k",
             bytes.fromhex(
                 "0a72727272727272727272727272727272666978656420696405000000000000000401"
-                "6863878138a1e38013b47f4c75263e178f61430114939ec17d7181af98ba4b20"
+                "000000000000000000000000527be4b38f61430114939ec17d7181af98ba4b20"
             ),
         )
     ]
-    assert open_transfer_texts(dict(TextSealer(FIXED_TREE).seal(texts)), ring) == (dict(texts), {})
+    assert open_transfer_texts(dict(TextSealer(FIXED_TREE).seal(texts, 7)), ring) == (dict(texts), {})
+    with_full_digest = bytes.fromhex(
+        "0a72727272727272727272727272727272666978656420696405000000000000000401"
+        "6863878138a1e38013b47f4c75263e178f61430114939ec17d7181af98ba4b20"
+    )
+    assert open_transfer_texts({b"k": with_full_digest}, ring) == (dict(texts), {})
+    assert hash_pair_digests(list_pair_digests(with_full_digest), 7).tolist() == [0xB3E47B52 << 32]
     name = "Zml4ZWQgaWT+EF2BaXw8j+e56h/JhgKD/kP/uXruRItMKvrxFg7L+aWQ4xjKS2ebSa0BsEulsnM="
     assert open_names([(b"a" * 16, name)], ring) == ["Ann"]
     assert open_names([(b"a" * 16, name)], ring.without([b"a" * 16])) == [NoKey.DESTROYED]
@@ -71,3 +78,13 @@ def test_a_leaf_has_the_same_key_alone_and_among_its_neighbors() -> None:
         assert tree.derive(leaves[30:]) == scattered[30:]
         assert [tree.derive(leaves[index : index + 1])[0] for index in (20, 64)] == [scattered[20], scattered[64]]
     assert FIXED_TREE.without((), leaves).derive(leaves[8:16]) == [None] * 8
+
+
+def test_a_sealed_text_holds_only_the_search_hashes_of_its_pairs() -> None:
+    pairs = [[b"name=Dana Roe", b"z=1"], [], [b"a=b"]]
+    texts = [(b"k", b"\x04" + bytes(16) + b"\0".join((b"Rent", *own_pairs))) for own_pairs in pairs]
+    for own_pairs, (_, value) in zip(pairs, TextSealer(FIXED_TREE).seal(texts, 7), strict=True):
+        digests = list_pair_digests(value)
+        assert [digest[:12] for digest in digests] == [bytes(12)] * len(own_pairs)
+        assert not any(digest[:8] in value or digest[8:] in value for digest in digest_pairs(own_pairs))
+        assert hash_pair_digests(digests, 7).tolist() == hash_pairs(own_pairs, 7).tolist()

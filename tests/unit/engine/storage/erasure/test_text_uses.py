@@ -38,10 +38,10 @@ def test_all_copies_of_a_text_are_destroyed_if_and_only_if_all_of_its_transfers_
     with lmdb.open(str(tmp_path), max_dbs=2, sync=False) as environment:
         uses, database = TextUses(environment, tmp_path, b"texts", keys), environment.open_db(b"texts")
         for log_index in range(1, 30):
-            copies = sealer.seal(rng.choices(list(texts.items()), k=rng.randrange(8)))
+            copies = sealer.seal(rng.choices(list(texts.items()), k=rng.randrange(8)), 0)
             # A transfer usually arrives with its text. It can also come later, or have two rows.
             used_keys = [key for key, _ in copies if rng.random() < 0.9]
-            copies += sealer.seal((key, texts[key]) for key in used_keys[: log_index % 3 == 0])  # A retry's copy.
+            copies += sealer.seal([(key, texts[key]) for key in used_keys[: log_index % 3 == 0]], 0)  # A retry's copy.
             all_copies += copies
             used_keys += [rng.choice(all_copies)[0]] if all_copies and rng.random() < 0.3 else []
             transfers = [(rng.randbytes(TRANSFER_KEY_BYTES), key) for key in used_keys]
