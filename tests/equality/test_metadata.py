@@ -12,7 +12,7 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_from_status
 from engine.storage.accounts import account_texts
-from engine.storage.views.index import text_index
+from engine.storage.views.index import pair_hashes
 from engine.storage.views.queries import transfer_search
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
@@ -184,7 +184,7 @@ def test_transfer_search_by_metadata_returns_exactly_the_matching_transfers(
 
 
 def test_metadata_search_distinguishes_key_value_pairs_whose_hashes_collide(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(text_index.xxhash, "xxh3_128_digest", lambda _: bytes(16))  # type: ignore[attr-defined]
+    monkeypatch.setattr(pair_hashes.xxhash, "xxh3_128_digest", lambda _: bytes(16))  # type: ignore[attr-defined]
 
     async def check(caller: Caller) -> None:
         await post(caller, payment("p", "a", "h", metadata={"x": "1", "y": "2"}))
