@@ -115,7 +115,7 @@ def _compile_all(announce: Announce) -> None:
     cached_before = _list_cached_functions()  # The cache may hold the functions of earlier versions.
     announce(
         f"Compiling the engine's kernels into {find_cache_root()}, because neither that folder nor the installation "
-        "has them for this version, Python, Numba and processor. It takes about a minute, or longer on a busy machine."
+        "has them for this version, Python, Numba and processor. This can take minutes."
     )
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running_workers = workers = [
