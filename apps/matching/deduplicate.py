@@ -2,6 +2,25 @@
 withdrawn (undone).
 
 Each line is imported once, however files overlap. Identical lines that are separate payments are all kept.
+
+A line's id is a hash of the account, the line's contents and the number of identical lines before it. If the next
+statement follows by its number, its date and number are part of the hash too. An interrupted import therefore derives
+the same ids when it is repeated.
+
+A hash alone cannot tell a repeated line from a second identical payment, so the import uses three kinds of evidence:
+
+1. **Statement numbers.** A statement with a higher number and a fitting opening balance is new, even if its lines equal
+   earlier ones. Numbers also reveal a missing statement whose lines add up to zero.
+2. **Balances.** A file can start only where the running balance equals its opening balance, and its new lines must lead
+   to its closing balance.
+3. **Counts.** Without balances, a line is new if the file has more identical lines on that day than the ledger.
+
+The same payment can also return with different wording. It is recognized by the provider's row id, or by its date,
+amount and position among the balances. If new lines only resemble imported ones and no balance can decide, the file is
+refused.
+
+There is no lock between two imports. After posting bank lines, an import checks whether lines that it has not seen were
+posted before its own. If so, it withdraws its later lines and asks the user to repeat the command.
 """
 
 import base64

@@ -1,4 +1,4 @@
-"""Loads and runs the scenarios in `scenarios/`. docs/internals/conformance.md describes their format."""
+"""Loads and runs the scenarios in `scenarios/`. The package's docstring describes their format."""
 
 import operator
 import re

@@ -1,4 +1,18 @@
-"""The background work of cold history: the leader moves old blocks, and every replica drops its copies of them."""
+"""The background work of cold history: the leader moves old blocks, and every replica drops its copies of them.
+
+**The steps.**
+
+1. The leader verifies the hashes of the oldest blocks, writes them as an object, and reads the object back.
+2. It logs `AddObject`, which extends the catalog. New requests now thaw these chunks.
+3. It waits for the requests that were checked earlier, and logs `ReleaseCopies`. That wait protects the records in
+   flight. A new leader applies its predecessor's records of these kinds before it admits writes.
+4. Each replica reads the object back itself, because its configuration may name another place than the leader's. It
+   brings its checkpoint, id index and views past the object, so that a start needs no cold block.
+5. Each replica deletes the blocks and moves the boundary, in the transaction of a regular save.
+
+**After a crash.** Step 1 may leave an unused object. The next leader continues after step 2, and repeats step 3. A
+replica repeats step 4. Step 5 takes effect completely or not at all.
+"""
 
 import asyncio
 import logging
