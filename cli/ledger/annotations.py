@@ -70,7 +70,7 @@ def redact(
     """Remove a transfer's texts from all reads, permanently.
 
     The description, metadata and annotations disappear from lookups, statements, searches and events. The reference
-    stays, and description and metadata are erased. Commits, releases and reversals have their own texts, so
+    stays, and those texts are erased. Commits, releases and reversals have their own texts, so
     redact them separately.
 
     Example: `posting-engine transfers redact name:sale-1`

@@ -23,7 +23,7 @@ from postingengine.annotations import CHANGES_MAX
 from postingengine.ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.finding_pb2 import ListTransfersRequest
-from postingengine.v1.history_pb2 import ListAccountChangesRequest
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
@@ -38,16 +38,15 @@ _ROWS: Final = {
 _REMAINS: Final = {
     "account_changes": "account changes have texts that were stored without encryption",
     "transfers": "transfers or lines have texts that were stored without encryption",
-    "annotated_transfers": "transfers or lines have had annotations",
 }
 
 
 class _Transfers:
-    """The transfers of a customer, and those among them that still show a text."""
+    """The transfers of a customer, and those among them that still have a text."""
 
-    def __init__(self) -> None:
+    def __init__(self, server: Server) -> None:
+        self._server = server
         self.ids, self.accounts, self.to_redact = set[bytes](), set[bytes](), dict[bytes, None]()
-        self.annotated_count = 0
 
     def add(self, transfers: Iterable[StoredTransfer]) -> int:
         """Add stored transfers, and return how many of the new ones must be redacted."""
@@ -57,12 +56,18 @@ class _Transfers:
                 continue
             self.ids.add(transfer.id)
             self.accounts.update((transfer.debit_account, transfer.credit_account))
-            # A redaction counts as a version, and so does each change of the annotations.
-            has_annotations = bool(stored.annotations if stored.redacted else stored.annotations_version)
-            if transfer.description or transfer.metadata or has_annotations:
+            if transfer.description or transfer.metadata or self._has_annotations(stored):
                 self.to_redact[transfer.id] = None
-                self.annotated_count += has_annotations
         return len(self.to_redact) - count
+
+    def _has_annotations(self, stored: StoredTransfer) -> bool:
+        """Return whether a transfer's annotations have changed since its last redaction, which counts as a version."""
+        if stored.annotations or not stored.redacted or stored.annotations_version == 1:
+            return stored.annotations_version > stored.redacted
+        # After a redaction by the owners, the bank may have set a pair and removed it again.
+        request = GetTransferHistoryRequest(id=stored.transfer.id)
+        changes = self._server.call(self._server.posting.GetTransferHistory, request).annotation_changes
+        return not (changes and changes[-1].redact)
 
 
 @click.command()
@@ -101,7 +106,7 @@ def _erase(
     server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: bool
 ) -> tuple[Counter[str], dict[str, int | None]]:
     """Redact the transfers and then the accounts, and return what was erased and what is only hidden."""
-    accounts, transfers, counts = _read_closed_accounts(client, ids), _Transfers(), Counter[str]()
+    accounts, transfers, counts = _read_closed_accounts(client, ids), _Transfers(server), Counter[str]()
     counts["transfers"] = sum(transfers.add(_list_transfers(server, id)) for id in ids)
     lines = list(find_linked_lines(server, client, transfers.accounts, transfers.ids))
     counts["statement_lines"] = transfers.add(_read_transfers(server, lines))
@@ -109,7 +114,6 @@ def _erase(
     remains = {
         "account_changes": sum(_count_permanent_changes(server, id) for id in ids),
         "transfers": None if is_dry_run else _redact_transfers(server, transfers.to_redact),
-        "annotated_transfers": transfers.annotated_count,
     }
     for account in accounts:
         if not (is_dry_run or account.redacted):
@@ -154,7 +158,7 @@ def _count_permanent_changes(server: Server, account: bytes) -> int:
 
 
 def _redact_transfers(server: Server, ids: Iterable[bytes]) -> int:
-    """Redact transfers, and return how many have a description or metadata that cannot be erased."""
+    """Redact transfers, and return how many have a description, metadata or annotations that cannot be erased."""
 
     def redact(part: Sequence[bytes]) -> int:
         changes = [AnnotationChange(id=new_id_bytes(), transfer=id, redact=True) for id in part]

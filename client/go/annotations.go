@@ -33,7 +33,7 @@ type AnnotationChange struct {
 	// ExpectedVersion is the AnnotationsVersion that the transfer must still have, or nil for any version.
 	ExpectedVersion *uint32
 	// Redact removes the transfer's description, metadata and annotations permanently from all reads and searches. The
-	// reference stays, and description and metadata are erased. It cannot be combined with Set or Remove.
+	// reference stays, and those texts are erased. It cannot be combined with Set or Remove.
 	Redact bool
 }
 

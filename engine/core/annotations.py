@@ -31,6 +31,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from engine.core.formats.annotation_pairs import count_text_bytes, digest_key
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
@@ -84,7 +85,7 @@ class AnnotationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: Target
     version: int = 0
     pairs: tuple[bytes, ...] = ()
-    """The sorted pairs, each as `key=value` in UTF-8."""
+    """The sorted pairs, each plain or sealed (`engine.core.formats.annotation_pairs`)."""
     is_redacted: bool = False
     change_id: bytes = b""
     changed_ns: int = 0
@@ -98,6 +99,10 @@ class AnnotationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def redaction_rank(self) -> int:
         """0 without a redaction, 1 after a redaction by the owners, and 2 after the bank's. It never falls."""
         return 1 if self.owner_redaction else 2 * self.is_redacted
+
+    def is_final_for(self, sides: int) -> bool:
+        """Return whether a redaction refuses the annotations of these sides. It then does so permanently."""
+        return self.is_redacted and not (self.owner_redaction and sides == BANK)
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -114,6 +119,11 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     needs_copies: bool
     sides: int = BANK
     """The sides for which the change is made. Any other value than `BANK` needs log record version 22."""
+
+    @property
+    def texts(self) -> tuple[bytes, ...]:
+        """The pairs and the removed keys. If they are sealed, they need log record version 23."""
+        return self.pairs + self.removed_keys
 
 
 class IdBinding(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -177,9 +187,9 @@ class AnnotationResults(NamedTuple):
 CONFLICT: Final = Receipt(b"", ChangeOutcome.ID_CONFLICT)
 
 
-def extract_key(pair: bytes) -> bytes:
-    """Return the key of a stored `key=value`."""
-    return pair.partition(b"=")[0]
+def list_texts(entry: Entry) -> tuple[bytes, ...]:
+    """Return the pairs and the removed keys that an entry carries."""
+    return entry.texts if isinstance(entry, Change) else entry.state.pairs if isinstance(entry, StateCopy) else ()
 
 
 def decide_change(
@@ -187,24 +197,23 @@ def decide_change(
 ) -> tuple[ChangeOutcome, AnnotationState]:
     """Return the outcome of a change with a new id, and the transfer's state after it.
 
-    `has_set_key` returns whether the change's caller was the last to set a key. That caller may always change the pair,
-    because the pairs of earlier releases have no sides.
+    `has_set_key` returns whether the change's caller was the last to set the key with a digest. That caller may always
+    change the pair, because the pairs of earlier releases have no sides.
     """
-    is_final = before.is_redacted and not (before.owner_redaction and change.sides == BANK)
-    if is_final and not change.redacts:
+    if before.is_final_for(change.sides) and not change.redacts:
         return ChangeOutcome.TRANSFER_REDACTED, before
     if change.expected_version not in (None, before.version):
         return ChangeOutcome.VERSION_DIFFERS, before
-    replaced_keys, sides_by_pair = {*change.removed_keys, *map(extract_key, change.pairs)}, dict[bytes, int]()
+    replaced_keys, sides_by_pair = set(map(digest_key, change.texts)), dict[bytes, int]()
     for pair, sides in zip(before.pairs, before.pair_sides or bytes(len(before.pairs)), strict=True):
-        key = extract_key(pair)
+        key = digest_key(pair)
         if not (change.redacts or key in replaced_keys):
             sides_by_pair[pair] = sides
         elif change.sides != BANK and (sides == BANK or sides & ~change.sides) and not has_set_key(key):
             return ChangeOutcome.DENIED, before
     sides_by_pair |= dict.fromkeys(change.pairs, change.sides)
     own_pairs = [pair for pair, sides in sides_by_pair.items() if sides == change.sides]
-    if len(own_pairs) > PAIRS_MAX or sum(map(len, own_pairs)) - len(own_pairs) > PAIR_BYTES_MAX:
+    if len(own_pairs) > PAIRS_MAX or sum(map(count_text_bytes, own_pairs)) > PAIR_BYTES_MAX:
         return ChangeOutcome.TOO_LARGE, before
     pairs, version, owner_redaction = tuple(sorted(sides_by_pair)), before.version + 1, before.owner_redaction
     if change.redacts:

@@ -181,7 +181,7 @@ class Store:
             self.texts = StoredTexts(self.environment, folder, self.keys)
             self.annotations = self.texts.annotations
             self.account_metadata = AccountMetadataStore(self.environment, folder, self.texts)
-            self.eraser = Eraser(self.keys, self.account_metadata, self.texts.uses)
+            self.eraser = Eraser(self.keys, self.account_metadata, self.texts.uses, self.annotations)
             self.runs = IdRunStore(self.environment, self.state, folder)
             self.padding = GapPadding(self.environment)
             with self.environment.begin(db=self.state) as transaction:
@@ -192,8 +192,8 @@ class Store:
 
     @property
     def uses_keys(self) -> bool:
-        """Whether the saved journal has a sealed text, so that the store needs a key ring."""
-        return self.account_metadata.uses_keys or self.texts.uses.is_in_use
+        """Whether the journal has a sealed text, so that the store needs a key ring."""
+        return self.account_metadata.uses_keys or self.texts.uses.is_in_use or self.annotations.uses_keys
 
     def head(self) -> JournalHead:
         """Return the end of the journal on disk: its last log index, next position and last block's hash."""

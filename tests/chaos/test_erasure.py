@@ -15,10 +15,23 @@ from pathlib import Path
 import pytest
 
 from engine.storage.erasure.key_ring import KEYS_FILE
-from postingengine import Account, Client, Flag, Kind, Transfer, id_of_name
+from postingengine import (
+    Account,
+    AccountUpdate,
+    AnnotationOutcome,
+    Client,
+    Flag,
+    Kind,
+    Pay,
+    Payment,
+    ProposalState,
+    Transfer,
+    id_of_name,
+)
 from tests.support.apps.old_books import import_books
 from tests.support.processes.backed_up_cluster import DEADLINE_S, back_up, restored
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
+from tests.support.security.approval_cluster import approval_cluster
 from tests.support.storage.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.storage.recoverable_texts import find_markers
 
@@ -27,7 +40,10 @@ BANK, SHOP, KEEPER = (id_of_name(name).bytes for name in ("bank", "shop", "keepe
 CUSTOMERS = [id_of_name(f"customer-{index}").bytes for index in range(4)]
 ACCOUNTS = [BANK, SHOP, KEEPER, *CUSTOMERS]
 MARKER = rb"qz[a-z0-9-]+zq"
-KEPT = {b"qzkept-namezq", b"qzkept-descriptionzq", b"qzkept-paymentzq", b"qzsharedzq"}
+KEPT = {b"qzkept-namezq", b"qzkept-descriptionzq", b"qzkept-paymentzq", b"qzsharedzq", b"qzkept-notezq"}
+NOTE_FIELDS = ("key", "replaced", "value", "removed", "outdated")
+NOTE_OUTCOMES = [AnnotationOutcome.APPLIED, AnnotationOutcome.APPLIED, AnnotationOutcome.VERSION_DIFFERS]
+ANNOTATED = ["refused-0", *(f"{name}-{index}" for name in ("top-up", "hold") for index in range(4))]
 ERASURE_S_MAX = 45
 
 
@@ -62,6 +78,20 @@ def build_customer(index: int) -> Account:
     return Account(CUSTOMERS[index], 1, name=f"qzname-{index}zq", **build_texts(f"account-{index}"), **blocks)
 
 
+def annotate(client: Client, name: str) -> list[AnnotationOutcome]:
+    """Give a transfer a marker for each of `NOTE_FIELDS`, under ids that a second call repeats."""
+    key, replaced, value, removed, outdated = (f"qz{name}-note-{field}zq" for field in NOTE_FIELDS)
+    changes = (
+        {"set": {key: replaced}},
+        {"set": {key: value}, "remove": [removed]},
+        {"set": {key: outdated}, "expected_version": 9},
+    )
+    return [
+        client.annotate(id_of_name(name), id=id_of_name(f"{name}-note-{number}"), **fields).outcome
+        for number, fields in enumerate(changes)
+    ]
+
+
 def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
     keeper = Account(KEEPER, 1, name="qzkept-namezq", description="qzkept-descriptionzq")
     client.create_accounts([Account(BANK, 1), Account(SHOP, 1), keeper, *map(build_customer, range(4))]).results()
@@ -72,7 +102,10 @@ def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
             posted = [result.posted for result in client.post_batch(request).results()]
             assert posted == [not transfer.id.name.startswith("refused") for transfer in request]
     for description in ("qzkept-paymentzq", "qzsharedzq"):
-        assert client.post(SHOP, KEEPER, 1, ledger=1, description=description).posted
+        assert client.post(SHOP, KEEPER, 1, ledger=1, description=description, id=id_of_name(description)).posted
+    client.annotate(id_of_name("qzsharedzq"), {"note": "qzkept-notezq"})
+    for name in ANNOTATED:
+        assert annotate(client, name) == NOTE_OUTCOMES
     today = datetime.now(UTC).date()
     lines = "".join(f"{today},E2E-0000{index} qzpayer-{index}zq,1.00,{index + 1}.00\n" for index in range(4))
     (statement := folder / "bank.csv").write_text(f"Date,Description,Amount,Balance\n{lines}")
@@ -81,7 +114,11 @@ def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
     options = "--from", "name:shop", "--day", str(today - timedelta(days=1)), "--server", cluster.router
     paid = run("job", "run", "payroll", str(payroll), *options)
     assert paid.returncode == 0, paid.stderr
-    assert client.post(CUSTOMERS[0], SHOP, 7, ledger=1).posted
+    assert client.post(CUSTOMERS[0], SHOP, 7, ledger=1, id=id_of_name("without-texts")).posted
+    assert annotate(client, "without-texts") == NOTE_OUTCOMES
+    payment = Payment(Pay([SHOP], [CUSTOMERS[1]]), 3, 1, **build_texts("payment"))
+    assert client.post_payment(payment).posted
+    assert client.post(CUSTOMERS[1], SHOP, 3, ledger=1).posted
     client.create_accounts([Account(id, 1) for id in range(1, 21)]).results()
     for _ in range(4):  # These push the texts of both groups into cold storage.
         client.post_batch([Transfer(BANK, 1 + index % 20, 1, 1) for index in range(600)]).results()
@@ -136,10 +173,16 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
             b"qzsalaryzq",
             b"qzpayer-3zq",
             b"qzrenamed-0zq",
+            *re.findall(MARKER, repr(build_texts("payment")).encode()),
+            *(f"qz{name}-note-{field}zq".encode() for name in (*ANNOTATED, "without-texts") for field in NOTE_FIELDS),
         }
         assert expected - planted.keys() == set()
         assert any("cold" in path.parts for path in planted[b"qztop-up-0-descriptionzq"])
-        counts = {"accounts": 4, "transfers": 41, "statement_lines": 4, "import_batches": 0}
+        note_paths = [planted[f"qz{name}-note-valuezq".encode()] for name in ANNOTATED]
+        assert any("cold" in path.parts for paths in note_paths for path in paths)
+        stores = {cluster.data_folder(name) / "store" for name in ("a", "1a")}
+        assert {len(stores & {path.parent for path in paths}) for paths in note_paths} == {1, 2}  # Some are copied.
+        counts = {"accounts": 4, "transfers": 43, "statement_lines": 4, "import_batches": 0}
         assert erase(cluster, "--dry-run")["erased"] == counts
         assert client.account(CUSTOMERS[0]).name == "qzrenamed-0zq"
 
@@ -151,6 +194,8 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
         assert set(erase(cluster)["erased"].values()) == {0}
         assert client.create_accounts([build_customer(0)]).results()[0].replayed
         assert all(result.replayed for result in client.post_batch(build_transfers(1)[5]).results())
+        assert annotate(client, "hold-1") == NOTE_OUTCOMES
+        assert client.annotate(id_of_name("hold-1"), {"k": "qzlatezq"}).outcome is AnnotationOutcome.TRANSFER_REDACTED
 
         cluster.start("c", "1c")
         follow = ["backup", str(archive), "--follow", "--server", cluster.router]
@@ -169,6 +214,35 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
     with restored(archive, tmp_path / "restored") as copy, Client(copy.router, timeout_s=START_S_MAX) as client:
         assert read_kept_texts(client) == KEPT
         assert find_markers([*files, copy.folder], MARKER, ACCOUNTS).keys() == KEPT
+
+
+@pytest.mark.asyncio
+async def test_no_file_reveals_the_proposals_of_a_redacted_account(tmp_path: Path) -> None:
+    """Only a cluster with certificates accepts proposals. A decision has no text."""
+    async with approval_cluster(tmp_path) as bank:
+        customer = bank.cluster.accounts(1, 2)[1]
+        blocks = {"debit_block": "qzdebitzq", "credit_block": "qzcreditzq"}
+        commands = [
+            Account(customer, "EUR", name="qznamezq", **build_texts("account")),
+            Transfer(bank.payer, customer, 1, "EUR", **build_texts("transfer")),
+            Payment(Pay([bank.payer], [customer]), 1, "EUR", **build_texts("payment")),
+            AccountUpdate(customer, "EUR", 1, name="qzrenamedzq", **build_texts("update"), **blocks),
+        ]
+        reasons = [f"qzreason-{index}zq" for index in range(len(commands))]
+        first = await bank.maker.propose(commands[0], reason=reasons[0])
+        assert (await bank.checker.approve(first.id, first.digest)).state is ProposalState.DONE
+        for command, reason in zip(commands[1:], reasons[1:], strict=True):
+            last = await bank.maker.propose(command, reason=reason)
+        await bank.checker.reject(last.id, last.digest)
+
+        def search() -> set[bytes]:
+            return set(find_markers([tmp_path], MARKER, [customer]))
+
+        assert search() == set(re.findall(MARKER, repr([commands, reasons]).encode()))
+        for changes in ({"closed": True}, {"redact": True}):
+            state = await bank.operator.account(customer)
+            assert (await bank.operator.update_account(state.changed(**changes))).posted
+        await asyncio.to_thread(wait_until, lambda: not search(), search)
 
 
 def test_erase_reaches_an_imported_customer_and_the_work_folder_of_the_import(tmp_path: Path) -> None:

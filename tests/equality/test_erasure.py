@@ -9,7 +9,6 @@ from engine.storage.erasure.key_ring import KEYS_FILE, KeyFile
 from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
-from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import ListAccountChangesRequest
 from postingengine.v1.posting_service_pb2 import (
@@ -20,13 +19,11 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsRequest,
 )
 from postingengine.v1.transfer_pb2 import Transfer
-from tests.equality.cluster import Layout
+from tests.equality.erasure import TWO_GROUPS, redact, wait
 from tests.equality.play import Player, id_of
 from tests.equality.reports import call, run
-from tests.support.storage.recoverable_texts import find_markers
 
 pytestmark = pytest.mark.long
-TWO_GROUPS = Layout(2, (("a", 0), ("b", 1), ("w", 0)))
 CONFLICT = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE
 
 
@@ -52,21 +49,6 @@ async def pay(player: Player, id: str, **texts):
 
 async def read_description(player: Player, id: str) -> str:
     return (await call(player, GetTransfersRequest(ids=[id_of(id)]))).transfers[0].stored.transfer.description
-
-
-async def redact(player: Player, id: str):
-    change = AnnotationChange(id=id_of(f"redact-{id}"), transfer=id_of(id), redact=True)
-    return (await call(player, AnnotateTransfersRequest(changes=[change]))).results[0]
-
-
-async def wait(player: Player, seconds: int) -> set[bytes]:
-    """Let time pass, and return the markers that the replicas' files still reveal."""
-    cluster = player.cluster
-    for _ in range(seconds // 2):
-        for node in cluster.begun:
-            node.replica.applier.save_soon(0.0)
-        await cluster.wait_until(cluster.loop.time() + 2)
-    return set(find_markers([node.folder / "store" for node in cluster.begun], rb"qz[a-z]+?zq", [id_of("w")]))
 
 
 def test_a_shared_text_lasts_until_its_last_transfer_is_redacted_and_can_be_used_again() -> None:

@@ -34,7 +34,7 @@ async def redact_transfer(call: Call, body: inputs.TransferChange) -> outputs.An
     """Redact a transfer.
 
     Its description, metadata and annotations disappear permanently from all reads and searches. The reference stays,
-    and description and metadata are erased. Redact the transfer's commits, releases and reversals separately.
+    and those texts are erased. Redact the transfer's commits, releases and reversals separately.
     """
     result = await call.session.client.redact_transfer(
         call.path_id, id=call.choose_id(body.id), expected_version=_read_version(body)

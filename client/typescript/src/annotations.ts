@@ -19,7 +19,7 @@ export interface AnnotationChange {
   expectedVersion?: number;
   /**
    * Removes the transfer's description, metadata and annotations permanently from all reads and searches. The reference
-   * stays, and description and metadata are erased. It cannot be combined with `set` or `remove`.
+   * stays, and those texts are erased. It cannot be combined with `set` or `remove`.
    */
   redact?: boolean;
 }

@@ -14,8 +14,10 @@ from engine.core.annotations import (
     IdBinding,
     Receipt,
     StateCopy,
+    list_texts,
 )
-from engine.core.formats.log_record import TENANT_RULES
+from engine.core.formats.annotation_pairs import is_sealed
+from engine.core.formats.log_record import PAYMENT_RULES, TENANT_RULES
 from engine.peer.v1.peer_service_pb2 import LogAnnotationsRequest, LogAnnotationsResponse
 from engine.rpc.faults import (
     CallFailed,
@@ -37,11 +39,18 @@ RECORD_ENTRIES_MAX: Final = 64
 """The most entries in one log record, so that applying it delays payments by only a few milliseconds."""
 RECORDS_IN_FLIGHT_MAX: Final = 2
 """The most records that are proposed at a time, so that payments keep most of the log's window."""
+KEY_WAIT_S_MAX: Final = 2.0
+KEY_POLL_INTERVAL_S: Final = 0.01
 
 PeerEntry: TypeAlias = IdBinding | StateCopy
 _decode_peer_entries: Final = msgspec.msgpack.Decoder(list[PeerEntry]).decode
 _TIMED_OUT: Final = deadline_passed(
     "the deadline passed before the change was confirmed; retry with the same ids", logged=Logged.UNKNOWN
+)
+_NO_KEY_TREE: Final = unavailable(
+    Reason.NOT_READY,
+    "the key for the annotations has not arrived yet; retry, and check that the replicas of all groups reach each "
+    "other's gRPC addresses",
 )
 
 
@@ -71,6 +80,10 @@ class AnnotationLog:
         log_index, receipts = 0, list[tuple[Receipt, bool]]()
         # A copy is not logged before the time of its change, so that a restore to any time has the change of each copy.
         not_before_ns = max((entry.state.changed_ns for entry in entries if isinstance(entry, StateCopy)), default=0)
+        version = TENANT_RULES
+        if any(is_sealed(text) for entry in entries for text in list_texts(entry)):
+            self._replica.gate.require("encrypted annotations", FORMAT_LEVEL)
+            version = PAYMENT_RULES
         try:
             async with asyncio.timeout_at(deadline_s):
                 for start in range(0, len(entries), RECORD_ENTRIES_MAX):
@@ -78,7 +91,7 @@ class AnnotationLog:
                     payload = msgspec.msgpack.encode(AnnotationPayload(caller.identity, part))
                     async with self._window:
                         log_index, results = await self._replica.pipeline.log_annotations(
-                            payload, caller, not_before_ns, TENANT_RULES
+                            payload, caller, not_before_ns, version
                         )
                     receipts += cast(AnnotationResults, results).receipts
         except TimeoutError:
@@ -94,6 +107,19 @@ class AnnotationLog:
         calls = (self._send_to(group, entries, epoch, deadline_s) for group, entries in entries_by_group.items())
         return dict(zip(entries_by_group, await asyncio.gather(*calls), strict=True))
 
+    async def select_key_holders(
+        self, groups: Sequence[int], key_tree: bytes, epoch: int, deadline_s: float
+    ) -> set[int]:
+        """Wait until other groups have a key tree, and return them without those whose upgrade is not final."""
+        calls = (self._send_to(group, [], epoch, deadline_s, key_tree) for group in groups)
+        holders = set[int]()
+        for group, response in zip(groups, await asyncio.gather(*calls), strict=True):
+            if isinstance(response, Fault):
+                raise CallFailed(response._replace(logged=Logged.NO))
+            if response.has_key_tree:
+                holders.add(group)
+        return holders
+
     async def serve_peer(self, request: LogAnnotationsRequest, deadline_s: float) -> LogAnnotationsResponse:
         """Log the entries that another group's leader has sent."""
         try:
@@ -101,16 +127,28 @@ class AnnotationLog:
         except msgspec.MsgspecError as error:
             raise CallFailed(unreadable("list of annotation entries")) from error
         await self.require_ready(deadline_s)
+        has_key_tree = False
         if not self._replica.gate.allows(FORMAT_LEVEL):
             entries = [_drop_text_key(entry) if isinstance(entry, StateCopy) else entry for entry in entries]
+        elif request.key_tree:
+            await self._wait_for_tree(request.key_tree, deadline_s)
+            has_key_tree = True
         log_index, receipts = await self.log(entries, Caller("", 1, epoch=request.placement_epoch), deadline_s)
         conflicts = [
             index for index, (receipt, _) in enumerate(receipts) if receipt.outcome is ChangeOutcome.ID_CONFLICT
         ]
-        return LogAnnotationsResponse(conflicts=conflicts, log_index=log_index)
+        return LogAnnotationsResponse(conflicts=conflicts, log_index=log_index, has_key_tree=has_key_tree)
+
+    async def _wait_for_tree(self, key_tree: bytes, deadline_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        until_s = min(deadline_s, loop.time() + KEY_WAIT_S_MAX)
+        while key_tree not in self._replica.machine.store.keys.ring.trees:
+            if loop.time() + KEY_POLL_INTERVAL_S >= until_s:
+                raise CallFailed(_NO_KEY_TREE)
+            await asyncio.sleep(KEY_POLL_INTERVAL_S)
 
     async def _send_to(
-        self, group: int, entries: Sequence[PeerEntry], epoch: int, deadline_s: float
+        self, group: int, entries: Sequence[PeerEntry], epoch: int, deadline_s: float, key_tree: bytes = b""
     ) -> LogAnnotationsResponse | Fault:
         if self._get_client is None:
             return unavailable(Reason.NOT_READY, "this replica has no connections to other groups yet; retry")
@@ -119,6 +157,7 @@ class AnnotationLog:
             group=group,
             placement_epoch=epoch,
             entries=msgspec.msgpack.encode(entries),
+            key_tree=key_tree,
         )
         try:
             data = await self._get_client(group).call(LOG_ANNOTATIONS, request.SerializeToString(), deadline_s)

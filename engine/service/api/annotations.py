@@ -10,7 +10,7 @@ import numpy as np
 from blake3 import blake3
 
 from engine.access.callers import require_annotatable
-from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.annotations import CONFLICT, AnnotationState, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.formats.texts import TextKind, find_text_keys
 from engine.core.outcomes import took_effect
@@ -54,6 +54,7 @@ class _PlannedChange(NamedTuple):
     id_group: int
     """The group that owns the slot of the change's id."""
     copy_groups: set[int]
+    """The other groups that will get the change's pairs."""
     has_permanent_texts: bool
 
 
@@ -67,7 +68,14 @@ async def annotate_transfers(
     plans = await _plan_changes(replica, request.changes[:], context, deadline_s)
     require_annotatable(context, (plan.transfer for plan in plans))
     conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
-    changes = {item: plan.change for item, plan in enumerate(plans) if item not in conflicts}
+    bound_plans = {item: plan for item, plan in enumerate(plans) if item not in conflicts}
+    sealed_changes = await replica.annotation_sealer.seal(
+        [plan.change for plan in bound_plans.values()],
+        [plan.copy_groups for plan in bound_plans.values()],
+        epoch,
+        deadline_s,
+    )
+    changes = dict(zip(bound_plans, sealed_changes, strict=True))
     caller = Caller(caller_identity(context), 1, epoch=epoch)
     log_index, receipts = await replica.annotations.log(list(changes.values()), caller, deadline_s)
     results = dict(zip(changes, receipts, strict=True))
@@ -131,7 +139,33 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange], may_erase:
         plans[item] = _PlannedChange(
             _build_change(changes[item], target, bool(groups)), transfer, id_groups[item], groups, is_permanent
         )
-    return plans
+    return _adapt_to_states(replica, plans) if replica.machine.store.annotations.has_states else plans
+
+
+def _adapt_to_states(replica: Replica, plans: Sequence[_PlannedChange | None]) -> list[_PlannedChange | None]:
+    """Return plans that reflect the earlier changes of their transfers. Runs on the apply thread.
+
+    A change whose outcome is already certain, such as a retry, loses its texts. It then needs no key, and gives a
+    redaction no further key to destroy.
+    """
+    store, changes = replica.machine.store.annotations, [plan.change for plan in plans if plan]
+    states = store.read_states({change.target.key for change in changes})
+    decided_ids = store.select_decided([change.id for change in changes if change.texts])
+    redacted_keys = {change.target.key for change in changes if change.redacts} & states.keys()
+    permanent_keys = store.select_with_plain_texts({key: states[key] for key in redacted_keys})
+
+    def adapt(plan: _PlannedChange) -> _PlannedChange:
+        change, key = plan.change, plan.change.target.key
+        state = states.get(key) or AnnotationState(change.target)
+        is_outdated = change.expected_version is not None and change.expected_version < state.version
+        if change.texts and (change.id in decided_ids or is_outdated or state.is_final_for(change.sides)):
+            return plan._replace(change=msgspec.structs.replace(change, pairs=(), removed_keys=()))
+        if change.needs_copies and state.is_redacted:
+            groups = list_copy_groups(replica.machine.ledger_state, change.target, is_redacted=True)
+            plan = plan._replace(copy_groups=groups)
+        return plan._replace(has_permanent_texts=True) if key in permanent_keys else plan
+
+    return [plan and adapt(plan) for plan in plans]
 
 
 def _build_change(request: AnnotationChange, target: Target, needs_copies: bool) -> Change:

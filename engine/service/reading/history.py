@@ -140,7 +140,7 @@ async def get_history(
     events.sort(key=lambda event: (event.timestamp, event.position))  # A retry has the position of its original.
     stored, changes = lookup_response.transfers[0].stored, []
     if stored.annotations_version and stored.coordinator == stored.group:
-        changes = await read_views(lambda *_: list_revisions(stored, replica.machine.store.annotations))
+        changes = await read_views(lambda *_: list_revisions(stored, replica.machine.store))
     return GetTransferHistoryResponse(
         transfer=stored,
         annotation_changes=changes,

@@ -107,10 +107,8 @@ async def list_open(
     legs = (leg for open_transaction in response.chains for leg in open_transaction.legs)
     items: list[OpenReservation | OpenLeg] = [*response.reservations, *legs]
     await fill_in_texts(replica, items, deadline_s)
-    if replica.machine.store.annotations.has_redactions:
-        await replica.read(
-            CURRENT_STATE, deadline_s, lambda: update_open_items(items, replica.machine.store.annotations)
-        )
+    if replica.machine.store.annotations.has_states:
+        await replica.read(CURRENT_STATE, deadline_s, lambda: update_open_items(items, replica.machine.store))
     return response
 
 

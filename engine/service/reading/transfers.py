@@ -152,7 +152,7 @@ def _encode(replica: Replica, records: TransferRecords, item_count: int) -> Enco
     columns = TransferColumns(items, positions, rows, requested, is_last_leg, details[:, COORDINATOR].copy(), statuses)
     messages = encode_records(columns, item_count, replica.identity.group, texts.read_stored_values)
     if texts.annotations.has_states:
-        add_annotations(messages, items, rows, texts.annotations)
+        add_annotations(messages, items, rows, replica.machine.store)
     ledger_state = replica.machine.ledger_state
     overdue = _find_overdue(replica, records) if ledger_state.tables.counters[REMOTE_DEADLINE_COUNT] else _NO_REFERENCES
     locks = _find_locks(replica, records) if ledger_state.open_transaction_count else {}

@@ -183,7 +183,8 @@ class JournalFeed:
     def _add_details(self, events: JournalEvents, journal: Journal) -> JournalEvents:
         machine = self._replica.machine
         if Kind.ANNOTATE in events.kinds:
-            events = events._replace(annotations=machine.store.annotations.read_row_revisions(as_words(events.packed)))
+            revisions = machine.store.annotations.read_row_revisions(as_words(events.packed), machine.store.keys.ring)
+            events = events._replace(annotations=revisions)
         events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.ledger_state.settings)
         return self._settings.add_descriptions(events, journal, machine.ledger_state.settings)
 

@@ -4,7 +4,7 @@ The tables are written in the transaction that appends the records' journal bloc
 never refer to those blocks, so they stay complete after the blocks have moved to cold storage. Any thread may read.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice, takewhile
 from pathlib import Path
@@ -16,13 +16,18 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision, Target
+from engine.core.formats.annotation_pairs import is_sealed
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import KIND_BYTE, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations import tables
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
+from engine.storage.erasure.annotation_sealing import PairOpener
+from engine.storage.erasure.key_ring import KeyRing
 
 DATABASE: Final = b"annotations"
+PLAIN_SEARCH_VERSIONS: Final = 32
+"""How many of a transfer's first changes are searched for plain texts, which are older than its sealed texts."""
 _KEY_DTYPE: Final = np.dtype(f"V{TRANSFER_KEY_BYTES}")
 
 
@@ -42,6 +47,12 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         self.has_redactions = self._has_saved(tables.REDACTED)
         self.may_have_undelivered = self._has_saved(tables.UNDELIVERED)
         """False if `list_undelivered` would certainly find nothing."""
+        self.uses_keys = self._has_saved(tables.USES_KEYS)
+        """Whether a sealed pair was applied, so that the store needs a key ring."""
+        self.has_erasable = self._has_saved(tables.ERASABLE)
+        """Whether `list_obsolete_leaves` can find anything."""
+        self.new_erasable = set[bytes]()
+        """The keys of the transfers for which a save has made leaves obsolete. The eraser empties this set."""
 
     def apply(self, payload: bytes, time_ns: int) -> tuple[Words, AnnotationResults]:
         """Apply an ANNOTATIONS record in memory, and return its journal rows and results. Raises `EngineStopped`."""
@@ -51,6 +62,7 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         self.has_states |= tables.STATES in prefixes
         self.has_redactions |= tables.REDACTED in prefixes
         self.may_have_undelivered |= tables.UNDELIVERED in prefixes
+        self.uses_keys |= tables.USES_KEYS in prefixes
         self._unsaved.update(writes)
         return rows, results
 
@@ -61,6 +73,22 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
                 transaction.delete(key, db=self._database)
             else:
                 transaction.put(key, value, db=self._database)
+        self.new_erasable.update(key[1:] for key in self._saving if key.startswith(tables.ERASABLE))
+        self.has_erasable |= bool(self.new_erasable)
+
+    def list_obsolete_leaves(self, transfer_keys: Iterable[bytes] | None) -> list[bytes]:
+        """Return the tree and leaf of each change that a saved redaction hides, for these transfers or for all."""
+        addresses = list[bytes]()
+        with self._environment.begin(db=self._database) as transaction:
+            if transfer_keys is None:
+                transfer_keys = [key[1:] for key, _ in read_prefixed_items(transaction, tables.ERASABLE)]
+            for transfer_key in transfer_keys:
+                redaction, prefix = transaction.get(tables.REDACTED + transfer_key), tables.LEAVES + transfer_key
+                version_end = len(prefix) + tables.VERSION_BYTES
+                for key, _ in read_prefixed_items(transaction, prefix):
+                    if tables.is_revision_hidden(int.from_bytes(key[len(prefix) : version_end], "big"), redaction):
+                        addresses.append(key[version_end:])
+        return addresses
 
     def list_saving_redactions(self) -> list[Target]:
         """Return the redacted transfers with texts whose state the current save writes."""
@@ -77,14 +105,35 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         return np.fromiter(map(redacted_keys.__contains__, keys), np.bool_, len(keys))
 
     def read_states(self, transfer_keys: Collection[bytes]) -> dict[bytes, AnnotationState]:
-        """Return the states of transfers by key. Transfers that were never changed are omitted."""
+        """Return the states of transfers by key, with sealed pairs. Transfers that were never changed are omitted."""
         if not (values := self._read(transfer_keys, tables.STATES)):
             return {}
         with self._translate_decode_errors():
             return {key: tables.decode_state(value) for key, value in values.items()}
 
-    def read_revisions(self, versions: Collection[tuple[bytes, int]]) -> list[Revision]:
-        """Return the change for each transfer key and version. The changes before a redaction have no pairs.
+    def select_decided(self, change_ids: Collection[bytes]) -> set[bytes]:
+        """Return the ids of the changes that have a stored outcome."""
+        values = self._read(change_ids, tables.RECEIPTS)
+        with self._translate_decode_errors():
+            return {id for id, value in values.items() if tables.decode_receipt(value).outcome}
+
+    def select_with_plain_texts(self, states: Mapping[bytes, AnnotationState]) -> set[bytes]:
+        """Return the keys of the transfers whose history has a pair or a removed key that no redaction can erase."""
+        keys = [
+            tables.build_history_key(key, version)
+            for key, state in states.items()
+            for version in range(1, min(state.version, PLAIN_SEARCH_VERSIONS) + 1)
+        ]
+        with self._translate_decode_errors():
+            revisions = {key: tables.decode_revision(value) for key, value in self._read(keys).items()}
+        return {
+            key[len(tables.HISTORY) : -tables.VERSION_BYTES]
+            for key, revision in revisions.items()
+            if not all(map(is_sealed, revision.pairs + revision.removed_keys))
+        }
+
+    def read_revisions(self, versions: Collection[tuple[bytes, int]], ring: KeyRing) -> list[Revision]:
+        """Return the decrypted change for each transfer key and version. The changes before a redaction have no pairs.
 
         This group must have decided those changes.
         """
@@ -92,18 +141,25 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         values, redacted_keys = self._read(keys), self._read({key for key, _ in versions}, tables.REDACTED)
         with self._translate_decode_errors():
             revisions = [tables.decode_revision(values.get(key, b"")) for key in keys]
-        return [
+        revisions = [
             msgspec.structs.replace(revision, pairs=(), removed_keys=())
             if tables.is_revision_hidden(version, redacted_keys.get(key))
             else revision
             for (key, version), revision in zip(versions, revisions, strict=True)
         ]
+        opener = PairOpener((text for revision in revisions for text in revision.pairs + revision.removed_keys), ring)
+        return [
+            msgspec.structs.replace(
+                revision, pairs=opener.show_pairs(revision.pairs), removed_keys=opener.show_keys(revision.removed_keys)
+            )
+            for revision in revisions
+        ]
 
-    def read_row_revisions(self, rows: Words) -> tuple[tuple[int, Revision], ...]:
+    def read_row_revisions(self, rows: Words, ring: KeyRing) -> tuple[tuple[int, Revision], ...]:
         """Return the index and the change of each ANNOTATE row among journal rows, shape (n, 16)."""
         indexes = np.flatnonzero(rows.view(np.uint8)[:, KIND_BYTE] == Kind.ANNOTATE)
         versions = [(row.followed + row.debit + row.credit, row.timeout_s) for row in unpack(rows[indexes].tobytes())]
-        return tuple(zip(indexes.tolist(), self.read_revisions(versions), strict=True))
+        return tuple(zip(indexes.tolist(), self.read_revisions(versions, ring), strict=True))
 
     def list_undelivered(self, after_key: bytes, count: int) -> list[AnnotationState]:
         """Return up to `count` undelivered states after a transfer key, in key order. Runs on the apply thread."""

@@ -9,6 +9,10 @@ key                                value
 `h` transfer key, version          `Revision`, only in the coordinator
 `p` group, digest, time, position  empty: the transfer that this group coordinates now has the pair with this digest
 `u` transfer key                   the version that other groups may still be missing, only in the coordinator
+`k` transfer key                   empty: this coordinator has logged a sealed change of the transfer
+`l` transfer key, version, leaf    empty: this tree and leaf sealed a change. The version is 0 if it took no effect.
+`d` transfer key                   empty: the transfer is redacted and has `l` keys, so leaves must be destroyed
+`e`                                empty: the journal has a sealed pair
 =================================  ===================================================================================
 
 Values are msgpack, and numbers in keys are big-endian. The index of pairs is sorted by booking time and journal
@@ -21,7 +25,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
-import xxhash
 
 from engine.core.annotations import (
     CONFLICT,
@@ -37,9 +40,10 @@ from engine.core.annotations import (
     StateCopy,
     decide_change,
     encode_state,
-    extract_key,
+    list_texts,
     pack_marker_row,
 )
+from engine.core.formats.annotation_pairs import digest_for_index, digest_key, is_sealed, list_leaf_addresses
 from engine.core.formats.records import Words, as_words
 
 STATES: Final = b"s"
@@ -48,6 +52,11 @@ RECEIPTS: Final = b"c"
 HISTORY: Final = b"h"
 PAIRS: Final = b"p"
 UNDELIVERED: Final = b"u"
+HAS_LEAVES: Final = b"k"
+LEAVES: Final = b"l"
+ERASABLE: Final = b"d"
+USES_KEYS: Final = b"e"
+VERSION_BYTES: Final = 4
 SORT_KEY: Final = struct.Struct(">QQ")
 """The end of a key in the index of pairs: the transfer's booking time and journal position."""
 SETTER_SEARCH_VERSIONS: Final = 32
@@ -55,7 +64,7 @@ SETTER_SEARCH_VERSIONS: Final = 32
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_payload: Final = msgspec.msgpack.Decoder(AnnotationPayload).decode
-_decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
+decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 decode_state: Final = msgspec.msgpack.Decoder(AnnotationState).decode
 decode_revision: Final = msgspec.msgpack.Decoder(Revision).decode
 
@@ -70,14 +79,14 @@ class RecordEffects(NamedTuple):
     results: AnnotationResults
 
 
-def build_pair_prefix(group: int, pair: bytes) -> bytes:
-    """Return the start of the keys that list the transfers of a coordinator with one `key=value`."""
-    return PAIRS + group.to_bytes(2, "big") + xxhash.xxh3_128_digest(pair)
+def build_pair_prefix(group: int, digest: bytes) -> bytes:
+    """Return the start of the keys that list the transfers of a coordinator that have the pair with this digest."""
+    return PAIRS + group.to_bytes(2, "big") + digest
 
 
 def build_history_key(transfer_key: bytes, version: int) -> bytes:
     """Return the key of the change that gave a transfer this version."""
-    return HISTORY + transfer_key + version.to_bytes(4, "big")
+    return HISTORY + transfer_key + version.to_bytes(VERSION_BYTES, "big")
 
 
 def is_revision_hidden(version: int, redaction: bytes | None) -> bool:
@@ -93,8 +102,15 @@ def compute_effects(payload: bytes, time_ns: int, read: Callable[[bytes], bytes 
     decoded = _decode_payload(payload)
     record = _RecordWriter(decoded.caller, time_ns, read)
     for entry in decoded.entries:
+        if any(map(is_sealed, list_texts(entry))):
+            record.writes[USES_KEYS] = b""
         match entry:
-            case Change() | IdBinding():
+            case Change():
+                receipt, is_replay = record.use_id(entry)
+                record.results.receipts.append((receipt, is_replay))
+                is_applied = receipt.outcome is ChangeOutcome.APPLIED and not is_replay
+                record.track_leaves(entry, receipt.version if is_applied else 0)
+            case IdBinding():
                 record.results.receipts.append(record.use_id(entry))
             case StateCopy():
                 record.adopt_copy(entry.state)
@@ -124,7 +140,7 @@ class _RecordWriter:
     def use_id(self, entry: Change | IdBinding) -> tuple[Receipt, bool]:
         """Bind an id or decide a change, and return the receipt and whether it was already stored."""
         if (value := self.read(RECEIPTS + entry.id)) is not None:
-            receipt = _decode_receipt(value)
+            receipt = decode_receipt(value)
             if receipt.digest != entry.digest:
                 return CONFLICT, False
             if receipt.outcome or isinstance(entry, IdBinding):
@@ -133,6 +149,16 @@ class _RecordWriter:
         if receipt.outcome is not ChangeOutcome.DENIED:
             self.writes[RECEIPTS + entry.id] = _encode(receipt)
         return receipt, False
+
+    def track_leaves(self, change: Change, version: int) -> None:
+        """List the leaves of a decided change, and mark its transfer if a redaction hides the change."""
+        key, addresses = change.target.key, list_leaf_addresses(change.texts)
+        for address in addresses:
+            self.writes[HAS_LEAVES + key] = b""
+            self.writes[LEAVES + key + version.to_bytes(VERSION_BYTES, "big") + address] = b""
+        has_leaves = addresses or (change.redacts and self.read(HAS_LEAVES + key) is not None)
+        if has_leaves and is_revision_hidden(version, self.read(REDACTED + key)):
+            self.writes[ERASABLE + key] = b""
 
     def adopt_copy(self, state: AnnotationState) -> None:
         """Store another group's state of a transfer, unless this group has a later one. A redaction is never undone."""
@@ -158,16 +184,16 @@ class _RecordWriter:
             for pairs, other_pairs, value in ((before.pairs, after.pairs, None), (after.pairs, before.pairs, b"")):
                 for pair in pairs:
                     if pair not in other_pairs:
-                        self.writes[build_pair_prefix(target.coordinator, pair) + sort_key] = value
+                        self.writes[build_pair_prefix(target.coordinator, digest_for_index(pair)) + sort_key] = value
             if change.needs_copies:
                 self.writes[UNDELIVERED + target.key] = _encode(after.version)
         return Receipt(change.digest, outcome, after.version, time_ns)
 
-    def _has_set_key(self, state: AnnotationState, key: bytes) -> bool:
+    def _has_set_key(self, state: AnnotationState, key_digest: bytes) -> bool:
         """Return whether the record's caller was the last to set a key, within `SETTER_SEARCH_VERSIONS` changes."""
         for version in range(state.version, 0, -1)[:SETTER_SEARCH_VERSIONS]:
             revision = decode_revision(self.read(build_history_key(state.target.key, version)) or b"")
-            if key in map(extract_key, revision.pairs):
+            if key_digest in map(digest_key, revision.pairs):
                 return revision.caller == self._caller
         return False
 

@@ -7,8 +7,9 @@ customer must nevertheless become unrecoverable from all of them.
 
 Steps
 -----
-1. A leader *seals* every name, description, metadata and block reason before it logs them. Each account has a key
-   (`sealing`), and so has each logged text of a transfer (`transfer_sealing`). A *key tree* derives them (`key_tree`).
+1. A leader *seals* every name, description, metadata, block reason and annotation before it logs them. Each account has
+   a key (`sealing`), and so has each logged text of a transfer (`transfer_sealing`) and each change of annotations
+   (`annotation_sealing`). A *key tree* derives them (`key_tree`).
 2. The trees form the *key ring*, which is the file `keys` of each store and each archive (`key_ring`). It is never in a
    log or a journal. Replicas send it to each other (`engine.service.erasure.key_exchange`).
 3. A store keeps texts sealed, and opens them for each read.
@@ -23,7 +24,8 @@ results, and shows the texts after the key has arrived.
 
 After a crash
 -------------
-The store lists the redacted accounts, and the texts whose keys are not destroyed yet. A start repeats step 4 for them.
+The store lists the redacted accounts and annotations, and the texts whose keys are not destroyed yet. A start repeats
+step 4 for them.
 
 Example
 -------

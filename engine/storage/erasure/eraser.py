@@ -3,9 +3,13 @@
 import logging
 from typing import Final
 
+import numpy as np
+
 from engine.storage.accounts.account_metadata import AccountMetadataStore
+from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.erasure.key_ring import KeyFile
 from engine.storage.erasure.text_uses import TextUses
+from engine.storage.erasure.transfer_sealing import COPY_DTYPE
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -13,16 +17,20 @@ LOG: Final = logging.getLogger(__name__)
 class Eraser:
     """The erasure work of one store. Any thread may read `has_work`, and only the thread that saves may call `work`."""
 
-    def __init__(self, keys: KeyFile, accounts: AccountMetadataStore, uses: TextUses) -> None:
-        self._keys, self._accounts, self._uses = keys, accounts, uses
+    def __init__(
+        self, keys: KeyFile, accounts: AccountMetadataStore, uses: TextUses, annotations: AnnotationStore
+    ) -> None:
+        self._keys, self._accounts, self._uses, self._annotations = keys, accounts, uses, annotations
         self._settled: tuple[frozenset[bytes], int] = frozenset(), 0
         """The key trees that have lost the keys of the redacted accounts, and the number of those accounts."""
+        self._annotation_trees = frozenset[bytes]()
+        """The key trees that have lost the leaves of all redacted annotations, except those of `new_erasable`."""
         self._has_warned = False
 
     @property
     def has_work(self) -> bool:
         """Whether a save should run even without new records."""
-        return self._uses.has_work or self._has_account_work(self._describe_state())
+        return self._uses.has_work or self._has_account_work(self._describe_state()) or self._has_annotation_work()
 
     def work(self) -> None:
         """Do a bounded amount of work. A key file that cannot be written is tried again. Raises `EngineStopped`."""
@@ -30,6 +38,8 @@ class Eraser:
             if self._has_account_work(state := self._describe_state()):
                 self._keys.destroy_keys(self._accounts.redacted_accounts)
                 self._settled = state
+            if self._has_annotation_work():
+                self._destroy_annotation_leaves()
             self._uses.work()
         except OSError as error:
             if not self._has_warned:
@@ -43,3 +53,15 @@ class Eraser:
 
     def _has_account_work(self, state: tuple[frozenset[bytes], int]) -> bool:
         return all(state) and state != self._settled
+
+    def _has_annotation_work(self) -> bool:
+        annotations = self._annotations
+        has_new_trees = self._keys.ring.trees.keys() != self._annotation_trees
+        return annotations.has_erasable and (has_new_trees or bool(annotations.new_erasable))
+
+    def _destroy_annotation_leaves(self) -> None:
+        trees, annotations = frozenset(self._keys.ring.trees), self._annotations
+        leaves = annotations.list_obsolete_leaves(annotations.new_erasable if trees == self._annotation_trees else None)
+        self._keys.destroy_copies(np.frombuffer(b"".join(leaves), COPY_DTYPE))
+        annotations.new_erasable.clear()
+        self._annotation_trees = trees

@@ -53,6 +53,11 @@ class NoKey(Enum):
     MISSING = "(unavailable)"
     """The ring does not have the box's tree yet."""
 
+    @property
+    def pair(self) -> str:
+        """The `key=value` that is shown in place of metadata or annotations."""
+        return f"{self.value.strip('()')}={self.value}"
+
 
 type AccountKey = tuple[bytes, bytes]
 """The id of a key tree, and the account's key in that tree."""
@@ -81,15 +86,8 @@ def open_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[dict[K, byt
     boxes = [(value[_ACCOUNT], value[_OUTLINE.stop :]) for value in sealed.values()]
     for (key, value), content in zip(sealed.items(), _open_boxes(boxes, ring), strict=True):
         if isinstance(content, NoKey):
-            failures[key], opened[key] = (
-                content,
-                _fill_outline(
-                    extract_reference(value),
-                    value[_OUTLINE],
-                    content.value,
-                    f"{content.value.strip('()')}={content.value}",
-                ),
-            )
+            failures[key] = content
+            opened[key] = _fill_outline(extract_reference(value), value[_OUTLINE], content.value, content.pair)
         else:
             opened[key] = content
     return opened, failures

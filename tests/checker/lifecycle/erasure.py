@@ -4,15 +4,20 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
 
+import msgspec
+
+from engine.core.annotations import AnnotationPayload, Change, list_texts
+from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import Kind, as_records
 from engine.core.formats.tagged_settings import NAME, SEALED_NAME
 from engine.core.formats.texts import TextKind, decode_texts, find_text_keys
 from engine.storage.apply.tagged_settings import read_tagged_settings
+from engine.storage.erasure.annotation_sealing import open_pairs
 from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.sealing import NoKey, has_erasable_texts, open_names, open_texts
 from engine.storage.erasure.text_uses import BATCH_NS, ERASURE_DELAY_NS
 from engine.storage.erasure.transfer_sealing import open_transfer_texts
-from engine.storage.journal.span_sections import read_span_texts
+from engine.storage.journal.span_sections import find_payloads, read_span_texts
 from engine.storage.store import Store
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import LedgerModel
@@ -49,6 +54,8 @@ def _find_leaks(store: Store, ring: KeyRing, accounts: set[bytes], transfers: se
     with closing(store.journal.spans_after(0, -1)) as spans:
         for span in spans:
             copies += decode_texts(read_span_texts(span))
+            for index in find_payloads(span, RecordKind.ANNOTATIONS).tolist():
+                yield from transfers.intersection(_list_readable_annotations(span.block(index).extra, ring))
             for block in map(span.block, range(len(span))):
                 records, tagged = as_records(block.rows), read_tagged_settings(block, range(len(block.rows)))
                 owners = [bytes(row["debit" if row["kind"] == Kind.UPDATE_ACCOUNT else "id"]) for row in records]
@@ -60,6 +67,14 @@ def _find_leaks(store: Store, ring: KeyRing, accounts: set[bytes], transfers: se
     for key, value in copies:
         if users[key] and users[key] <= accounts | transfers and _reveals_text(value, ring):
             yield from users[key]
+
+
+def _list_readable_annotations(payload: bytes, ring: KeyRing) -> Iterator[bytes]:
+    """Yield the ids of the transfers for which a log record reveals a pair or a removed key."""
+    for entry in msgspec.msgpack.decode(payload, type=AnnotationPayload).entries:
+        opened = open_pairs(texts := list_texts(entry), ring)
+        if any(opened.get(text) is not NoKey.DESTROYED for text in texts):
+            yield (entry if isinstance(entry, Change) else entry.state).target.key[:16]
 
 
 def _reveals_name(account: bytes, settings, ring: KeyRing) -> bool:

@@ -6,14 +6,21 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import zstandard
+from cryptography.exceptions import InvalidTag
 
+from engine.core.formats.annotation_pairs import LEAF_ADDRESS, count_text_bytes, is_sealed
+from engine.core.proposals import Proposal, ProposalKind
+from engine.storage.erasure.annotation_sealing import open_pairs
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
+from engine.storage.erasure.proposal_sealing import open_proposal
 from engine.storage.erasure.sealing import NoKey, open_names, open_texts
 from engine.storage.erasure.transfer_sealing import open_transfer_texts
 
 ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
 KEY_OFFSET, BOX_OFFSET = 17, 35
+TAG_BYTES = 16
 
 
 def read_contents(folders: Iterable[Path]) -> Iterator[tuple[Path, bytes]]:
@@ -30,7 +37,10 @@ def read_contents(folders: Iterable[Path]) -> Iterator[tuple[Path, bytes]]:
 
 
 def find_markers(folders: Iterable[Path], pattern: bytes, accounts: Iterable[bytes]) -> dict[bytes, set[Path]]:
-    """Return the files in which each match of `pattern` is plain, or can be decrypted with any key ring."""
+    """Return the files in which each match of `pattern` is plain, or can be decrypted with any key ring.
+
+    Names are decrypted only for `accounts`, and proposals only if they name one of `accounts`.
+    """
     contents, accounts, found = list(read_contents(folders)), list(accounts), dict[bytes, set[Path]]()
     encoded_rings = {path.read_bytes() for path, _ in contents if path.name == KEYS_FILE}
     rings = list[KeyRing]()
@@ -40,12 +50,17 @@ def find_markers(folders: Iterable[Path], pattern: bytes, accounts: Iterable[byt
     trees = {tree for ring in rings for tree in ring.trees}
     for path, data in contents:
         sealed_texts, names = dict(enumerate(set(_find_sealed_texts(data, trees)))), set(_find_names(data, trees))
+        pairs, proposals = set(_find_sealed_pairs(data, trees)), set(_find_proposals(data, accounts))
         texts = [data]
         for ring in rings:
             texts += open_texts(sealed_texts, ring)[0].values()
             texts += open_transfer_texts(sealed_texts, ring)[0].values()
             opened = open_names([(account, name) for name in names for account in accounts], ring)
             texts += (name.encode() for name in opened if not isinstance(name, NoKey))
+            texts += (pair for pair in open_pairs(pairs, ring).values() if not isinstance(pair, NoKey))
+            for proposal in proposals:
+                with suppress(InvalidTag):
+                    texts.append(open_proposal(proposal, ring).content)
         for marker in {marker for text in texts for marker in re.findall(pattern, text)}:
             found.setdefault(marker, set()).add(path)
     return found
@@ -58,6 +73,22 @@ def _find_sealed_texts(data: bytes, trees: Iterable[bytes]) -> Iterator[bytes]:
             start = match.start() - offset
             if start >= 2 and data[start] == kind and (size := int.from_bytes(data[start - 2 : start], "little")) > 40:
                 yield data[start : start + size]
+
+
+def _find_sealed_pairs(data: bytes, trees: Iterable[bytes]) -> Iterator[bytes]:
+    for match in (match for tree in trees for match in re.finditer(re.escape(tree), data)):
+        if (start := match.start() - LEAF_ADDRESS.start) >= 0 and is_sealed(header := data[start : match.end()]):
+            yield data[start : start + LEAF_ADDRESS.stop + TAG_BYTES + count_text_bytes(header) + 1]
+
+
+def _find_proposals(data: bytes, accounts: list[bytes]) -> Iterator[Proposal]:
+    """Yield the sealed proposals of log records, blocks and checkpoints, with only the fields that open them."""
+    pattern = rb"\xa7content(?:\xc4.|\xc5..)(.{16,40000}?)\xa9sealed_by([\x91-\x9f](?:\x92\xc4\x10.{16}\xc4\x08.{8})+)"
+    for match in re.finditer(pattern, data, re.DOTALL):
+        with suppress(msgspec.DecodeError):
+            sealed_by = msgspec.msgpack.decode(match[2], type=tuple[tuple[bytes, bytes], ...])
+            if any(account in accounts for account, _ in sealed_by):
+                yield Proposal(b"", ProposalKind.TRANSFERS, "", "", (), b"", b"", match[1], sealed_by)
 
 
 def _find_names(data: bytes, trees: set[bytes]) -> Iterator[str]:

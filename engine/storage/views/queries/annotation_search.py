@@ -9,6 +9,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.formats.annotation_pairs import list_index_digests
 from engine.core.formats.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.storage.annotations.tables import SORT_KEY, build_pair_prefix
 from engine.storage.journal.journal import Journal
@@ -34,7 +35,11 @@ class AnnotationSearcher:
 
     def __init__(self, journal: Journal, texts: StoredTexts, group: int, query: TransferSearchQuery) -> None:
         self._journal, self._texts, self._query = journal, texts, query
-        self._prefixes = [build_pair_prefix(group, pair) for pair in sorted(query.annotations)]
+        self._prefixes = [
+            [build_pair_prefix(group, digest) for digest in list_index_digests(pair)]
+            for pair in sorted(query.annotations)
+        ]
+        """For each pair, the prefixes of its plain and its sealed form. A transfer has at most one of the two."""
 
     def search_page(self, page: SearchPageRequest, covered: ViewsProgress) -> TransferSearchPage:
         """Return one page. The caller must confirm that its transfers without a reference inherit the query's."""
@@ -59,13 +64,20 @@ class AnnotationSearcher:
             SORT_KEY.pack(min(time_ns, TIME_MAX), max(0, position))
             for time_ns, position in page.clip(self._query.from_ns, self._query.to_ns)
         )
-        lists = [store.scan(prefix, start, end, count, backwards=backwards) for prefix in self._prefixes]
+        lists = [
+            sorted(
+                {key for prefix in prefixes for key in store.scan(prefix, start, end, count, backwards=backwards)},
+                reverse=backwards,
+            )[:count]
+            for prefixes in self._prefixes
+        ]
         sort_keys, cursor = min(lists, key=len), None
         if len(sort_keys) == count:
             sort_keys = (min if backwards else max)(lists, key=lambda keys: keys[-1])
             cursor = SORT_KEY.unpack(sort_keys[-1])
-        for prefix in self._prefixes if len(self._prefixes) > 1 else ():
-            sort_keys = store.select_existing(prefix, sort_keys)
+        for prefixes in self._prefixes if len(self._prefixes) > 1 else ():
+            listed_keys = {key for prefix in prefixes for key in store.select_existing(prefix, sort_keys)}
+            sort_keys = [key for key in sort_keys if key in listed_keys]
         return sort_keys, cursor
 
     def _read_matches(self, sort_keys: list[bytes]) -> tuple[Words, U64Array]:

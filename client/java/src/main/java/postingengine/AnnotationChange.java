@@ -39,7 +39,7 @@ public final class AnnotationChange {
 
   /**
    * Removes the transfer's description, metadata and annotations permanently from all reads and searches. The reference
-   * stays, and description and metadata are erased. It cannot be combined with set or remove.
+   * stays, and those texts are erased. It cannot be combined with set or remove.
    */
   public AnnotationChange redact() {
     fields.setRedact(true);

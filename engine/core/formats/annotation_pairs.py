@@ -1,0 +1,67 @@
+"""The stored forms of an annotation's pair or removed key, and the facts that rules can read from either form.
+
+A *plain* pair is `key=value` in UTF-8, and a plain removed key has no `=`. From format level 12 on, leaders log both
+*sealed* (`engine.storage.erasure.annotation_sealing`), in this layout::
+
+    offset  size  field
+    0       1     0xFF, which UTF-8 never contains
+    1       16    the digest of the key
+    17      16    the digest of the whole plain form, for the search index
+    33      2     the size of the plain form, big-endian
+    35      8     the id of the key tree
+    43      8     the leaf, little-endian
+    51            the encrypted plain form
+
+This format is stored, and it decides outcomes: never change it.
+"""
+
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Final
+
+import xxhash
+
+LEAF_ADDRESS: Final = slice(35, 51)
+"""The bytes of a sealed pair that name its tree and its leaf."""
+_MARK: Final = b"\xff"
+_KEY_DIGEST, _PAIR_DIGEST, _SIZE = slice(1, 17), slice(17, 33), slice(33, 35)
+
+
+def is_sealed(pair: bytes) -> bool:
+    """Return whether a stored pair or removed key is encrypted."""
+    return pair.startswith(_MARK)
+
+
+def build_sealed_pair(plain_pair: bytes, leaf_address: bytes, ciphertext: bytes) -> bytes:
+    """Return the sealed form of a pair or a removed key."""
+    size = len(plain_pair).to_bytes(2, "big")
+    return b"".join((_MARK, digest_key(plain_pair), _digest(plain_pair), size, leaf_address, ciphertext))
+
+
+def digest_key(pair: bytes) -> bytes:
+    """Return a digest of the key of a stored pair or removed key, which is the same in both forms."""
+    return pair[_KEY_DIGEST] if is_sealed(pair) else _digest(pair.partition(b"=")[0])
+
+
+def count_text_bytes(pair: bytes) -> int:
+    """Return the size of a stored pair's key and value."""
+    return (int.from_bytes(pair[_SIZE], "big") if is_sealed(pair) else len(pair)) - len(b"=")
+
+
+def digest_for_index(pair: bytes) -> bytes:
+    """Return the digest under which the search index lists a stored pair."""
+    return pair[_PAIR_DIGEST] if is_sealed(pair) else xxhash.xxh3_128_digest(pair)
+
+
+def list_index_digests(plain_pair: bytes) -> tuple[bytes, bytes]:
+    """Return `digest_for_index` of both forms of a pair. They differ, because XXH3 is not a one-way function."""
+    return digest_for_index(plain_pair), _digest(plain_pair)
+
+
+def list_leaf_addresses(pairs: Iterable[bytes]) -> list[bytes]:
+    """Return the distinct trees and leaves that encrypt some stored pairs, in ascending order."""
+    return sorted({pair[LEAF_ADDRESS] for pair in pairs if is_sealed(pair)})
+
+
+def _digest(text: bytes) -> bytes:
+    return blake2b(text, digest_size=16).digest()

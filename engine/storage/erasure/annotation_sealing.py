@@ -1,0 +1,105 @@
+"""Encrypts and decrypts the pairs and removed keys of annotations (`engine.core.formats.annotation_pairs`).
+
+Each logged change has an unused leaf of a key tree, and the coordinator lists that leaf under the change's transfer
+(`engine.storage.annotations.tables`). The journal's order therefore decides which leaves a redaction destroys, even if
+a change races with it. For example, the bank annotates a transfer just as its owners redact it. If the bank's change is
+logged second, its leaf survives until the bank's own redaction.
+"""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from engine.core.annotations import Change
+from engine.core.formats.annotation_pairs import LEAF_ADDRESS, build_sealed_pair, is_sealed, list_leaf_addresses
+from engine.storage.erasure.key_ring import KeyRing
+from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree
+from engine.storage.erasure.sealing import NoKey
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+_LEAF_BYTES: Final = 8
+
+
+class ChangeSealer:
+    """Encrypts changes with consecutive leaves from a random start, so that destroyed leaves share their nodes.
+
+    Use it on one thread.
+    """
+
+    def __init__(self) -> None:
+        self._next_leaf = int.from_bytes(os.urandom(_LEAF_BYTES)) // 2
+
+    def seal(self, changes: Sequence[Change], tree: KeyTree) -> list[Change]:
+        """Return changes in which each pair and removed key is sealed."""
+        keys = list[tuple[bytes, bytes]]()
+        while count := len(changes) - len(keys):
+            leaves = np.uint64(self._next_leaf) + np.arange(count, dtype=np.uint64)
+            self._next_leaf += count
+            derived = zip(leaves.view("V8").tolist(), tree.derive(leaves), strict=True)
+            keys += [(tree.id + leaf, key) for leaf, key in derived if key is not None]
+        return [_seal_change(change, *key) for change, key in zip(changes, keys, strict=True)]
+
+
+def open_pairs(pairs: Iterable[bytes], ring: KeyRing) -> dict[bytes, bytes | NoKey]:
+    """Return the plain form of each sealed one among stored pairs or removed keys, or the reason why it has none."""
+    if not (sealed_pairs := set(filter(is_sealed, pairs))):
+        return {}
+    from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - slow to import
+
+    leaves_by_tree = defaultdict[bytes, list[bytes]](list)
+    for address in list_leaf_addresses(sealed_pairs):
+        leaves_by_tree[address[:TREE_ID_BYTES]].append(address[TREE_ID_BYTES:])
+    ciphers = {
+        tree_id + leaf: _create_cipher(key)
+        for tree_id in leaves_by_tree.keys() & ring.trees.keys()
+        for leaf, key in ring.trees[tree_id].derive_leaf_keys(leaves_by_tree[tree_id]).items()
+    }
+    opened = dict[bytes, bytes | NoKey]()
+    for pair in sealed_pairs:
+        if (cipher := ciphers.get(address := pair[LEAF_ADDRESS])) is None:
+            opened[pair] = NoKey.DESTROYED if address[:TREE_ID_BYTES] in ring.trees else NoKey.MISSING
+            continue
+        try:
+            opened[pair] = cipher.decrypt(pair[LEAF_ADDRESS.stop :], None)
+        except InvalidTag:  # The stored copy is damaged, which must not fail the read of a transfer.
+            opened[pair] = NoKey.MISSING
+    return opened
+
+
+class PairOpener:
+    """Decrypts the stored pairs and removed keys of one read together. A text without its key gets a placeholder."""
+
+    def __init__(self, pairs: Iterable[bytes], ring: KeyRing) -> None:
+        self._opened = open_pairs(pairs, ring)
+
+    def show_pairs(self, pairs: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Return the sorted plain forms of some of the pairs."""
+        texts = {self._opened.get(pair, pair) for pair in pairs}
+        return tuple(sorted(text.pair.encode() if isinstance(text, NoKey) else text for text in texts))
+
+    def show_keys(self, keys: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Return the sorted plain forms of some of the removed keys."""
+        texts = {self._opened.get(key, key) for key in keys}
+        return tuple(sorted(text.value.encode() if isinstance(text, NoKey) else text for text in texts))
+
+
+def _seal_change(change: Change, leaf_address: bytes, leaf_key: bytes) -> Change:
+    cipher = _create_cipher(leaf_key)
+    pairs, removed_keys = (
+        tuple(build_sealed_pair(text, leaf_address, cipher.encrypt(text, None)) for text in texts)
+        for texts in (change.pairs, change.removed_keys)
+    )
+    return replace(change, pairs=pairs, removed_keys=removed_keys)
+
+
+def _create_cipher(leaf_key: bytes) -> AESSIV:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415 - slow to import
+
+    return AESSIV(sha256(leaf_key).digest())
