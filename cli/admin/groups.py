@@ -365,9 +365,8 @@ def _describe_copies(descriptions: Iterable[GroupDescription]) -> list[str]:
 def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     """Find accounts that cause cross-group transfers.
 
-    A cross-group transfer costs about three times as much as a local one. Existing accounts cannot move, but new
-    accounts share a group if their ids have the same placement key. An account with many counterparties should be
-    split instead.
+    A cross-group transfer costs more than a local one. Existing accounts cannot move, but new accounts share a group if
+    their ids have the same placement key. An account with many counterparties should be split instead.
     """
     with translate_stream_faults(server), server.build_client() as client:
         sample = _sample_period(server, client, begin, (EventKind.POST, EventKind.RESERVE), most)

@@ -111,8 +111,8 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
 def warm_up() -> None:
     """Compile the kernels before the first start.
 
-    Without this command, the first start compiles any kernels that the wheel did not include, which takes about a
-    minute. The command also compiles the Python sources to byte code.
+    Without this command, the first start compiles any kernels that the wheel did not include, which can take
+    minutes. The command also compiles the Python sources to byte code.
     """
     compile_with_progress()
     write_byte_code()
