@@ -3,9 +3,7 @@
 import logging
 import threading
 import time
-import urllib.request
-from http import HTTPStatus
-from http.client import HTTPException, HTTPResponse
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -14,6 +12,7 @@ import msgspec
 
 from engine.config import is_protected_url
 from engine.exit_codes import EngineStopped, ExitCode
+from router.downloads import download
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +29,7 @@ REFRESH_INTERVAL_S: Final = 60.0
 FETCH_INTERVAL_S_MIN: Final = 5.0
 """The shortest time between two fetches, because any stranger can send a token with an unknown key."""
 FETCH_TIMEOUT_S: Final = 10.0
-DOCUMENT_BYTES_MAX: Final = 1 << 20
+"""The time for both documents together. No other fetch starts meanwhile, so a withdrawn key stays valid."""
 
 
 class SigningKey(NamedTuple):
@@ -159,12 +158,13 @@ class ProviderKeys:
         self._problem = ""
 
     def _read_entries(self) -> list[dict[str, Any]]:
-        discovery = msgspec.json.decode(_download(self._discovery_url), type=_Discovery)
+        deadline_s = time.monotonic() + FETCH_TIMEOUT_S
+        discovery = msgspec.json.decode(download(self._discovery_url, deadline_s), type=_Discovery)
         if discovery.issuer != self._issuer:  # OpenID Connect Discovery 1.0, section 4.3, requires this check.
             raise ValueError(f"it describes the issuer {discovery.issuer!r}, but `token_issuer` is {self._issuer!r}")
         if not is_protected_url(discovery.jwks_uri):
             raise ValueError(f"its jwks_uri {discovery.jwks_uri!r} does not use HTTPS")
-        return msgspec.json.decode(_download(discovery.jwks_uri), type=_KeySet).keys
+        return msgspec.json.decode(download(discovery.jwks_uri, deadline_s), type=_KeySet).keys
 
 
 class _Discovery(msgspec.Struct):
@@ -178,25 +178,6 @@ class _KeySet(msgspec.Struct):
     """A JSON Web Key Set."""
 
     keys: list[dict[str, Any]]
-
-
-class _ReturnEveryStatus(urllib.request.HTTPErrorProcessor):
-    """Keeps urllib from following a redirect, which could lead to plain HTTP."""
-
-    def http_response(self, request: urllib.request.Request, response: HTTPResponse) -> HTTPResponse:
-        return response
-
-    https_response = http_response
-
-
-def _download(url: str) -> bytes:
-    with urllib.request.build_opener(_ReturnEveryStatus).open(url, timeout=FETCH_TIMEOUT_S) as response:
-        if response.status != HTTPStatus.OK:
-            raise ValueError(f"{url} responded with the status {response.status}")
-        body: bytes = response.read(DOCUMENT_BYTES_MAX + 1)
-    if len(body) > DOCUMENT_BYTES_MAX:
-        raise ValueError(f"the document at {url} has more than {DOCUMENT_BYTES_MAX:,} bytes")
-    return body
 
 
 def _parse_keys(entries: list[dict[str, Any]]) -> list[SigningKey]:

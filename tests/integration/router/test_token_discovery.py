@@ -3,6 +3,8 @@
 import asyncio
 import json
 import threading
+import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from operations.common.credentials import OPERATOR
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import AsyncClient, token_credentials
 from router import token_keys
+from router.downloads import DOCUMENT_BYTES_MAX
 from router.token_keys import ProviderKeys
 from router.tokens import TokenVerifier
 from tests.support.apps.console_server import console
@@ -124,7 +127,7 @@ def test_tokens_with_unknown_keys_cannot_flood_the_provider(provider):
         ("/keys", 503, "503"),
         ("/keys", "/other", "302"),
         ("/keys", ["no key set"], "Expected `object`"),
-        ("/keys", {"keys": [], "padding": "x" * token_keys.DOCUMENT_BYTES_MAX}, "has more than"),
+        ("/keys", {"keys": [], "padding": "x" * DOCUMENT_BYTES_MAX}, "has more than"),
         (DISCOVERY_PATH, {"issuer": "https://other.example", "jwks_uri": ""}, "describes the issuer"),
         (DISCOVERY_PATH, {"issuer": TOKEN_ISSUER, "jwks_uri": "file:///keys.json"}, "does not use HTTPS"),
     ],
@@ -143,6 +146,26 @@ def test_the_last_keys_stay_valid_while_the_provider_fails(provider, monkeypatch
     refresh(restarted_keys, monkeypatch)
     assert status_of(restarted, OLD_TOKEN) == "OK"
     assert status_of(restarted, NEW_TOKEN) == UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("start", [b"HTTP/1.0 200 OK\r\nPadding: ", b"HTTP/1.0 200 OK\r\n\r\n"], ids=["header", "body"])
+def test_a_response_that_trickles_does_not_prevent_the_next_fetch(provider, monkeypatch, caplog, start):
+    def trickle(handler):
+        with suppress(OSError):
+            handler.wfile.write(start)
+            for _ in range(2000):
+                handler.wfile.write(b" ")
+                time.sleep(0.005)
+
+    keys, tokens = connect(provider)
+    with monkeypatch.context() as patch:
+        patch.setattr(token_keys, "FETCH_TIMEOUT_S", 0.1)
+        patch.setattr(ProviderHandler, "do_GET", trickle)
+        refresh(keys, monkeypatch)
+    assert "timed out" in caplog.text
+    provider.documents["/keys"] = key_set(two=THEIRS)
+    refresh(keys, monkeypatch)
+    assert (status_of(tokens, OLD_TOKEN), status_of(tokens, NEW_TOKEN)) == (UNAUTHENTICATED, "OK")
 
 
 @pytest.mark.parametrize("url", ["http://idp.example/config", "idp.example", "https:", "", "http://127.0.0.1.example"])
