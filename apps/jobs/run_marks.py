@@ -1,7 +1,8 @@
 """Marks a job's transfers with the metadata `run=...`, so that one search finds all of them.
 
 Metadata is part of a transfer's identity. Release 0.4.0 wrote no mark, and the accruals of one day can belong to runs
-of several days. A transfer that is stored already therefore keeps the mark that it has, so that it is replayed.
+of several days. A transfer that is stored already therefore keeps the mark that it has, so that it is replayed. A
+redacted transfer no longer shows its mark, which is most likely that of the job.
 """
 
 from collections.abc import Mapping, Sequence
@@ -34,7 +35,10 @@ def pack_marked_rows(
 ) -> Record:
     """Pack unmarked rows, shape (n, 16), with their texts and marks. `stored_transfers` has one entry per row."""
     references = rows[:, REFERENCE : REFERENCE + 2].copy().view("V16").reshape(-1).tolist()
-    marks = [mark if stored is None else stored.transfer.metadata.get(RUN_KEY, "") for stored in stored_transfers]
+    marks = [
+        mark if stored is None or stored.redacted else stored.transfer.metadata.get(RUN_KEY, "")
+        for stored in stored_transfers
+    ]
     pairs = list(zip(references, marks, strict=True))
     packed = {pair: _add_mark(*pair, texts.get(pair[0], b"")) for pair in dict.fromkeys(pairs)}
     marked_rows = rows.copy()
