@@ -67,6 +67,8 @@ class Proposal(Struct):
     """The time of that decision."""
     outcomes: list[str]
     """For each item of a request that has run, its outcome or the code of its error."""
+    replayed_items: list[int]
+    """The indexes of the `outcomes` that an earlier request or run had stored. Those items took no effect again."""
 
 
 class ProposalList(Struct):

@@ -117,7 +117,7 @@ def _decide(server: Server, id: bytes, digest: str, *, approves: bool, as_json: 
     if as_json:
         print_json(_to_json(proposal))
     else:
-        outcomes = f": {', '.join(proposal.outcomes)}" * bool(proposal.outcomes)
+        outcomes = f": {_format_outcomes(proposal)}" * bool(proposal.outcomes)
         print_line(f"proposal {id_text(id)} is {proposal.state}{outcomes}")
     return proposal
 
@@ -135,6 +135,11 @@ def _shorten(name: str) -> str:
     return _CLUSTER_PREFIX.sub("", name)
 
 
+def _format_outcomes(proposal: Proposal) -> str:
+    outcomes = enumerate(proposal.outcomes)
+    return ", ".join(f"{name} (replayed)" if index in proposal.replayed_items else name for index, name in outcomes)
+
+
 def _list_facts(proposal: Proposal) -> Iterator[tuple[str, str]]:
     yield "state", proposal.state
     yield "request", proposal.kind.replace("_", " ")
@@ -146,7 +151,7 @@ def _list_facts(proposal: Proposal) -> Iterator[tuple[str, str]]:
     else:
         yield "expires", format_timestamp(proposal.expires_at)
     if proposal.outcomes:
-        yield "outcomes", ", ".join(proposal.outcomes)
+        yield "outcomes", _format_outcomes(proposal)
 
 
 def _to_json(proposal: Proposal) -> dict[str, Any]:
@@ -163,4 +168,5 @@ def _to_json(proposal: Proposal) -> dict[str, Any]:
         "decider": proposal.decider or None,
         "decided_at": format_timestamp(proposal.decided_at) if proposal.decider else None,
         "outcomes": proposal.outcomes,
+        "replayed_items": proposal.replayed_items,
     }

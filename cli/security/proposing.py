@@ -1,23 +1,23 @@
 """The option `--propose`, with which a command sends its request as a proposal instead of running it."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import wraps
 from typing import Any, Final, NamedTuple
 
 import click
 
+from engine.core.proposals import LIFETIME_S_DEFAULT, LIFETIME_S_MAX
+from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_reader import ClusterReader, build_cluster_reader
-from operations.common.connection import Server
+from operations.common.connection import Server, format_status
 from operations.common.output import print_json, print_line
 from operations.common.values import format_timestamp, id_text
-from postingengine import Transfer, new_id
-from postingengine.amounts import minor_units
-from postingengine.messages import transfer_message
+from postingengine import Fault, InvalidItem, Transfer, new_id
 from postingengine.v1.admin_service_pb2 import Proposal, ProposedCommand, ProposeRequest
 
-HOURS_DEFAULT: Final = 24
-HOURS_MAX: Final = 30 * 24
+_S_PER_HOUR: Final = 3600
+HOURS_DEFAULT: Final = LIFETIME_S_DEFAULT // _S_PER_HOUR
+HOURS_MAX: Final = LIFETIME_S_MAX // _S_PER_HOUR
 
 
 class Proposing(NamedTuple):
@@ -30,21 +30,35 @@ class Proposing(NamedTuple):
         """Propose the request that `command` gives as a field of `ProposedCommand`. Raises `EngineStopped`."""
         cluster = build_cluster_reader(connection) if isinstance(connection, Server) else connection
         request = ProposeRequest(
-            id=new_id().bytes, reason=self.reason, expires_after_s=self.hours * 3600, command=ProposedCommand(**command)
+            id=new_id().bytes,
+            reason=self.reason,
+            expires_after_s=self.hours * _S_PER_HOUR,
+            command=ProposedCommand(**command),
         )
         proposal: Proposal = cluster.call("Propose", request).proposal
-        id, expiry = id_text(proposal.id), format_timestamp(proposal.expires_at)
-        if as_json:
-            print_json({"proposal": id, "digest": proposal.digest.hex(), "state": "open", "expires_at": expiry})
-        else:
-            print_line(f"proposal {id} is open until {expiry}, and nothing has changed yet")
-            print_line(f"a caller with the role approve continues with `posting-engine proposals show {id}`")
+        _print_opened(proposal.id, proposal.digest.hex(), proposal.expires_at, as_json=as_json)
 
     def submit_chain(self, server: Server, legs: Sequence[Transfer], *, as_json: bool) -> None:
         """Propose one transfer or one chain. Raises `EngineStopped`, or `InvalidItem` for a usage error."""
-        legs = [replace(leg, amount=minor_units(leg.amount, server.scale(int(leg.ledger)))) for leg in legs]
-        transfers = [transfer_message(leg, is_linked=leg is not legs[-1]) for leg in legs]
-        self.submit(server, transfers={"transfers": transfers}, as_json=as_json)
+        with server.build_client() as client:
+            try:
+                proposal = client.propose(legs, reason=self.reason, expires_after_s=self.hours * _S_PER_HOUR)
+            except Fault as fault:
+                if isinstance(fault, InvalidItem) and not fault.attempts:
+                    raise
+                advice = "; `posting-engine proposals list` shows whether the proposal exists" * fault.outcome_unknown
+                code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
+                raise EngineStopped(code, f"nothing was posted: {format_status(fault.told)}{advice}") from fault
+        _print_opened(proposal.id, proposal.digest, proposal.expires_at, as_json=as_json)
+
+
+def _print_opened(proposal_id: bytes, digest: str, expires_ns: int, *, as_json: bool) -> None:
+    id, expiry = id_text(proposal_id), format_timestamp(expires_ns)
+    if as_json:
+        print_json({"proposal": id, "digest": digest, "state": "open", "expires_at": expiry})
+    else:
+        print_line(f"proposal {id} is open until {expiry}, and nothing has changed yet")
+        print_line(f"a caller with the role approve continues with `posting-engine proposals show {id}`")
 
 
 def proposal_options[Command: Callable[..., Any]](command: Command) -> Command:

@@ -49,7 +49,7 @@ class ProposalState(StrEnum):
     REFUSED = "refused"
     """The command has run, and at least one item was refused. Other items may have taken effect."""
     REJECTED = "rejected"
-    """An approver has rejected the proposal, or its proposer has withdrawn it."""
+    """An approver has rejected the proposal, its proposer has withdrawn it, or it was erased before its approval."""
     EXPIRED = "expired"
     """The proposal's time is up, or the roles or the lock that it concerns have changed without a proposal."""
 
@@ -92,6 +92,8 @@ class Proposal:
     """The time of that decision, or 0."""
     outcomes: tuple[str, ...]
     """For each item of a command that has run, the name of its outcome or the reason of its fault."""
+    replayed_items: tuple[int, ...]
+    """The indexes of the `outcomes` that an earlier request or run had stored. Those items took no effect again."""
 
 
 def encode_decision(id: Id, digest: str, *, approves: bool) -> admin.DecideProposalRequest:
@@ -119,6 +121,7 @@ def decode_proposal(message: admin.Proposal, ledgers: Mapping[int, Ledger]) -> P
         message.decider,
         message.decided_at,
         tuple(message.outcomes),
+        tuple(message.replayed_items),
     )
 
 

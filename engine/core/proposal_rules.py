@@ -155,7 +155,8 @@ def _apply(proposals: Proposals, change: ProposalChange, time_ns: int) -> Propos
         return proposals
     if isinstance(change, FinishProposal):
         state = ProposalState.DONE if change.took_effect else ProposalState.REFUSED
-        return _store(proposals, replace(proposal, state=state, outcomes=change.outcomes))
+        ended = replace(proposal, state=state, outcomes=change.outcomes, replayed_items=change.replayed_items)
+        return _store(proposals, ended)
     state = ProposalState.APPROVED if change.approves else ProposalState.REJECTED
     return _store(proposals, replace(proposal, state=state, decider=change.decider, decided_ns=time_ns))
 

@@ -12,6 +12,8 @@ import msgspec
 from engine.core.roles import Role, rebind_name
 
 CONTENT_BYTES_MAX: Final = 32 << 10
+LIFETIME_S_DEFAULT: Final = 24 * 3600
+LIFETIME_S_MAX: Final = 30 * 24 * 3600
 PENDING_MAX: Final = 256
 """The most proposals that are open or running. This limit and the next two decide the effect of log records."""
 PENDING_PER_PROPOSER_MAX: Final = 64
@@ -76,6 +78,8 @@ class Proposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """Whether the first group has logged the proposed change of settings, which other groups may still be missing."""
     outcomes: tuple[str, ...] = ()
     """For each item of a command that has run, the name of its outcome or the reason of its fault."""
+    replayed_items: tuple[int, ...] = ()
+    """The indexes of the `outcomes` that were stored before the run that has reported them."""
 
     @property
     def is_pending(self) -> bool:
@@ -101,7 +105,7 @@ class AddProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="
     proposal: Proposal
     lifetime_s: int
     accounts: tuple[bytes, ...] = ()
-    """The accounts that the command names. The leader replaces them with `Proposal.sealed_by`."""
+    """The accounts that the command names or touches. The leader replaces them with `Proposal.sealed_by`."""
 
 
 class DecideProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="decide proposal"):
@@ -113,13 +117,16 @@ class DecideProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, ta
     approves: bool
 
 
-class FinishProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="finish proposal"):
+class FinishProposal(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="finish proposal"
+):
     """A logged change that ends an approved proposal after its command has run."""
 
     id: bytes
     digest: bytes
     took_effect: bool
     outcomes: tuple[str, ...]
+    replayed_items: tuple[int, ...] = ()
 
 
 class ExpireProposals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="expire proposals"):

@@ -174,7 +174,7 @@ class Reason(StrEnum):
     PROPOSAL_DIFFERS = "PROPOSAL_DIFFERS"
     """The proposal with that id has another content than the request or its digest. Nothing was logged."""
     PROPOSAL_ENDED = "PROPOSAL_ENDED"
-    """The proposal has expired, or has got the opposite decision. Propose its command again under a new id."""
+    """The proposal has expired, was erased, or has got the opposite decision. Propose it again under a new id."""
     TOO_MANY_PROPOSALS = "TOO_MANY_PROPOSALS"
     """The caller or the cluster is at its limit of open proposals. Approve or reject some of them first."""
     OWNER_DIFFERS = "OWNER_DIFFERS"

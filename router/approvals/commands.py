@@ -8,7 +8,15 @@ from blake3 import blake3
 from google.protobuf.message import Message
 
 from engine.core.accounts.limit_zones import BUSINESS_DAYS
-from engine.core.proposals import CONTENT_BYTES_MAX, AddProposal, Proposal, ProposalKind, Right
+from engine.core.proposals import (
+    CONTENT_BYTES_MAX,
+    LIFETIME_S_DEFAULT,
+    LIFETIME_S_MAX,
+    AddProposal,
+    Proposal,
+    ProposalKind,
+    Right,
+)
 from engine.core.roles import ALL_LEDGERS, Role, rebind_name
 from engine.messages.account_codec import encode_accounts, encode_updates
 from engine.messages.batch import batch_from_request, find_item_faults, refuse_commands, require_count
@@ -24,8 +32,6 @@ ID_BYTES: Final = 16
 SALT_BYTES: Final = 16
 DIGEST_BYTES: Final = 16
 REASON_BYTES_MAX: Final = 500
-LIFETIME_S_DEFAULT: Final = 24 * 3600
-LIFETIME_S_MAX: Final = 30 * 24 * 3600
 _FORCE_FLAGS: Final = frozenset({TRANSFER_FLAG_FORCE, TRANSFER_FLAG_LIMIT_EXEMPT})
 _CALL_OPTIONS: Final = frozenset({"attempt", "shared", "with_balances", "only_named_callers", "changed_by"})
 """The fields of a command that describe a call instead of its effect. A proposal drops them."""
@@ -50,7 +56,8 @@ def normalize_request(request: api.ProposeRequest, proposer: str) -> None:
         message = f"reason must be one line of up to {REASON_BYTES_MAX} bytes; got {size} bytes"
         raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="reason"))
     if request.expires_after_s > LIFETIME_S_MAX:
-        message = f"expires_after_s must be at most {LIFETIME_S_MAX}, which is 30 days; got {request.expires_after_s}"
+        limit = f"{LIFETIME_S_MAX}, which is {LIFETIME_S_MAX // 86_400} days"
+        message = f"expires_after_s must be at most {limit}; got {request.expires_after_s}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="expires_after_s"))
     command = getattr(request.command, kind)
     for option in _CALL_OPTIONS.intersection(command.DESCRIPTOR.fields_by_name):
@@ -201,4 +208,5 @@ def describe_proposal(proposal: Proposal, cluster_id: str) -> api.Proposal:
         decider=proposal.decider,
         decided_at=proposal.decided_ns,
         outcomes=proposal.outcomes,
+        replayed_items=proposal.replayed_items,
     )

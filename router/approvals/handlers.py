@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from engine.access.callers import CallerIdentity, get_caller_identity
 from engine.core.caller_names import PARTY_NAME_BYTES_MAX, name_approved_caller
@@ -107,7 +108,8 @@ class ProposalHandlers:
         roles = self._directory.roles
         is_entitled = roles is not None and find_missing_right(roles, name, addition.proposal.rights) is None
         if is_entitled and not await self._read(caller, id=request.id):
-            await self._runner.check(addition.proposal, request.command, "", caller.deadline_s)
+            accounts = await self._runner.check(addition.proposal, request.command, "", caller.deadline_s)
+            addition = replace(addition, accounts=tuple(sorted(accounts.union(addition.accounts))))
         proposal, _ = await self._change(request.id, addition, caller)
         if read_request(proposal, self._cluster_id) not in (None, request):
             message = "your earlier proposal with this id has other texts or another expiry: choose a new id"

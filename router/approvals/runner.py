@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, cast
+from uuid import UUID
 
 from google.protobuf.message import Message
 
@@ -64,9 +65,14 @@ class CommandRunner:
         data = await self._handlers["ListLedgers"](b"", cast(Context, InternalContext(deadline_s)))
         return {ledger.code: ledger.ledger for ledger in posting.ListLedgersResponse.FromString(data).ledgers}
 
-    async def check(self, proposal: Proposal, command: admin.ProposedCommand, approver: str, deadline_s: float) -> None:
-        """Fail if a command could get no outcome now. `approver` is empty for a new proposal."""
-        proposer = proposal.name_proposer(self._directory.config.cluster_id)
+    async def check(
+        self, proposal: Proposal, command: admin.ProposedCommand, approver: str, deadline_s: float
+    ) -> set[bytes]:
+        """Fail if a command could get no outcome now. `approver` is empty for a new proposal.
+
+        Return the accounts that a new proposal's payments would touch, because a commit or a refund names none.
+        """
+        proposer, accounts = proposal.name_proposer(self._directory.config.cluster_id), set[bytes]()
         if proposal.kind is ProposalKind.ROLES:
             arguments = self._settings.build_change_arguments(CallerContext(deadline_s))
             changes = RoleChanges(*arguments, CallerIdentity(proposer, is_member=False), approver)
@@ -76,6 +82,8 @@ class CommandRunner:
             for result in await self._post(proposal, request, proposer, deadline_s):
                 if result.HasField("fault") and (fault := fault_from_status(result.fault)):
                     raise CallFailed(fault)
+                accounts.update(UUID(id).bytes for leg in result.legs for id in (leg.debit, leg.credit))
+        return accounts
 
     async def run(
         self, proposal: Proposal, command: admin.ProposedCommand, deadline_s: float, *, is_first_attempt: bool
@@ -96,9 +104,9 @@ class CommandRunner:
             Outcome(result.outcome).name if result.outcome else _name_final_fault(fault_from_status(result.fault))
             for result in results
         )
-        return FinishProposal(
-            proposal.id, proposal.digest, all(took_effect(item.outcome) for item in results), outcomes
-        )
+        is_done = all(took_effect(result.outcome) for result in results)
+        replayed_items = tuple(index for index, result in enumerate(results) if result.replayed)
+        return FinishProposal(proposal.id, proposal.digest, is_done, outcomes, replayed_items)
 
     async def _post(self, proposal: Proposal, request: Message, name: str, deadline_s: float) -> Sequence[Any]:
         """Send a request as a caller that has only the proposal's rights, and return the result of each item."""

@@ -148,6 +148,7 @@ def _render_proposal(proposal: Proposal) -> proposal_types.Proposal:
         proposal.decider or None,
         format_time(proposal.decided_at) if proposal.decider else None,
         list(proposal.outcomes),
+        list(proposal.replayed_items),
     )
 
 

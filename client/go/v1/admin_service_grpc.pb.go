@@ -75,7 +75,7 @@ type AdminServiceClient interface {
 	// ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
 	// - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
 	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
-	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, was erased, or has got the opposite decision.
 	DecideProposal(ctx context.Context, in *DecideProposalRequest, opts ...grpc.CallOption) (*DecideProposalResponse, error)
 	// Lists proposals, newest first. A caller sees its own proposals and those that it may decide. With the role "audit"
 	// for all ledgers, it sees all.
@@ -451,7 +451,7 @@ type AdminServiceServer interface {
 	// ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
 	// - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
 	// - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
-	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+	// - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, was erased, or has got the opposite decision.
 	DecideProposal(context.Context, *DecideProposalRequest) (*DecideProposalResponse, error)
 	// Lists proposals, newest first. A caller sees its own proposals and those that it may decide. With the role "audit"
 	// for all ledgers, it sees all.

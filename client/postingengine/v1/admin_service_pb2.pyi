@@ -883,7 +883,7 @@ class ProposedCommand(_message.Message):
     def __init__(self, transfers: _Optional[_Union[_posting_service_pb2.PostTransfersRequest, _Mapping]] = ..., payments: _Optional[_Union[_payment_pb2.PostPaymentsRequest, _Mapping]] = ..., new_accounts: _Optional[_Union[_posting_service_pb2.CreateAccountsRequest, _Mapping]] = ..., account_updates: _Optional[_Union[_posting_service_pb2.UpdateAccountsRequest, _Mapping]] = ..., roles: _Optional[_Union[ChangeRolesRequest, _Mapping]] = ..., unlock: _Optional[_Union[UnlockPeriodRequest, _Mapping]] = ...) -> None: ...
 
 class Proposal(_message.Message):
-    __slots__ = ("id", "digest", "state", "kind", "ledgers", "proposer", "proposed_at", "expires_at", "reason", "command", "decider", "decided_at", "outcomes")
+    __slots__ = ("id", "digest", "state", "kind", "ledgers", "proposer", "proposed_at", "expires_at", "reason", "command", "decider", "decided_at", "outcomes", "replayed_items")
     ID_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -897,6 +897,7 @@ class Proposal(_message.Message):
     DECIDER_FIELD_NUMBER: _ClassVar[int]
     DECIDED_AT_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    REPLAYED_ITEMS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     digest: bytes
     state: ProposalState
@@ -910,7 +911,8 @@ class Proposal(_message.Message):
     decider: str
     decided_at: int
     outcomes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., state: _Optional[_Union[ProposalState, str]] = ..., kind: _Optional[str] = ..., ledgers: _Optional[_Iterable[int]] = ..., proposer: _Optional[str] = ..., proposed_at: _Optional[int] = ..., expires_at: _Optional[int] = ..., reason: _Optional[str] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ..., decider: _Optional[str] = ..., decided_at: _Optional[int] = ..., outcomes: _Optional[_Iterable[str]] = ...) -> None: ...
+    replayed_items: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., state: _Optional[_Union[ProposalState, str]] = ..., kind: _Optional[str] = ..., ledgers: _Optional[_Iterable[int]] = ..., proposer: _Optional[str] = ..., proposed_at: _Optional[int] = ..., expires_at: _Optional[int] = ..., reason: _Optional[str] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ..., decider: _Optional[str] = ..., decided_at: _Optional[int] = ..., outcomes: _Optional[_Iterable[str]] = ..., replayed_items: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ProposeRequest(_message.Message):
     __slots__ = ("id", "reason", "expires_after_s", "command")

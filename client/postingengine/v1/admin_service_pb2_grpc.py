@@ -322,7 +322,7 @@ class AdminServiceServicer:
         ledgers, and must not be its proposer, who can only reject it. A retry is safe, and returns the same outcomes.
         - NOT_FOUND (PROPOSAL_NOT_FOUND): the caller may see no proposal with the id.
         - FAILED_PRECONDITION (PROPOSAL_DIFFERS): the proposal has another digest.
-        - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, or has got the opposite decision.
+        - FAILED_PRECONDITION (PROPOSAL_ENDED): the proposal has expired, was erased, or has got the opposite decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,6 +4,8 @@ import asyncio
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
 from engine.access.grant_advice import advise_ledger_grant
 from engine.core.formats.log_record import PAYMENT_RULES
 from engine.core.proposal_rules import (
@@ -56,6 +58,10 @@ LOG: Final = get_audit_logger("approvals")
 _UNCONFIRMED: Final = outcome_unknown(
     "the request was not confirmed before the deadline, and may still take effect; retry it with the same id"
 )
+_ERASED: Final = refused(
+    Reason.PROPOSAL_ENDED,
+    "the proposal was erased together with one of its accounts, so it is now rejected, and never runs",
+)
 _FAULTS: Final = {
     Refusal.NOT_FOUND: PROPOSAL_NOT_FOUND,
     Refusal.ID_IN_USE: refused(Reason.PROPOSAL_DIFFERS, "another proposal has this id: choose a new id"),
@@ -94,12 +100,16 @@ async def change_proposals(
     is_logged = change is not None and _is_new(proposals, settings, change)
     if change is not None and is_logged:
         replica.gate.require("proposals", LEVEL_12)
+        logged: ProposalChange = change
         if isinstance(change, AddProposal):
-            change = await _seal(replica, change, deadline_s)
-        elif isinstance(change, DecideProposal) and change.approves:
-            _require_content(_open(replica, _get_subject(proposals, change)))
-        _audit_change(proposals, change, identity)
-        proposals, settings = await _log_change(replica, change, identity, deadline_s)
+            logged = await _seal(replica, change, deadline_s)
+        elif isinstance(change, DecideProposal) and change.approves and _is_erased(replica, proposals, change):
+            # A mere refusal would not be permanent, because the next leader may not have destroyed the key yet.
+            logged = replace(change, approves=False)
+        _audit_change(proposals, logged, identity)
+        proposals, settings = await _log_change(replica, logged, identity, deadline_s)
+        if logged != change and _get_subject(proposals, change).state is ProposalState.REJECTED:
+            raise CallFailed(_ERASED)
         if _is_new(proposals, settings, change):  # The record had no effect, although the rules allow it now.
             raise CallFailed(overloaded("other requests are changing proposals or roles right now; retry shortly"))
     selected = tuple(_open(replica, proposal) for proposal in _select(proposals, settings, request))
@@ -131,12 +141,12 @@ def _open(replica: Replica, proposal: Proposal) -> Proposal:
     return open_proposal(proposal, replica.machine.store.keys.ring)
 
 
-def _require_content(opened: Proposal) -> None:
+def _is_erased(replica: Replica, proposals: Proposals, decision: DecideProposal) -> bool:
+    """Return whether a key of an open proposal is destroyed. Raises `CallFailed` if a key is only missing."""
+    opened = _open(replica, _get_subject(proposals, decision))
     if opened.sealed_by:
         raise CallFailed(PROPOSAL_KEY_MISSING)
-    if not opened.content:
-        message = "the proposal was erased together with one of its accounts, so it cannot be approved: reject it"
-        raise CallFailed(refused(Reason.PROPOSAL_ENDED, message))
+    return not opened.content
 
 
 async def _read_current(replica: Replica, deadline_s: float) -> tuple[Proposals, Settings]:

@@ -3,7 +3,9 @@
 import asyncio
 import json
 import logging
+import time
 from decimal import Decimal
+from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
@@ -11,6 +13,8 @@ import pytest_asyncio
 from engine.core.proposals import PENDING_PER_PROPOSER_MAX
 from engine.process.logs import JsonFormatter
 from engine.rpc.faults import CallFailed, outcome_unknown
+from engine.upgrade_gate.levels import PREVIOUS_LEVEL
+from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import (
     AMOUNT_ALL,
     Account,
@@ -28,12 +32,14 @@ from postingengine import (
     Transfer,
     new_id,
 )
+from postingengine.v1.admin_service_pb2 import ChangeRolesRequest
 from router.approvals.handlers import ProposalHandlers
 from tests.support.security.approval_cluster import DOLLARS, MORE_DOLLARS, approval_cluster, grant, name_caller
 from tests.support.storage.recoverable_texts import find_markers
 
 pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 
+ERASED_KINDS = ("transfer", "payment", "refund", "update")
 BOTH_NAMES = f"{name_caller('maker')} approved by {name_caller('checker')}"
 
 
@@ -59,6 +65,20 @@ async def approve(bank, proposal):
 
 async def is_stored(bank, transfer):
     return (await bank.operator.transfers([transfer.id]))[0] is not None
+
+
+async def erase(bank, account, proposal):
+    """Redact an account, and wait until a proposal that names it is erased."""
+    for changes in ({"closed": True}, {"redact": True}):
+        state = await bank.operator.account(account)
+        assert (await bank.operator.update_account(state.changed(**changes))).posted
+    async with asyncio.timeout(30):
+        while (await bank.checker.proposal(proposal.id)).items:
+            await asyncio.sleep(0.1)
+
+
+async def crash(*_, **__):
+    raise CallFailed(outcome_unknown("the router has crashed"))
 
 
 @pytest.mark.money
@@ -171,33 +191,63 @@ async def test_accounts_are_created_and_changed_through_proposals(bank):
     assert (state.overdraft_limit, state.debit_block) == (5000, "court order")
 
 
-@pytest.mark.parametrize("kind", ["transfer", "payment", "update"])
+@pytest.mark.parametrize("kind", ERASED_KINDS)
 async def test_erasing_an_account_erases_the_proposals_that_name_it(bank, kind):
-    customer = Account(bank.cluster.accounts(1, 4)[1 + ["transfer", "payment", "update"].index(kind)], "EUR")
+    customer = Account(bank.cluster.accounts(1, 5)[1 + ERASED_KINDS.index(kind)], "EUR")
     assert (await approve(bank, await bank.maker.propose(customer, reason="qzcreatedzq"))).state is ProposalState.DONE
+    paid = await bank.operator.post(bank.payer, customer.id, 1, ledger="EUR")
+    await bank.operator.post(customer.id, bank.payer, 1, ledger="EUR")
     command = {
+        "refund": Payment(Refund(paid.id), 1, "EUR", description="qzrefundzq"),
         "transfer": Transfer(bank.payer, customer.id, 1, "EUR", description="qztransferzq"),
         "payment": Payment(Pay([bank.payer], [customer.id]), 1, "EUR", description="qzpaymentzq"),
         "update": AccountUpdate(customer.id, "EUR", 1, name="qzupdatezq"),
     }[kind]
     erased = await bank.maker.propose(command, reason="qzreasonzq")
     kept = await bank.maker.propose(pay(bank), reason="qzkeptzq")
-    plain = await bank.maker.propose(
-        Payment(Refund((await bank.operator.post_transfer(pay(bank))).id), 1, "EUR"), reason="qzplainzq"
-    )
+    plain = await bank.maker.propose(ChangeRolesRequest(grant=[grant(kind, "read")]), reason="qzplainzq")
     assert (await bank.checker.proposal(erased.id)).reason == "qzreasonzq"
     assert find_markers([bank.folder], rb"qz[a-z]+zq", []).keys() == {b"qzplainzq"}
 
-    for changes in ({"closed": True}, {"redact": True}):
-        state = await bank.operator.account(customer.id)
-        assert (await bank.operator.update_account(state.changed(**changes))).posted
-    async with asyncio.timeout(30):
-        while (await bank.checker.proposal(erased.id)).items:
-            await asyncio.sleep(0.1)
+    await erase(bank, customer.id, erased)
     assert (await bank.checker.proposal(erased.id)).reason == ""
     assert "erased" in (await fail(approve(bank, erased))).message
+    assert (await bank.maker.propose(command, id=erased.id, reason="qzotherzq")).state is ProposalState.REJECTED
+    assert (await fail(approve(bank, erased))).reason == "PROPOSAL_ENDED"
     assert (await bank.checker.reject(erased.id, erased.digest)).state is ProposalState.REJECTED
     assert {(await approve(bank, proposal)).state for proposal in (kept, plain)} == {ProposalState.DONE}
+
+
+async def test_a_proposal_that_is_erased_after_its_approval_ends_without_running(bank, monkeypatch):
+    await bank.operator.create_account(customer := Account(new_id(), "EUR"))
+    transfers = [pay(bank), Transfer(bank.payer, customer.id, 1, "EUR")]
+    proposal = await bank.maker.propose(transfers, independent=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(ProposalHandlers, "_finish", crash)
+        assert (await fail(bank.checker.approve(proposal.id, proposal.digest, timeout_s=0.5))).outcome_unknown
+        await erase(bank, customer.id, proposal)
+    ended = await approve(bank, proposal)
+    assert (ended.state, ended.outcomes) == (ProposalState.REFUSED, ("ERASED",))
+    assert await approve(bank, proposal) == ended
+    assert not await is_stored(bank, transfers[0])
+
+
+async def test_a_proposal_reports_which_items_were_stored_before(bank):
+    await bank.operator.post_transfer(posted := pay(bank))
+    ended = await approve(bank, await bank.maker.propose([pay(bank), posted], independent=True))
+    assert (ended.outcomes, ended.replayed_items) == (("POSTED", "POSTED"), (1,))
+
+
+async def test_a_proposal_is_refused_while_a_replica_runs_the_previous_release(bank, monkeypatch):
+    gate = UpgradeGate(0, Mock(read_peer_levels=lambda: {"b": PREVIOUS_LEVEL}), time.monotonic)
+    find_fault, id, transfer = UpgradeGate.find_fault, new_id(), pay(bank)
+    with monkeypatch.context() as patch:
+        patch.setattr(UpgradeGate, "find_fault", lambda _, feature, level: find_fault(gate, feature, level))
+        fault = await fail(bank.maker.propose(transfer, id=id))
+        assert "does not support proposals: finish `posting-engine upgrade`" in fault.message
+        assert not fault.outcome_unknown
+        assert isinstance(await fail(bank.maker.proposal(id)), NotFound)
+    assert (await approve(bank, await bank.maker.propose(transfer, id=id))).state is ProposalState.DONE
 
 
 async def test_an_id_names_one_command_also_after_the_end(bank):
@@ -218,9 +268,6 @@ async def test_an_expired_proposal_cannot_be_approved(bank):
 
 @pytest.mark.money
 async def test_a_router_finishes_an_approved_proposal_without_any_request(bank, monkeypatch):
-    async def crash(*_, **__):
-        raise CallFailed(outcome_unknown("the router has crashed"))
-
     proposal = await bank.maker.propose(transfer := pay(bank))
     with monkeypatch.context() as patch:
         patch.setattr(ProposalHandlers, "_finish", crash)

@@ -170,6 +170,10 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
         assert effects == ["balance is at least 20.00", "available balance is at most -0.50", ""]
         refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
         assert "is refused: CONDITION_FAILED" in refusal
+    await run("maker", "pay", "5", "--from", "name:a", "--to", "name:b", "--reserve", *hold, "--propose")
+    (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
+    assert "POSTED (replayed)" in await run("checker", "proposals", "approve", listed["proposal"], listed["digest"])
+    assert "lacks the role" in await run("checker", "post", "name:a", "name:b", "1", "--propose", exit_code=1)
     await run("maker", "post", "name:a", "name:b", "1", "--propose")
     (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
     refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
