@@ -5,7 +5,9 @@
 2. With each write, one *case* takes its next step. A case is a proposal with a drawn `Plan`, of either a marked
    transfer or the grant of a role to a new name. An approved grant is followed by a case that revokes it.
 3. A router is often killed during an approval, and its caller then gives up.
-4. After each recovery and at the end, every request that was ever sent is repeated blindly, and all cases are checked.
+4. From `FIRST_ERASURE_SEED` on, some cases have texts, and name a customer who is redacted before or during
+   the decision.
+5. After each recovery and at the end, every request that was ever sent is repeated blindly, and all cases are checked.
 """
 
 import asyncio
@@ -20,6 +22,7 @@ from typing import Any, Final
 
 from engine.core.caller_names import APPROVER_SEPARATOR, find_original_caller, is_same_caller
 from engine.core.outcomes import Outcome
+from engine.core.proposals import LIFETIME_S_MAX
 from engine.core.roles import NEEDING_APPROVAL, Role
 from engine.rpc import faults
 from engine.storage.sums.settings_changes import read_settings_changes
@@ -27,6 +30,8 @@ from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from postingengine.v1.payment_pb2 import PostPaymentsRequest
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
+from tests.checker.approvals.customers import FIRST_ERASURE_SEED, Customers
 from tests.checker.approvals.routers import Caller, find_address, name_caller
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, RETRY_PAUSE_S, Attempt, send
 from tests.checker.disasters.books import Books
@@ -48,7 +53,9 @@ KINDS: Final = {
 ACCOUNTS: Final = [id_of(f"approved-{index}") for index in range(4)]
 KILL_CHANCE: Final = 0.3
 KILL_DELAY_S_MAX: Final = 0.04
-LIFETIME_S: Final = 30 * 86_400
+CUSTOMER_CHANCE: Final = 0.3
+ERASURE_WAITS_S: Final = (0.0, 0.0, 0.2, 2.0)
+"""How long an approver may wait for the destruction of a redacted customer's key."""
 COUNTS: Final = Counter[str]()
 """How often each kind of proposal has run and each rare path was reached, which shows that seeds reach them."""
 _RAN: Final = (admin.PROPOSAL_STATE_DONE, admin.PROPOSAL_STATE_REFUSED)
@@ -80,6 +87,9 @@ class Case:
     is_busy: bool = False
     ran_before_loss: bool = False
     """Whether a recovery may have lost the end of this proposal, or its transfer."""
+    customer: bytes = b""
+    erasable_digest: bytes = b""
+    """The digest with which the proposal was stored before its customer's first redaction."""
 
     @property
     def has_approval(self) -> bool:
@@ -93,6 +103,7 @@ class Office:
         self._cluster, self._books, self._rng = cluster, books, random.Random(f"approvals {seed}")
         self._numbers, self._prepared_cluster_id = count(1), ""
         self._cases, self._approved_writes = list[Case](), list[Case]()
+        self._customers = Customers(cluster, books, self._rng) if seed >= FIRST_ERASURE_SEED else None
 
     # Calls.
 
@@ -124,7 +135,7 @@ class Office:
             self._prepared_cluster_id = cluster_id
 
     def _open_case(self, plan: Plan, **command: Any) -> Case:
-        lifetime_s = 1 if plan is Plan.EXPIRE else LIFETIME_S
+        lifetime_s = 1 if plan is Plan.EXPIRE else LIFETIME_S_MAX
         id = id_of(f"proposal-{next(self._numbers)}")
         return Case(admin.ProposeRequest(id=id, expires_after_s=lifetime_s, command=command), plan)
 
@@ -187,8 +198,11 @@ class Office:
     # Cases.
 
     async def advance(self) -> None:
-        """Let one case take its next step. Each call is sent only once."""
+        """Let one case take its next step, whose calls are sent only once, or else play a customer's case."""
         await self._prepare()
+        if self._customers and self._customers.unopened and self._rng.random() < CUSTOMER_CHANCE:
+            await self._play_customer(self._customers, self._customers.unopened.pop())
+            return
         waiting = [case for case in self._cases if not (case.decisions or case.is_busy or case.plan is Plan.EXPIRE)]
         if not waiting or self._rng.random() < 0.35:
             self._cases.append(case := self._draw_case())
@@ -202,6 +216,30 @@ class Office:
                 await self._decide(case, case.seen)
         finally:
             case.is_busy = False
+
+    async def _play_customer(self, customers: Customers, account: bytes) -> None:
+        """Propose a marked transfer and a chain through a new customer, and redact that customer."""
+        rng, marker = self._rng, f"case-{next(self._numbers)}"
+        await customers.open(account)
+        (payer, payee), texts = rng.sample(ACCOUNTS, 2), {"description": f"text of {marker}"}
+        transfers = [
+            transfer(0, payer, payee, rng.randint(1, 1000), id=id_of(marker), **texts),
+            transfer(0, payer, account, 1, id=id_of(f"{marker}-in"), flags=[TRANSFER_FLAG_LINKED], **texts),
+            transfer(0, account, payee, 1, id=id_of(f"{marker}-out"), **texts),
+        ]
+        self._cases.append(case := self._open_case(Plan.APPROVE, transfers={"transfers": transfers}))
+        case.request.reason, case.customer = f"reason of {marker}", account
+        case.is_busy = True  # No step of `advance` may decide this case.
+        if (proposal := self._note(case, await self._call(Caller.MAKER, case.request))) is None:
+            return
+        case.erasable_digest = proposal.digest
+        if rng.random() < 0.3:
+            await asyncio.gather(customers.redact(account), self._decide(case, proposal))
+            return
+        await customers.redact(account)
+        await customers.wait_for_erasure([account], rng.choice(ERASURE_WAITS_S))
+        if rng.random() < 0.6:  # Otherwise the next check decides the case, usually after a recovery.
+            await self._decide(case, proposal)
 
     def _draw_case(self) -> Case:
         rng, marker = self._rng, f"case-{next(self._numbers)}"
@@ -258,6 +296,8 @@ class Office:
             if self._note(case, read) is None and case.seen is not None:
                 raise Violation("proposal is lost", case.seen)
         await self._check_effects()
+        if self._customers:
+            await self._check_erasures(self._customers)
         for case in (*self._cases, *self._approved_writes):
             # A later first approval of an unlock would move the lock, which the history's own checks predict.
             if not case.request.command.HasField("unlock") or (case.seen and case.seen.state not in _PENDING):
@@ -268,6 +308,25 @@ class Office:
             case = next(filter(lambda case: case.request.id == proposal.id, self._cases), None)
             if case is None or case.decisions:
                 await self._call(Caller.MAKER, _decide(proposal, approves=False), is_repaired=True)
+
+    async def _check_erasures(self, customers: Customers) -> None:
+        """Erase all customers, and require that their open proposals show nothing and can never run."""
+        cases = [case for case in self._cases if case.erasable_digest]
+        await customers.require_erasure([case.customer for case in cases])
+        for case in cases:
+            request = admin.ListProposalsRequest(id=case.request.id)
+            proposal = self._note(case, await self._call(Caller.CHECKER, request, is_repaired=True))
+            if proposal is None or proposal.digest != case.erasable_digest:
+                continue
+            if proposal.reason or proposal.HasField("command"):
+                raise Violation("proposal outlasts its erasure", proposal)
+            if proposal.state == admin.PROPOSAL_STATE_OPEN:
+                case.decisions = [(Caller.CHECKER, _decide(proposal, approves=True))]
+                await self._call(*case.decisions[0], is_repaired=True)
+                proposal = self._note(case, await self._call(Caller.CHECKER, request, is_repaired=True))
+                if proposal.state not in (admin.PROPOSAL_STATE_REJECTED, admin.PROPOSAL_STATE_EXPIRED):
+                    raise Violation("erased proposal is approved", proposal)
+            COUNTS[f"erased and {admin.ProposalState.Name(proposal.state).rpartition('_')[2].lower()}"] += 1
 
     async def _list_pending(self) -> list[admin.Proposal]:
         return list(
@@ -305,7 +364,9 @@ class Office:
                 (lookup,) = (await self._books.call(posting.GetTransfersRequest(ids=[marked.id]))).transfers
                 _check_runs(case, int(lookup.HasField("stored")))
                 if lookup.stored.outcome == Outcome.POSTED:
-                    balances[marked.credit_account] += number(marked.amount)
+                    if lookup.stored.transfer.description != marked.description:
+                        raise Violation("proposal runs with other texts", lookup.stored.transfer)
+                    balances[marked.credit_account] += number(marked.amount) * (marked.credit_account in ACCOUNTS)
                     events = (await self._books.call(GetTransferHistoryRequest(id=marked.id))).events
                     _require_both_names({find_original_caller(event.asked_by) for event in events} - {""})
         accounts = (await self._books.call(posting.GetAccountsRequest(ids=ACCOUNTS))).accounts

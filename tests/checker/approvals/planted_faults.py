@@ -39,6 +39,10 @@ def _keep_outdated(proposals, change, *arguments):
     return update_proposals(proposals, change, *arguments) if is_own else proposals
 
 
+def _add_only_new_trees(ring, other):
+    return ring._replace([*ring.trees.values(), *(tree for id, tree in other.trees.items() if id not in ring.trees)])
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "proposer-approves-itself": {f"{_RULES}.is_same_person": lambda *_: False},
     "approval-ignores-its-digest": {f"{_RULES}._check_decision": _ignore_digest},
@@ -48,5 +52,8 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "second-run-takes-new-ids": {"router.approvals.runner.CommandRunner.run": _run_again_under_new_ids},
     "restore-drops-proposals": {_UPDATE: _drop_at_restore},
     "restore-revives-a-revoked-grant": {_UPDATE: _keep_outdated},
+    "redaction-destroys-no-key": {"engine.storage.erasure.key_ring.KeyFile.destroy_keys": lambda *_: None},
+    "merge-keeps-destroyed-keys": {"engine.storage.erasure.key_ring.KeyRing.merge": _add_only_new_trees},
+    "proposal-is-logged-plain": {"engine.service.api.proposals.seal_proposal": lambda proposal, _: proposal},
 }
 """The replacements that plant each fault, by the dotted name of their target."""

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.checker.__main__ import main
+from tests.checker.approvals.customers import FIRST_ERASURE_SEED
 from tests.checker.approvals.office import COUNTS, KINDS
 from tests.checker.approvals.planted_faults import PLANTED_FAULTS
 from tests.checker.disasters.histories import FIRST_COMPLETE_SEED, FIRST_PERIOD_SEED
@@ -22,6 +23,13 @@ VIOLATIONS = {
     "restore-drops-proposals": "proposal is lost",
     "restore-revives-a-revoked-grant": "proposal runs twice",
 }
+ERASURE_VIOLATIONS = {
+    "redaction-destroys-no-key": "key outlasts its redaction",
+    "merge-keeps-destroyed-keys": "key outlasts its redaction",
+    "proposal-is-logged-plain": "proposal outlasts its erasure",
+}
+ERASURE_SEED = FIRST_ERASURE_SEED + 14
+"""A short history with a restore."""
 PAYMENTS = [f"post ann bob 1 id=t{number}\nwait 1" for number in range(16)]
 FIRST_GROUP_IS_LOST = "\n".join(
     [
@@ -39,6 +47,12 @@ def test_no_proposal_runs_twice_or_without_its_approval():
     assert all(COUNTS[kind] for kind in ("transfers", "new_accounts", "marked runs", "marked non-runs"))
 
 
+def test_proposals_are_safe_while_their_customers_are_erased():
+    COUNTS.clear()
+    assert main(["approvals-disasters", "--seed", str(ERASURE_SEED)]) == 0
+    assert COUNTS["erased and rejected"]
+
+
 @pytest.mark.parametrize("seed", seeds(1, 20, first=3))
 def test_a_restore_of_an_early_first_group_repeats_no_change_of_roles(seed):
     assert MODE.check(parse_script(FIRST_GROUP_IS_LOST), seed).violation is None
@@ -54,7 +68,14 @@ def test_every_kind_of_command_is_proposed_under_disasters():
 
 @pytest.mark.full_run
 @pytest.mark.parametrize("mode", ["approvals-disasters", "approvals-payments-disasters"])
-@pytest.mark.parametrize("seed", [*seeds(0, 100, first=FIRST_COMPLETE_SEED), *seeds(0, 30, first=FIRST_PERIOD_SEED)])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *seeds(0, 100, first=FIRST_COMPLETE_SEED),
+        *seeds(0, 30, first=FIRST_PERIOD_SEED),
+        *seeds(0, 30, first=FIRST_ERASURE_SEED + 1),
+    ],
+)
 def test_proposals_are_safe_on_further_seeds(mode, seed):
     assert main([mode, "--seed", str(seed)]) == 0
 
@@ -62,11 +83,12 @@ def test_proposals_are_safe_on_further_seeds(mode, seed):
 @pytest.mark.full_run
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_fault_only_if_it_is_planted(name):
-    for seed in range(1, TRIED_SEEDS_MAX):
+    first_seed = ERASURE_SEED if name in ERASURE_VIOLATIONS else 1
+    for seed in range(first_seed, first_seed + TRIED_SEEDS_MAX):
         scenario = parse_script(FIRST_GROUP_IS_LOST) if "revives" in name else MODE.generate(seed)
         with plant(name):
             violation = MODE.check(scenario, seed).violation
-        if violation is not None and violation.kind == VIOLATIONS[name]:
+        if violation is not None and violation.kind == (VIOLATIONS | ERASURE_VIOLATIONS)[name]:
             assert MODE.check(scenario, seed).violation is None
             return
     pytest.fail(f"no seed finds {name}")
