@@ -125,6 +125,8 @@ class LedgerModel:
         self.annotations = AnnotationModel()
         self.partly_lost_refusals = set[str]()
         """The refusals that only some groups have kept through a restore. The others' accounts may not list them."""
+        self.second_attempts_ns = dict[str, int]()
+        """When each lost refusal of a split account was decided again. A group may still list the first refusal."""
 
     @property
     def listed_transfers(self) -> dict[str, ModelTransfer]:

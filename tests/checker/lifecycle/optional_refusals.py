@@ -1,11 +1,14 @@
 """Finds the refusals that a search may omit, because a group lists only the refusals that it has stored.
 
 A lookup by id must still find each of them. `docs/reference/cross-group-differences.md` and
-`docs/operating/recover.md` describe these cases.
+`docs/reference/operations.md` describe these cases.
 """
 
+from engine.core.outcomes import took_effect
+from postingengine.v1.transfer_pb2 import StoredTransfer
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import LedgerModel
+from tests.equality.play import name_of
 
 
 def find_optional_refusals(
@@ -23,3 +26,13 @@ def find_optional_refusals(
         if (by_account and names_other_accounts) or (by_reference and inherits_from_refusal and uses_buckets):
             ids.add(leg.id)
     return ids
+
+
+def drop_superseded_refusals(listed: list[StoredTransfer], model: LedgerModel) -> list[StoredTransfer]:
+    """Return a search's results without those for which `is_superseded` holds."""
+    return [item for item in listed if not is_superseded(item.transfer.id, item.outcome, item.timestamp, model)]
+
+
+def is_superseded(id: bytes, outcome: int, time_ns: int, model: LedgerModel) -> bool:
+    """Return whether a record is a refusal that a restore has kept, but that the transfer's retry did not find."""
+    return not took_effect(outcome) and time_ns < model.second_attempts_ns.get(name_of(id), 0)

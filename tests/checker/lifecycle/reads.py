@@ -19,7 +19,7 @@ from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statem
 from postingengine.v1 import posting_service_pb2 as api
 from tests.checker.caller import Rejected, call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.optional_refusals import find_optional_refusals
+from tests.checker.lifecycle.optional_refusals import drop_superseded_refusals, find_optional_refusals
 from tests.checker.model import LedgerModel, ModelTransfer, read_account
 from tests.checker.model_annotations import describe_revision
 from tests.checker.violations import Violation, require_equal
@@ -299,7 +299,7 @@ class ReadChecker:
     async def check_search(self, read: operations.List) -> None:
         request = build_search(read)
         request.from_time = int(bool(read.since))
-        listed = await self._read_pages(request, "transfers", read.page)
+        listed = drop_superseded_refusals(await self._read_pages(request, "transfers", read.page), self._model)
         ids = [name_of(stored.transfer.id) for stored in listed]
         optional_ids = find_optional_refusals(
             self._cluster, self._model, by_account=read.name != "-", by_reference=bool(read.ref or read.ref_text)

@@ -14,7 +14,7 @@ from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from tests.checker.caller import call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.optional_refusals import find_optional_refusals
+from tests.checker.lifecycle.optional_refusals import drop_superseded_refusals, find_optional_refusals
 from tests.checker.lifecycle.reads import get_value_ns
 from tests.checker.model import LedgerModel
 from tests.checker.violations import require_equal
@@ -78,7 +78,7 @@ class ReportChecker:
         declined = await self._read_pages(ListTransfersRequest(account=account, only_refusals=True), "transfers")
         transfers = self._model.listed_transfers.items()
         expected = [key for key, item in transfers if not item.is_posted and name in (item.leg.debit, item.leg.credit)]
-        ids = [name_of(item.transfer.id) for item in declined]
+        ids = [name_of(item.transfer.id) for item in drop_superseded_refusals(declined, self._model)]
         omitted_ids = find_optional_refusals(self._cluster, self._model, by_account=True).difference(ids)
         require_equal("declined payments", sorted(ids), sorted(set(expected) - omitted_ids))
         entries = await self._read_pages(ListEntriesRequest(account=account), "entries")

@@ -84,6 +84,8 @@ class WriteChecker:
         elif not self._may_reject(item, reasons):
             # A surviving group may remember the refusal or abort of a lost item, whatever the balances are now.
             lost = self._lost.pop(item, None)
+            if lost is not None and not (lost.result.took_effect or results[0].replayed) and self._uses_buckets(item):
+                self.model.second_attempts_ns.update(dict.fromkeys(list_ids(item), min(booked_ns)))
             may_refuse = lost is not None and (not lost.result.took_effect or Outcome.CHAIN_ABORTED in outcomes)
             if may_refuse and not observed.took_effect:
                 self.model.apply(item, booked_ns, is_refused=True)
@@ -94,6 +96,10 @@ class WriteChecker:
                     " ".join(["result", *reasons]), {name: observed}, {name: self.model.apply(item, booked_ns)}
                 )
             self.acknowledged[item] = Acknowledgement(observed, booked_ns, self.model.time_ns)
+
+    def _uses_buckets(self, item: Item) -> bool:
+        names = {name for leg in item for name in (leg.debit, leg.credit)} if isinstance(item, tuple) else set()
+        return not self._cluster.split_accounts.isdisjoint(names)
 
     def _may_reject(self, item: Item, reasons: set[str]) -> bool:
         """Return whether the manual lets several groups reject a new chain that one group would accept."""
@@ -138,8 +144,9 @@ class WriteChecker:
                 completed[item] = tuple(refused[name] for name in list_ids(item))
             else:
                 self._lost[item] = first
-        partly_lost_refusals, self.model, self.acknowledged = self.model.partly_lost_refusals, LedgerModel(), kept
-        self.model.partly_lost_refusals = partly_lost_refusals
+        earlier, self.model, self.acknowledged = self.model, LedgerModel(), kept
+        self.model.partly_lost_refusals = earlier.partly_lost_refusals
+        self.model.second_attempts_ns = earlier.second_attempts_ns
         for item, first in kept.items():
             self.model.advance(first.received_ns)
             if isinstance(item, Close):
