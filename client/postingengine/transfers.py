@@ -144,7 +144,7 @@ class Transfer:
     effective_at: Time = 0
     """The value date; 0 means the booking time."""
     description: str = ""
-    """Free text such as the purpose: one line of up to 256 bytes. It cannot be erased, so leave out personal data."""
+    """Free text such as the purpose: one line of up to 256 bytes. Only a redaction removes it."""
     metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
     """Your own searchable pairs of strings, such as `{"order": "17"}`: up to 20 pairs and 1024 bytes in all."""
     expected_total: Amount | None = None

@@ -82,7 +82,7 @@ description_option = click.option(
     "--description",
     type=DESCRIPTION,
     default="",
-    help="Free text, such as the purpose. It cannot be erased, so leave out personal data.",
+    help="Free text, such as the purpose. Only a redaction removes it.",
 )
 
 

@@ -22,7 +22,7 @@ The last 16 bytes of the header count the retries that the leader answered with 
 record, because retries write no rows. No rule reads them, and older engines leave them zero.
 
 The format version also selects the rules, so that a record has the same outcomes on every later engine. Leaders now
-write version 21 or 22 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
+write version 22 or 23 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
 
 1. The original rules.
 2. An amount of zero passes every limit. A REVERSE can reverse the whole remaining amount. A cross-group transaction
