@@ -105,7 +105,7 @@ type AnnotationChange struct {
 	// refused if the version differs. If omitted, the change applies to any version.
 	ExpectedVersion *uint32 `protobuf:"varint,5,opt,name=expected_version,json=expectedVersion,proto3,oneof" json:"expected_version,omitempty"`
 	// Whether to remove the transfer's description, metadata and annotations permanently from all reads and searches. The
-	// reference stays, and description and metadata are erased. It cannot be combined with `set` or `remove`.
+	// reference stays, and those texts are erased. It cannot be combined with `set` or `remove`.
 	Redact bool `protobuf:"varint,6,opt,name=redact,proto3" json:"redact,omitempty"`
 	// The accounts for whose owners the change is made: 1 for the debit account, 2 for the credit account, or 3 for both.
 	// Leave it 0: the router sets it for a caller that is limited to owners. Such a change is denied with
@@ -208,8 +208,8 @@ type AnnotationResult struct {
 	Version uint32 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	// The time of the outcome by the leader's clock, nanoseconds UTC; 0 for ID_CONFLICT.
 	Timestamp uint64 `protobuf:"fixed64,4,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
-	// For a redaction: whether the journal has the transfer's description or metadata without encryption, so that they
-	// are hidden but cannot be erased. See AccountChange.has_permanent_texts.
+	// For a redaction: whether the journal has the transfer's description, metadata or annotations without encryption,
+	// so that they are hidden but cannot be erased. See AccountChange.has_permanent_texts.
 	HasPermanentTexts bool `protobuf:"varint,5,opt,name=has_permanent_texts,json=hasPermanentTexts,proto3" json:"has_permanent_texts,omitempty"`
 }
 
