@@ -194,8 +194,8 @@ tests:
             exp_annotations:
               summary: The last backup of group 0 is 1d 2h 20m 0s old
               description: >-
-                Run `posting-engine backup`. The threshold is 26 hours. If all replicas have restarted since the last backup,
-                the age is measured from the restart.
+                Run `posting-engine backup`. The threshold is 26 hours. If no backup has ever reached the group,
+                the age is measured from the latest restart.
 
   - name: each replica and the router are restarted in turn, the leader last
     interval: 15s

@@ -379,15 +379,24 @@ class NodeMetrics:
 
     async def _subscription_metrics(self) -> Iterable[Metric]:
         ledger_state, board = self._replica.machine.ledger_state, self._replica.consumers
+
+        def create_gauge(name: str, help_text: str) -> GaugeMetricFamily:
+            return GaugeMetricFamily(PREFIX + name, help_text, labels=("subscription",))
+
         lag_rows, lag_s, connected, failing, dead_letters = families = [
-            GaugeMetricFamily(f"{PREFIX}subscription_{name}", help_text, labels=("subscription",))
-            for name, help_text in (
-                ("lag_rows", "Journal rows that a named subscription has not processed yet."),
-                ("lag_seconds", "Age of the oldest of those rows; 0 if no row is waiting."),
-                ("connected", "On the first group's leader, 1 while the subscription's consumer is running."),
-                ("failing", "On the first group's leader, 1 while a running relay cannot deliver events."),
-                ("dead_letters", "On the first group's leader, the events that a relay has given up on."),
-            )
+            create_gauge("subscription_lag_rows", "Journal rows that a named subscription has not processed yet."),
+            create_gauge(
+                "subscription_lag_seconds", "Age of a subscription's oldest unprocessed row; 0 if none is waiting."
+            ),
+            create_gauge(
+                "subscription_connected", "On the first group's leader, 1 while the subscription's consumer is running."
+            ),
+            create_gauge(
+                "subscription_failing", "On the first group's leader, 1 while a running relay cannot deliver events."
+            ),
+            create_gauge(
+                "subscription_dead_letters", "On the first group's leader, the events that a relay has given up on."
+            ),
         ]
         cursors = list(filterfalse(is_pin, select_listed_cursors(ledger_state.cursors)))
         names = {cursor.subscription for cursor in cursors}
