@@ -1,7 +1,7 @@
 """`python -m bench.erasure`: measures how long `erase` takes for a customer with many transfers, while payments go on.
 
 Each transfer has a description of its own. One caller posts single payments between other accounts throughout. The
-measurement ends after every replica has destroyed the keys of all descriptions.
+command ends after every replica has destroyed the keys of all descriptions.
 """
 
 import json
@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from bench.cluster import HISTORY_S_MAX, measure_command, run_benchmark, running_cluster
+from bench.cluster import measure_command, run_benchmark, running_cluster
 from bench.harness.machine import MachineConditions
 from bench.options import at_least, create_parser
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyFile
@@ -23,7 +23,6 @@ from postingengine import Account, Client, Transfer, new_id
 OTHER_ACCOUNTS: Final = 16
 BATCH_TRANSFERS: Final = 2000
 PAYMENT_PAUSE_S: Final = 0.02
-POLL_INTERVAL_S: Final = 0.5
 
 
 def main() -> None:
@@ -41,19 +40,16 @@ def main() -> None:
         ThreadPoolExecutor(1) as pool,
     ):
         count = _post_history(client, customer, others, options.batches)
-        latencies_ms, began_s = pool.submit(_pay, client, others, is_done), time.monotonic()
+        latencies_ms = pool.submit(_pay, client, others, is_done)
         try:
             command_s = measure_command("erase", customer.hex(), "--server", cluster.router).elapsed_s
             key_files = list(cluster.folder.rglob(KEYS_FILE))
-            while min(map(_count_destroyed, key_files)) < count and time.monotonic() - began_s < HISTORY_S_MAX:
-                time.sleep(POLL_INTERVAL_S)
         finally:
             is_done.set()
         median_ms, p99_ms, longest_ms = np.percentile(latencies_ms.result(), (50, 99, 100)).round(1).tolist()
         report = {
             "transfers": count,
             "command_s": round(command_s, 1),
-            "until_keys_destroyed_s": round(time.monotonic() - began_s, 1),
             "destroyed_keys": min(map(_count_destroyed, key_files)),
             "key_file_bytes": key_files[0].stat().st_size,
             "payment_ms": {"median": median_ms, "p99": p99_ms, "longest": longest_ms},

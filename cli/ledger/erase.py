@@ -1,21 +1,23 @@
 """The command `erase`, which redacts a customer's closed accounts and every transfer that touches them."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import batched
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
 from apps.matching.session.linked_lines import find_linked_lines
 from engine.exit_codes import EngineStopped, ExitCode, require
-from operations.common.cluster_reader import AllGroupsServer
+from operations.common.account_names import format_typed_id
+from operations.common.cluster_reader import AllGroupsServer, build_cluster_reader
 from operations.common.connection import Server, read_pages
 from operations.common.output import json_option, print_json, print_table
 from operations.common.target import ClusterTarget
 from operations.common.values import id_text
+from operations.erasure.chain_legs import divide_other_legs, read_chains
+from operations.erasure.confirmation import wait_for_destroyed_keys
 from operations.history_import.work_folder import delete_batches, list_batches
 from operations.options.common import ID, server_options
 from postingengine import AccountFlag, AccountState, Client, Fault
@@ -29,9 +31,11 @@ from postingengine.v1.transfer_pb2 import StoredTransfer
 
 PAGE_TRANSFERS: Final = 4000
 CALLS_IN_FLIGHT: Final = 3
+LISTED_LEGS_MAX: Final = 10
 _ROWS: Final = {
     "accounts": "accounts",
     "transfers": "transfers with texts",
+    "chain_legs": "other legs that repeat those texts",
     "statement_lines": "bank statement lines",
     "import_batches": "working copies of imports",
 }
@@ -47,6 +51,8 @@ class _Transfers:
     def __init__(self, server: Server) -> None:
         self._server = server
         self.ids, self.accounts, self.to_redact = set[bytes](), set[bytes](), dict[bytes, None]()
+        self.chained_ids = list[bytes]()
+        """The legs of chains that have a description or metadata."""
 
     def add(self, transfers: Iterable[StoredTransfer]) -> int:
         """Add stored transfers, and return how many of the new ones must be redacted."""
@@ -58,6 +64,8 @@ class _Transfers:
             self.accounts.update((transfer.debit_account, transfer.credit_account))
             if transfer.description or transfer.metadata or self._has_annotations(stored):
                 self.to_redact[transfer.id] = None
+            if stored.chain_state and (transfer.description or transfer.metadata):
+                self.chained_ids.append(transfer.id)
         return len(self.to_redact) - count
 
     def _has_annotations(self, stored: StoredTransfer) -> bool:
@@ -70,69 +78,118 @@ class _Transfers:
         return not (changes and changes[-1].redact)
 
 
+class _Report(NamedTuple):
+    """What an erasure has changed or would change, and what it leaves."""
+
+    counts: dict[str, int | None]
+    only_hidden: dict[str, int | None]
+    kept_legs: list[bytes]
+    """The legs that carry the customer's money between other accounts, and have texts of their own."""
+
+
 @click.command()
 @click.argument("accounts", metavar="ACCOUNT...", nargs=-1, required=True, type=ID)
-@click.option("--dry-run", is_flag=True, help="Count what would be erased, and change nothing.")
+@click.option("--dry-run", is_flag=True, help="Count what would be erased, and change nothing. Accounts may be open.")
+@click.option("--no-wait", is_flag=True, help="Return before the keys are destroyed. A backup could still copy them.")
 @json_option
 @server_options
-def erase(target: ClusterTarget, accounts: tuple[bytes, ...], dry_run: bool, as_json: bool) -> None:
+def erase(target: ClusterTarget, accounts: tuple[bytes, ...], dry_run: bool, no_wait: bool, as_json: bool) -> None:
     """Erase the texts of a customer, permanently.
 
-    This redacts the customer's closed accounts, every posted or refused transfer that touches them, and the bank
-    statement lines that `match` links to those transfers. It also deletes the working copies that `import history` has
-    left in the cluster's folder. Ids, references and amounts stay. After an interruption, run the command again.
+    This redacts the customer's closed accounts, every posted or refused transfer that touches them, the other legs of
+    their payments that repeat those texts, and the bank statement lines that `match` links to those transfers. It then
+    waits until the replicas have destroyed the keys. Without --server, it also deletes the working copies that
+    `import history` has left in the cluster's folder. Ids, references and amounts stay. After an interruption, run the
+    command again.
 
     Example: `posting-engine erase key:c-1041~wallet key:c-1041~savings --dry-run`
     """
     with target.connect(AllGroupsServer) as server, server.build_client() as client:
+        build_cluster_reader(server).require_all_groups()
         try:
-            counts, remains = _erase(server, client, list(dict.fromkeys(accounts)), is_dry_run=dry_run)
+            report = _erase(server, client, list(dict.fromkeys(accounts)), is_dry_run=dry_run)
         except Fault as fault:
-            raise EngineStopped(ExitCode.FAILED, f"{fault.message}; run the command again to finish") from fault
-    counts["import_batches"] = 0 if target.server else _delete_import_batches(target.folder, is_dry_run=dry_run)
+            raise EngineStopped(ExitCode.FAILED, f"{fault.message}; run the command again") from fault
+        batch_count = None if target.server else _delete_import_batches(target.folder, is_dry_run=dry_run)
+        report.counts["import_batches"] = batch_count
+        unconfirmed = None if dry_run or no_wait else wait_for_destroyed_keys(server)
     if as_json:
-        print_json({"dry_run": dry_run, "erased": {name: counts[name] for name in _ROWS}, "only_hidden": remains})
-        return
-    rows = [(label, str(counts[name])) for name, label in _ROWS.items()]
-    print_table(["would erase" if dry_run else "erased", "count"], rows, numbers=["count"])
-    for name, count in remains.items():
+        print_json(
+            {
+                "dry_run": dry_run,
+                "erased": report.counts,
+                "only_hidden": report.only_hidden,
+                "kept_legs": list(map(id_text, report.kept_legs)),
+                "unconfirmed_replicas": unconfirmed,
+            }
+        )
+    else:
+        _print_report(report, unconfirmed, is_dry_run=dry_run)
+
+
+def _print_report(report: _Report, unconfirmed: list[str] | None, *, is_dry_run: bool) -> None:
+    rows = [(_ROWS[name], "not checked" if count is None else str(count)) for name, count in report.counts.items()]
+    print_table(["would erase" if is_dry_run else "erased", "count"], rows, numbers=["count"])
+    if report.counts["import_batches"] is None:
+        click.echo("If you have used `import history`, run this command again with --folder instead of --server.")
+    for name, count in report.only_hidden.items():
         if count:
             click.echo(f"Hidden, but not erased: {count} {_REMAINS[name]}.")
-    if dry_run:
-        click.echo("Nothing was changed. Only the real run counts the transfers whose texts are not encrypted.")
+    if legs := report.kept_legs:
+        ids = ", ".join(map(id_text, legs[:LISTED_LEGS_MAX])) + (", ..." if len(legs) > LISTED_LEGS_MAX else "")
+        click.echo(f"Other legs of the customer's payments have texts of their own, which stay ({len(legs)}): {ids}")
+        click.echo("If one of them holds personal data, erase it with `posting-engine transfers redact`.")
+    if is_dry_run:
+        click.echo("Nothing was changed. The real run also reports the transfers whose texts it can only hide.")
+    elif unconfirmed is None:
+        click.echo("The replicas destroy the keys within a minute. An earlier backup still copies them.")
+    else:
+        for name in unconfirmed:
+            click.echo(f"Not confirmed by {name}, which destroys its keys after it has caught up.")
+        click.echo("The keys are destroyed. An archive loses its copies with the next backup.")
 
 
-def _erase(
-    server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: bool
-) -> tuple[Counter[str], dict[str, int | None]]:
-    """Redact the transfers and then the accounts, and return what was erased and what is only hidden."""
-    accounts, transfers, counts = _read_closed_accounts(client, ids), _Transfers(server), Counter[str]()
-    counts["transfers"] = sum(transfers.add(_list_transfers(server, id)) for id in ids)
+def _erase(server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: bool) -> _Report:
+    """Redact the other legs, the transfers and then the accounts, so that a second run finds whatever is left."""
+    accounts, transfers = _read_accounts(client, ids, must_be_closed=not is_dry_run), _Transfers(server)
+    transfer_count = sum(transfers.add(_list_transfers(server, id)) for id in ids)
+    copies, kept_legs = list[bytes](), list[bytes]()
+    for chain in read_chains(server, transfers.chained_ids):
+        for found_ids, legs in zip((copies, kept_legs), divide_other_legs(chain, set(ids)), strict=True):
+            found_ids.extend(leg.transfer.id for leg in legs)
     lines = list(find_linked_lines(server, client, transfers.accounts, transfers.ids))
-    counts["statement_lines"] = transfers.add(_read_transfers(server, lines))
-    counts["accounts"] = sum(not account.redacted for account in accounts)
-    remains = {
+    counts: dict[str, int | None] = {
+        "accounts": sum(not account.redacted for account in accounts),
+        "transfers": transfer_count,
+        "chain_legs": len(copies),
+        "statement_lines": transfers.add(_read_transfers(server, lines)),
+    }
+    only_hidden = {
         "account_changes": sum(_count_permanent_changes(server, id) for id in ids),
-        "transfers": None if is_dry_run else _redact_transfers(server, transfers.to_redact),
+        "transfers": None
+        if is_dry_run
+        else sum(_redact_transfers(server, part) for part in (copies, transfers.to_redact)),
     }
     for account in accounts:
         if not (is_dry_run or account.redacted):
             result = client.update_account(account.changed(closed=True, redact=True))
-            message = f"account {id_text(account.id)} was not redacted ({result.outcome.name}): run the command again"
+            message = (
+                f"account {format_typed_id(account.id)} was not redacted ({result.outcome.name}): run the command again"
+            )
             require(result.posted, ExitCode.REFUSED, message)
-    return counts, remains
+    return _Report(counts, only_hidden, kept_legs)
 
 
-def _read_closed_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:
+def _read_accounts(client: Client, ids: Sequence[bytes], *, must_be_closed: bool) -> list[AccountState]:
     accounts = list[AccountState]()
     for id, account in zip(ids, client.accounts(ids), strict=True):
         if account is None:
-            raise EngineStopped(ExitCode.REFUSED, f"no account has the id {id_text(id)}, so nothing was erased")
+            raise EngineStopped(ExitCode.REFUSED, f"no account has the id {format_typed_id(id)}, so nothing was erased")
         advice = f"close it with `posting-engine accounts update {id_text(id)} --close`"
         require(
-            AccountFlag.CLOSED in account.flags,
+            AccountFlag.CLOSED in account.flags or not must_be_closed,
             ExitCode.REFUSED,
-            f"account {id_text(id)} is open, so nothing was erased: {advice}",
+            f"account {format_typed_id(id)} is open, so nothing was erased: {advice}",
         )
         accounts.append(account)
     return accounts

@@ -335,7 +335,7 @@ def _format_transfer_rows(
         ("metadata", format_metadata(request.metadata)),
         ("annotations", format_metadata(stored.annotations)),
         ("annotations version", str(stored.annotations_version or "")),
-        ("redacted", "yes: its description, metadata and annotations are hidden" if stored.redacted else ""),
+        ("redacted", "yes: its description, metadata and annotations were removed" if stored.redacted else ""),
         ("code", str(request.code or "")),
         (
             "chain",

@@ -47,7 +47,7 @@ class SaveBatch(NamedTuple):
             self.checkpoints.write(transaction)
             if self.blocks and not store.is_map_nearly_full:
                 store.padding.fill(transaction, self.blocks[-1])
-        store.eraser.work()
+        store.eraser.work(self.head.log_index)
         if store.journal.pack_writer.replacement_count > replacement_count:
             reach(Failpoint.PACK_AFTER_SAVED)
         # Merges read all their input through the memory map. The searched parts of the id index are exempt, because

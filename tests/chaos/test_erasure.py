@@ -22,6 +22,7 @@ from postingengine import (
     Client,
     Flag,
     Kind,
+    Part,
     Pay,
     Payment,
     ProposalState,
@@ -116,8 +117,10 @@ def write_history(cluster: Cluster, client: Client, folder: Path) -> None:
     assert paid.returncode == 0, paid.stderr
     assert client.post(CUSTOMERS[0], SHOP, 7, ledger=1, id=id_of_name("without-texts")).posted
     assert annotate(client, "without-texts") == NOTE_OUTCOMES
-    payment = Payment(Pay([SHOP], [CUSTOMERS[1]]), 3, 1, **build_texts("payment"))
+    payment = Payment(Pay([SHOP], [CUSTOMERS[1]]), 5, 1, **build_texts("payment"))
     assert client.post_payment(payment).posted
+    onward = Pay([CUSTOMERS[1]], [Part(BANK, share=1), Part(KEEPER, share=1)], via=SHOP)
+    assert client.post_payment(Payment(onward, 2, 1, **build_texts("payment"))).posted
     assert client.post(CUSTOMERS[1], SHOP, 3, ledger=1).posted
     client.create_accounts([Account(id, 1) for id in range(1, 21)]).results()
     for _ in range(4):  # These push the texts of both groups into cold storage.
@@ -138,6 +141,13 @@ def wait_until(condition: Callable[[], object], explain: Callable[[], object]) -
     while not condition():
         assert time.monotonic() < deadline_s, explain()
         time.sleep(1.0)
+
+
+def check_next_backup(cluster: Cluster, archive: Path, report: dict) -> None:
+    """Check that a backup directly after `erase` holds no erased text, although two replicas are down."""
+    assert report["unconfirmed_replicas"] == ["replica c of group 0", "replica c of group 1"]
+    back_up(cluster, archive)
+    assert find_markers([archive], MARKER, ACCOUNTS).keys() == KEPT
 
 
 def read_kept_texts(client: Client, **options) -> set[bytes]:
@@ -182,7 +192,7 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
         assert any("cold" in path.parts for paths in note_paths for path in paths)
         stores = {cluster.data_folder(name) / "store" for name in ("a", "1a")}
         assert {len(stores & {path.parent for path in paths}) for paths in note_paths} == {1, 2}  # Some are copied.
-        counts = {"accounts": 4, "transfers": 43, "statement_lines": 4, "import_batches": 0}
+        counts = {"accounts": 4, "transfers": 44, "chain_legs": 2, "statement_lines": 4, "import_batches": None}
         assert erase(cluster, "--dry-run")["erased"] == counts
         assert client.account(CUSTOMERS[0]).name == "qzrenamed-0zq"
 
@@ -191,7 +201,8 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
         (cluster.data_folder("1c") / "store" / KEYS_FILE).write_bytes(b"damaged")
         report = erase(cluster)
         assert (report["erased"], set(report["only_hidden"].values())) == (counts, {0})
-        assert set(erase(cluster)["erased"].values()) == {0}
+        check_next_backup(cluster, archive, report)
+        assert set(erase(cluster)["erased"].values()) == {0, None}
         assert client.create_accounts([build_customer(0)]).results()[0].replayed
         assert all(result.replayed for result in client.post_batch(build_transfers(1)[5]).results())
         assert annotate(client, "hold-1") == NOTE_OUTCOMES
@@ -202,7 +213,6 @@ def test_no_file_reveals_an_erased_text_and_the_earlier_hash_verifies(tmp_path: 
         cluster.running["backup"] = cluster.start_process("backup", follow, {})
         with closing(Cluster.of(files[2])) as standby:
             standby.start(*standby.nodes)
-            time.sleep(20)  # No key of a transfer is destroyed sooner, and each search is expensive.
             wait_until(lambda: search().keys() == KEPT, lambda: search().keys() - KEPT)
         assert read_kept_texts(client) == KEPT
         cluster.kill("backup")
@@ -266,7 +276,7 @@ def test_erase_reaches_an_imported_customer_and_the_work_folder_of_the_import(tm
         done = run("erase", "name:customer-0", "--json", "--folder", str(folder), "--deadline", DEADLINE_S)
         assert done.returncode == 0, done.stderr
         report = json.loads(done.stdout)
-        assert report["erased"] == {"accounts": 1, "transfers": 2, "statement_lines": 0, "import_batches": 1}
+        counts = {"accounts": 1, "transfers": 2, "chain_legs": 0, "statement_lines": 0, "import_batches": 1}
+        assert (report["erased"], report["unconfirmed_replicas"]) == (counts, [])
         assert set(report["only_hidden"].values()) == {0}
-        time.sleep(20)
-        wait_until(lambda: search() == {b"qzkeptzq"}, search)
+        assert search() == {b"qzkeptzq"}

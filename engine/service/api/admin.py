@@ -504,6 +504,8 @@ class AdminServicer:
             reused_ids=len(replica.reused_ids.report.reused_ids),
             backup_as_of=replica.history.backed_up_ns,
             events=replica.history.list_events(),
+            erased_index=machine.store.eraser.find_erased_index(machine.synced_log_index),
+            keys_fingerprint=machine.store.keys.ring.fingerprint,
             damage=replica.damage,
             balance_error=replica.cutover_error or replica.balance_error,
             sync_stall_ms=round(status.sync_stall_s * 1000),

@@ -90,6 +90,8 @@ class TextUses:
         """Whether the saved journal has a sealed text of a transfer."""
         self.next_due_ns: int | None = None
         """The journal time at which the next text must be examined, if any."""
+        self.last_due_ns = 0
+        """The latest journal time at which a text must be examined. It may have passed."""
         self._now_ns = 0
         self._tried_ring: KeyRing | None = None
         """The ring in which the listed leaves could not all be destroyed, because a tree is missing."""
@@ -98,6 +100,9 @@ class TextUses:
                 self.is_in_use = transaction.get(_IN_USE) is not None
                 self._has_doomed = any(read_prefixed_items(transaction, _DOOMED))
                 self._find_next_due(transaction)
+                with transaction.cursor() as cursor:
+                    if self.next_due_ns is not None and cursor.set_range(_DOOMED) and cursor.prev():
+                        self.last_due_ns = _decode_due_ns(bytes(cursor.key()))
 
     @property
     def has_work(self) -> bool:
@@ -183,13 +188,13 @@ class TextUses:
     def _schedule(self, transaction: lmdb.Transaction, key: bytes, time_ns: int) -> None:
         due_ns = (time_ns + ERASURE_DELAY_NS) // BATCH_NS * BATCH_NS + BATCH_NS
         transaction.put(_DUE + due_ns.to_bytes(8, "big") + key, b"", db=self._work)
-        self.next_due_ns = min(self.next_due_ns or due_ns, due_ns)
+        self.next_due_ns, self.last_due_ns = min(self.next_due_ns or due_ns, due_ns), max(self.last_due_ns, due_ns)
 
     def _find_next_due(self, transaction: lmdb.Transaction) -> bytes:
         """Set `next_due_ns`, and return the entry that is due first."""
         with transaction.cursor(db=self._work) as cursor:
             entry = bytes(cursor.key()) if cursor.first() and bytes(cursor.key()).startswith(_DUE) else b""
-        self.next_due_ns = int.from_bytes(entry[len(_DUE) : -ID_BYTES], "big") if entry else None
+        self.next_due_ns = _decode_due_ns(entry) if entry else None
         return entry
 
     def _examine_due_texts(self) -> None:
@@ -237,6 +242,10 @@ class TextUses:
                 while cursor.set_range(_DOOMED) and bytes(cursor.key()).startswith(_DOOMED):
                     cursor.delete()
         self._has_doomed = False
+
+
+def _decode_due_ns(entry: bytes) -> int:
+    return int.from_bytes(entry[len(_DUE) : -ID_BYTES], "big")
 
 
 def _group_users(parts: Iterable[Words]) -> dict[bytes, bytes]:

@@ -20,7 +20,7 @@ async def erase_first_payee(payer: Payer) -> None:
     for command in (
         ("post", payee, id_text(payer.other), "5"),
         ("accounts", "update", payee, "--close"),
-        ("erase", payee),
+        ("erase", payee, "--no-wait"),
     ):
         arguments = [*command, "--server", payer.cluster.node.address]
         result = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments, catch_exceptions=False)

@@ -1,0 +1,28 @@
+"""Tests which legs of a chain count as a customer's although they touch none of the customer's accounts."""
+
+import pytest
+
+from operations.erasure.chain_legs import divide_other_legs
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
+
+
+def build_leg(number: int, text: str) -> StoredTransfer:
+    debit, credit, description = (*text.split(), "")[:3]
+    accounts = {"debit_account": debit.encode(), "credit_account": credit.encode()}
+    return StoredTransfer(leg=number, transfer=Transfer(description=description, **accounts))
+
+
+@pytest.mark.parametrize(
+    ("chain", "copies", "others"),
+    [
+        pytest.param("ann escrow x, escrow shop x, shop fees y, escrow tax", [1], [2], id="her-payment"),
+        pytest.param("ann escrow x, promo escrow x, escrow shop x", [2], [], id="with-a-voucher"),
+        pytest.param("shop escrow x, promo escrow y, escrow ann x", [0], [1], id="only-payee"),
+        pytest.param("boss clearing x, clearing ann x, clearing bob x", [], [], id="payroll"),
+        pytest.param("ann shop x, bob shop x", [], [], id="collection"),
+        pytest.param("ann bob x, bob cy x, cy ann x", [1], [], id="cycle"),
+    ],
+)
+def test_only_legs_that_carry_the_customers_money_are_selected(chain, copies, others) -> None:
+    legs = [build_leg(*item) for item in enumerate(chain.split(", "))]
+    assert [[leg.leg for leg in part] for part in divide_other_legs(legs, {b"ann"})] == [copies, others]
