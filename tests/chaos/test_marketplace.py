@@ -20,7 +20,7 @@ import grpc
 import pytest
 
 from operations.common.cluster_file import load_folder_config
-from postingengine import Client, Outcome, Result, id_of_name
+from postingengine import Client, Outcome, PaymentResult, Result, id_of_name
 from postingengine.testing import Engine
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, SplitAccountRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -69,6 +69,13 @@ def load_recipe(engine: Engine, client: Client) -> Any:
     return SimpleNamespace(**names)
 
 
+def list_leg_results(payment: PaymentResult) -> list[Any]:
+    """Return the legs of a payment with the fields of `Result` that this test reads."""
+    assert payment.legs
+    shared = {"outcome": payment.outcome, "posted": payment.posted, "replayed": payment.replayed, "debit_balance": None}
+    return [SimpleNamespace(id=leg.id, moved=leg.amount, **shared) for leg in payment.legs]
+
+
 def run_order(recipe: Any, order: Order, on_step: Callable[[], None]) -> Steps:
     """Run all steps of an order, and return their results. It calls `on_step` after each step."""
     steps, name, buyer = Steps(), f"order:{order.buyer}", order.buyer
@@ -83,7 +90,8 @@ def run_order(recipe: Any, order: Order, on_step: Callable[[], None]) -> Steps:
         tip = order.tip if record("tip", [recipe.add_tip(name, buyer, steps["authorize"], order.tip)]) else 0
         assert record("capture", recipe.capture(name, order.sales, tip)), steps
         assert record("split", recipe.split(name, order.sales, tip)), steps
-        assert record("refund", recipe.refund(f"refund:{buyer}", steps["capture"] + steps["split"], order.refund))
+        refund = recipe.refund(f"refund:{buyer}", steps["capture"], steps["split"], order.refund)
+        assert record("refund", list_leg_results(refund)), steps
     record("pay now", recipe.pay_now(f"extra:{buyer}", buyer, "seller:ben", order.extra_purchase))
     return steps
 

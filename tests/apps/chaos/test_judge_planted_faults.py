@@ -13,6 +13,7 @@ from chaos.history import read_history
 from chaos.judge import CheckResult, Promise, Verdict, judge
 from chaos.report.summary import summarize_run
 from chaos.workload.runner import RunPlan, run, settle
+from engine.core.scheme_options import NamedFlag
 from postingengine import Flag, Kind
 from tests.simulation.virtual_loop import virtually
 from tests.support.chaos.plain_ledger import Lie, PlainLedger
@@ -99,7 +100,8 @@ def test_history_checker_passes_a_correct_ledger_despite_lost_responses(tmp_path
     legs = [leg for payment in found.facts.payments if payment.took_effect for leg in payment.legs]
     assert {leg.kind for leg in legs} == {kind.name for kind in Kind}
     flags = {name for leg in legs for name in (*leg.flags.split(","), "KEEP_REST" * leg.keep_rest) if name}
-    assert flags == {flag.name for flag in Flag} - {"LINKED"}
+    # Only the simulated checker generates the options of payment schemes.
+    assert flags == {flag.name for flag in Flag} - {"LINKED", *NamedFlag.__members__}
     outcomes = {result.outcome for payment in found.facts.payments for result in payment.first_results}
     assert {"CONDITION_FAILED", "PERIOD_LOCKED", "DEBIT_PAYMENT_MAX_EXCEEDED"} <= outcomes
     assert any(leg.is_condition for leg in legs)

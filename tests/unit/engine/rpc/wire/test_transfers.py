@@ -10,6 +10,7 @@ from engine.core.formats.record_objects import NO_ID, Event, pack
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.formats.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, split_totals
 from engine.messages.message_codec import id_or_empty
 from engine.messages.texts import expand_texts
 from engine.rpc.wire.transfers import TRANSFER_BYTES_MAX, TransferColumns, encode_records
@@ -72,6 +73,23 @@ def build_records(rows, seed=0):
     )
 
 
+def name_scheme_options(transfer, event):
+    """Show the options of payment schemes as callers send them, instead of the bits and fields that a row borrows."""
+    flags = set(transfer.flags)
+    for (kind, named_flag), bit in NAMED_FLAG_BITS.items():
+        if kind == event.kind and event.flags & bit:
+            flags = flags - {bit} | {named_flag}
+    if NamedFlag.EXPECTS_TOTAL in flags:
+        total, expected_total = split_totals(event)
+        transfer.amount.CopyFrom(uint128(total))
+        transfer.expected_total.CopyFrom(uint128(expected_total))
+    elif event.kind == Kind.REVERSE and transfer.timeout_s:
+        flags.add(NamedFlag.EXPECTS_TOTAL)
+        transfer.expected_total.CopyFrom(uint128(transfer.timeout_s - 1))
+        transfer.timeout_s = 0
+    transfer.flags[:] = sorted(flags)
+
+
 def build_expected(event, records, index):
     words = records.statuses[index].tolist()
     outcome, leg, known = words[status_columns.OUTCOME], words[status_columns.LEG], words[status_columns.KNOWN]
@@ -94,6 +112,7 @@ def build_expected(event, records, index):
         timeout_s=event.timeout_or_version,
         effective_at=event.effective_at,
     )
+    name_scheme_options(transfer, event)
     expand_texts(transfer, {key: resolve_reference(key, TEXTS) for key in TEXTS})
     fields = {
         name: Uint128(low=words[column], high=words[column + 1])
