@@ -3,6 +3,7 @@
 import { randomBytes } from "node:crypto";
 
 // Version 2 of this library is only an ES module, which jest cannot load without configuration.
+// This stays at version 1, because Jest cannot load version 2 without configuration.
 import { blake2b } from "@noble/hashes/blake2.js";
 
 const UUID = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;

@@ -1,5 +1,6 @@
 """Tests that a node serves its saved journal from any byte offset, and only to callers that request its group."""
 
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -9,6 +10,7 @@ from engine.core.settings_change import BecomeCluster, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import Reason, fault_from_status
 from engine.settings.ledgers import CHANGE_LEDGERS
+from engine.storage.archive.folder_target import FolderTarget
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.writer import GroupArchiveWriter
 from operations.common.connection import status_of
@@ -32,9 +34,10 @@ async def test_backup_can_read_the_journal_from_any_byte_offset_up_to_its_sync_p
         for skip_bytes in (1, 127, 128, 1000, len(whole) - 1, len(whole)):
             part = await node.admin.ReadJournal(ReadJournalRequest(**here, skip_bytes=skip_bytes), timeout=CALL_S)
             assert part.blocks == whole[skip_bytes:]
-        writer = GroupArchiveWriter(tmp_path, ArchivedGroup(0), len(whole))
-        writer.add(whole)
-        writer.close()
+        with closing(FolderTarget(tmp_path / "archive")) as target:
+            writer = GroupArchiveWriter(tmp_path / "archive", target, ArchivedGroup(0))
+            writer.add(whole)
+            writer.close()
         assert writer.archived.log_index >= mark
         assert writer.cursor.skip_bytes == 0
 
