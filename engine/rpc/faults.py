@@ -53,7 +53,7 @@ class Reason(StrEnum):
     FLAGS_INVALID = "FLAGS_INVALID"
     """A flag is unknown or is listed twice."""
     TEXT_INVALID = "TEXT_INVALID"
-    """A description or reference is too long, or is not a single line of text."""
+    """A description, reference or metadata is too long, or is not a single line of text."""
     REQUEST_INVALID = "REQUEST_INVALID"
     """A request field is missing or invalid. The message names the field."""
     PAGE_TOKEN_INVALID = "PAGE_TOKEN_INVALID"

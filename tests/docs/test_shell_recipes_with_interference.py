@@ -115,8 +115,9 @@ def test_mirror_and_consumer_copy_chains_once(cluster: ExampleCluster) -> None:
         run_examples([relay, compare], cluster, {"DATABASE_URL": postgres.url})
         query = "SELECT sum(amount) * 100 FROM posting_engine.movements WHERE name = 'wallet:finn'"
         assert connection.execute(query).fetchone() == (5200,)
-    # The three posted chains add five legs to Finn's events, and the consumer resumes before each.
-    code = consumer.code.replace("consume(1)", "for _ in range(6): consume(1)")
+    # The three posted chains add four legs to Finn's events, because a condition has none. The consumer resumes
+    # before each.
+    code = consumer.code.replace("consume(1)", "for _ in range(5): consume(1)")
     assert not run_examples([payments, Example("python", code, "(5200,)\n")], cluster, {})
 
 

@@ -356,6 +356,12 @@ def run_as_tenant(monkeypatch: pytest.MonkeyPatch):
             def post_chain(self, legs):
                 return self._choose("force", any(leg.flags & Flag.FORCE for leg in legs)).post_chain(legs)
 
+            def commit(self, *arguments, **options):
+                return self._choose("force", options.get("force")).commit(*arguments, **options)
+
+            def post_payment(self, payment, **options):
+                return self._choose("force", payment.flags & Flag.FORCE).post_payment(payment, **options)
+
             def set_chart(self, codes):
                 return self._choose("chart", True).set_chart(codes)
 

@@ -70,6 +70,7 @@ def run_disasters(scenario: Scenario, seed: int) -> list[History]:
         has_cold_damage=events.Corrupt() in commands,
     )
     with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster, ExitStack() as sharing:
+        sharing.enter_context(cluster.cold_damage)  # A violation can end the history while objects are damaged.
         cluster.wire.cancels_handlers = any(operation.cancel_ms for operation in scenario.operations)
         if scenario.is_direct:
             DirectClient(cluster, claims_ids=scenario.unique_ids)
