@@ -138,7 +138,7 @@ def _print_report(report: _Report, unconfirmed: list[str] | None, *, is_dry_run:
     if legs := report.kept_legs:
         ids = ", ".join(map(id_text, legs[:LISTED_LEGS_MAX])) + (", ..." if len(legs) > LISTED_LEGS_MAX else "")
         click.echo(f"Other legs of the customer's payments have texts of their own, which stay ({len(legs)}): {ids}")
-        click.echo("If one of them holds personal data, erase it with `posting-engine transfers redact`.")
+        click.echo("If one of them holds personal data, erase it with `posting-engine transfers redact TRANSFER`.")
     if is_dry_run:
         click.echo("Nothing was changed. The real run also reports the transfers whose texts it can only hide.")
     elif unconfirmed is None:
