@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final
 
 from engine.core.formats.records import as_words
@@ -29,6 +30,7 @@ from operations.history_import.check import BatchSummary
 from operations.history_import.row_texts import BatchTexts
 from operations.history_import.sealing import BatchSealer
 from operations.history_import.spool import BatchFiles, read_sections
+from operations.history_import.text_users import TextUseSpool
 
 INDEX_POLL_S: Final = 1.0
 SPANS_PER_TRANSACTION: Final = 16
@@ -67,9 +69,14 @@ class GroupWriter:
         journal, row_count = ImportedJournal(self._group, self._settings, self._start), self._summary.row_count
         with (
             Store(folder.store) as store,
+            TemporaryFile(dir=folder.store) as uses_file,
             report_progress(f"Writing group {self._group}", row_count + self._summary.merged_rows, "rows") as advance,
         ):
             store.keys.merge((sealer := BatchSealer(self._batch, self._group, self._settings.hash_seed)).ring)
+            uses = TextUseSpool(uses_file)
+            for rows in map(as_words, read_sections(self._batch.rows)):
+                uses.add(journal.select_stored_rows(rows))
+            store.texts.read_all_uses = uses.read
             blocks, stored = self._encode_blocks(journal, sealer, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):
                 pass  # An interrupted run has stored this block.

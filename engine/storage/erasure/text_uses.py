@@ -63,6 +63,7 @@ ERASURE_DELAY_NS: Final = 20 * NS_PER_S
 BATCH_NS: Final = 10 * NS_PER_S
 """Texts are examined at multiples of this time, because each batch replaces the key ring on every replica."""
 STEP_S: Final = 0.05
+USE_WORDS: Final = 3
 _USE_HEADER: Final = struct.Struct("<QI")
 """The journal's time at the save, and the size of the copies in bytes."""
 _USES, _REDACTED, _DUE, _DOOMED, _IN_USE = b"u", b"r", b"d", b"l", b"s"
@@ -77,6 +78,15 @@ def hash_transfers(rows: Words) -> npt.NDArray[np.uint64]:
         hashes = (hashes ^ rows[:, word]) * _MULTIPLIER
         hashes ^= hashes >> np.uint64(32)
     return hashes
+
+
+def list_uses(parts: Iterable[Words]) -> Words:
+    """Return the key and the transfer's hash for each journal row that may refer to a text. Shape (n, `USE_WORDS`)."""
+    selected = [rows[may_have_texts(rows[:, REFERENCE : REFERENCE + 2])] for rows in parts]
+    if not any(map(len, selected)):
+        return np.empty((0, USE_WORDS), np.uint64)
+    rows = np.concatenate(selected)
+    return np.column_stack((rows[:, REFERENCE : REFERENCE + 2], hash_transfers(rows)))
 
 
 class TextUses:
@@ -115,10 +125,10 @@ class TextUses:
         transaction: lmdb.Transaction,
         texts: Mapping[bytes, bytes],
         copies: Sequence[tuple[bytes, bytes]],
-        rows: Iterable[Words],
+        uses: Words,
         end: tuple[int, int],
     ) -> None:
-        """Write the new `texts` of a save, with their sealed `copies` and their uses by the journal `rows`.
+        """Write the new `texts` of a save, with their sealed `copies` and some `uses` (`list_uses`).
 
         `end` is the log index and the time of the save's last block.
         """
@@ -126,7 +136,7 @@ class TextUses:
         if copies and not self.is_in_use:
             transaction.put(_IN_USE, b"", db=self._work)
             self.is_in_use = True
-        users, first_copies = _group_users(rows), dict(reversed(copies))
+        users, first_copies = _group_users(uses), dict(reversed(copies))
         with transaction.cursor(db=self._texts) as cursor:
             single_uses = {
                 key: value + hashes
@@ -248,13 +258,10 @@ def _decode_due_ns(entry: bytes) -> int:
     return int.from_bytes(entry[len(_DUE) : -ID_BYTES], "big")
 
 
-def _group_users(parts: Iterable[Words]) -> dict[bytes, bytes]:
-    """Return the concatenated distinct hashes of the rows that refer to each possible key of a text, in key order."""
-    selected = [rows[may_have_texts(rows[:, REFERENCE : REFERENCE + 2])] for rows in parts]
-    if not any(map(len, selected)):
+def _group_users(uses: Words) -> dict[bytes, bytes]:
+    """Return the concatenated distinct hashes of the transfers that use each key, in key order."""
+    if not len(uses):
         return {}
-    rows = np.concatenate(selected)
-    uses = np.column_stack((rows[:, REFERENCE : REFERENCE + 2], hash_transfers(rows)))
     uses = uses[uses[:, 0].byteswap().argsort()]
     if (uses[1:, 0] != uses[:-1, 0]).all():
         return dict(zip(_list_keys(uses), uses[:, 2].view("V8").tolist(), strict=True))

@@ -268,6 +268,10 @@ class ImportedJournal:
         """Return a block of texts, which must precede the rows that refer to them."""
         return self._encode(RecordKind.TEXTS, b"", as_words(b""), time_ns, payload)
 
+    def select_stored_rows(self, rows: Words) -> Words:
+        """Return the rows that the blocks of `encode_rows` would hold, shape (n, 16)."""
+        return _list_group_rows(rows, self._group, self._settings)[0].stored
+
     def encode_rows(
         self,
         rows: Words,

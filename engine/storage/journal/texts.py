@@ -5,7 +5,7 @@ also writes the texts to this database, so the two always agree. Texts that are 
 Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +29,7 @@ from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.environment import RecordPayloadStore
 from engine.storage.erasure.key_ring import KeyFile
 from engine.storage.erasure.sealing import SEALED_KIND, open_texts
-from engine.storage.erasure.text_uses import TextUses
+from engine.storage.erasure.text_uses import TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import SEALED_TRANSFER_KIND, open_transfer_texts
 from engine.storage.journal.block import peek_header
 from engine.storage.journal.block_span import join_blocks
@@ -47,6 +47,8 @@ class StoredTexts(RecordPayloadStore[bytes]):
         self.keys, self.uses = keys, TextUses(environment, folder, DATABASE, keys)
         self._unsaved_copies, self._saving_copies = list[tuple[bytes, bytes]](), list[tuple[bytes, bytes]]()
         """The keys and values of the sealed texts of transfers, of which several may have one key."""
+        self.read_all_uses: Callable[[Collection[bytes]], Words] | None = None
+        """During an import: returns the uses of some texts by all of its rows, which replace those of a save's rows."""
         self.has_sealed_account_texts = False
         """Whether a sealed text of an account was applied since the store was opened."""
         self.annotations = AnnotationStore(environment, folder)
@@ -72,9 +74,12 @@ class StoredTexts(RecordPayloadStore[bytes]):
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the texts that were added before the last `begin_save`, and their uses by the save's `blocks`."""
         if blocks and (self._saving_copies or self.uses.is_in_use):
-            last, spans = peek_header(blocks[-1].data), join_blocks(block.data for block in blocks)
-            rows, end = (span.rows for span in spans), (last.log_index, last.timestamp_ns)
-            self.uses.save(transaction, self._saving, self._saving_copies, rows, end)
+            if self.read_all_uses is None:
+                uses = list_uses(span.rows for span in join_blocks(block.data for block in blocks))
+            else:
+                uses = self.read_all_uses(self._saving)
+            last = peek_header(blocks[-1].data)
+            self.uses.save(transaction, self._saving, self._saving_copies, uses, (last.log_index, last.timestamp_ns))
             if targets := self.annotations.list_saving_redactions():
                 self.uses.save_redactions(transaction, targets, last.timestamp_ns)
         elif self._saving:

@@ -22,6 +22,7 @@ from engine.config import load_config
 from engine.core.formats.records import CREDITS_POSTED, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.apply.block_replay import replay_span
+from engine.storage.erasure import text_uses
 from engine.storage.journal.imported_blocks import ImportedJournal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import Store
@@ -371,3 +372,25 @@ def test_texts_for_the_index_equal_the_stored_texts_without_a_lookup(tmp_path: P
                 assert list(map(batch_texts.open_row_values, parts)) == expected
             assert any(expected)
             assert list(map(batch_texts.open_row_values, parts)) == expected
+
+
+def test_an_import_records_the_users_of_each_text_that_a_replay_of_its_journal_records(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(check, "CHUNK_ROWS", 7)
+    monkeypatch.setattr(check, "LOG_RECORD_BYTES_TARGET", 1)
+    monkeypatch.setattr(replicas, "SPANS_PER_TRANSACTION", 1)
+    header = HEADER.replace("\n", ",description\n")
+    lines = [f"t{n},1994-02-{1 + n // 3:02},bank,customer:{n % 8},1.00,d{n % 45}\n" for n in range(60)]
+    for part in (lines[:40], lines[40:]):
+        import_books(tmp_path / "data", 2, accounts=ACCOUNTS, transfers=header + "".join(part))
+    for group in (0, 1):
+        with Store(tmp_path / f"data/group-{group}/a/store", readonly=True) as store:
+            rows = store.journal.rows_at(np.arange(1, store.head().next_position, dtype=np.uint64))
+            expected = {(use[:2].tobytes(), use[2].tobytes()) for use in text_uses.list_uses([rows])}
+            recorded = set()
+            with store.environment.begin() as transaction:
+                for key in {key for key, _ in expected}:
+                    for use in store.texts.uses._scan_uses(transaction, key):
+                        start = text_uses._USE_HEADER.size + text_uses._USE_HEADER.unpack_from(use)[1]
+                        recorded |= {(key, use[offset : offset + 8]) for offset in range(start, len(use), 8)}
+        assert recorded == expected
+        assert len(expected) > len({key for key, _ in expected}) > 5

@@ -14,7 +14,7 @@ from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import encode_description
 from engine.storage.erasure.key_ring import KeyFile, KeyRing
 from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
-from engine.storage.erasure.text_uses import BATCH_NS, ERASURE_DELAY_NS, TextUses
+from engine.storage.erasure.text_uses import BATCH_NS, ERASURE_DELAY_NS, TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import TextSealer, open_transfer_texts
 from postingengine.texts import described
 
@@ -49,12 +49,12 @@ def test_all_copies_of_a_text_are_destroyed_if_and_only_if_all_of_its_transfers_
                 users[key].add(transfer_key)
             with environment.begin(write=True) as transaction:
                 rows = [build_rows(transfers), build_rows(transfers[: log_index % 2])]
-                uses.save(transaction, dict(copies), copies, rows, (log_index, log_index))
+                uses.save(transaction, dict(copies), copies, list_uses(rows), (log_index, log_index))
         targets = [Target(user, 1, 0, 0, 0, 0, (), key) for key in users for user in sorted(users[key])]
         redacted = [target for target in targets if rng.random() < 0.7]
         with environment.begin(write=True) as transaction:
             uses.save_redactions(transaction, redacted, 30)
-            uses.save(transaction, {}, [], [], (31, ERASURE_DELAY_NS + 2 * BATCH_NS))
+            uses.save(transaction, {}, [], list_uses([]), (31, ERASURE_DELAY_NS + 2 * BATCH_NS))
         while uses.has_work:
             uses.work()
         with environment.begin(db=database) as transaction:
