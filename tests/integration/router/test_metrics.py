@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import grpc
 import msgspec
 import numpy as np
 import pytest
@@ -10,10 +11,19 @@ from engine.config import ClusterConfig, RouterConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.process.logs import LogRateLimiter
-from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, Reason, invalid, unavailable, with_item_index
+from engine.rpc.faults import (
+    CALLER_CANCELLED,
+    INTERNAL_ERROR,
+    Reason,
+    fault_from_status,
+    invalid,
+    unavailable,
+    with_item_index,
+)
 from engine.rpc.groups import group_client as silence
 from engine.rpc.groups.group_client import ResponsivenessTracker
 from engine.telemetry.requests import TransferCounters
+from operations.common.connection import status_of
 from postingengine import AsyncClient, Transfer
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import (
@@ -96,14 +106,17 @@ async def test_unresponsive_group_failure_is_counted_and_logged_with_the_first_i
     async with without(config, 1) as (here, near, there):
         payment = transfer(0xABC, near, there)
         request = PostTransfersRequest(transfers=[payment]).SerializeToString()
-        with pytest.raises(Exception, match="group 1"):
+        with pytest.raises(grpc.aio.AioRpcError, match="group 1") as failure:
             await here.node.raw("PostTransfers")(request, timeout=1.5)
         found = await told(config)
-    assert found[REQUESTS, "PostTransfers", "fate_unknown"] == 1
-    assert found["posting_engine_router_transfers_unanswered_total", "fate_unknown"] == 1
+    # The reason depends on whether the router notices the outage before the request's deadline.
+    reason = fault_from_status(status_of(failure.value)).reason
+    assert reason in ("FATE_UNKNOWN", "GROUP_UNREACHABLE")
+    assert found[REQUESTS, "PostTransfers", reason.lower()] == 1
+    assert found["posting_engine_router_transfers_unanswered_total", reason.lower()] == 1
     lines = [vars(record) for record in caplog.records if record.name == "router.request_context"]
     assert [(one["transfer_id"], one["silent_group"], one["reason"]) for one in lines] == [
-        (identity(0xABC).hex(), 1, "FATE_UNKNOWN")
+        (identity(0xABC).hex(), 1, reason)
     ]
     assert "127.0.0.1" in lines[0]["caller"]
     silent = [record.getMessage() for record in caplog.records if record.name == "engine.rpc.groups.group_client"]
