@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import providers
 pytest_plugins = [
     "tests.support.collection",
     "tests.support.durations",
+    "tests.support.exclusive",
     "tests.support.fixtures",
     "tests.support.hash_seeds",
     "tests.support.money",

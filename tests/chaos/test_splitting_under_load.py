@@ -127,5 +127,6 @@ async def _served(call: Callable[..., Awaitable[Any]], request: object) -> bool:
             return True
 
 
+@pytest.mark.exclusive
 def test_account_split_over_16_groups_is_spent_to_exactly_zero_by_64_concurrent_callers(tmp_path: Path) -> None:
     on_stage(tmp_path, spend_to_zero, groups=16)

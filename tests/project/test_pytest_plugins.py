@@ -42,6 +42,20 @@ def test_quick(): pass
 @pytest.mark.long
 def test_long(): assert False
 """
+EXCLUSIVE_TESTS = """
+import time
+from pathlib import Path
+
+import pytest
+
+@pytest.mark.parametrize("number", [*range(6), pytest.param(6, marks=pytest.mark.exclusive), *range(7, 24)])
+def test_running(number):
+    (own := Path(__file__).with_name(f"{number}.running")).touch()
+    time.sleep(0.1)
+    running = {path.stem for path in own.parent.glob("*.running")}
+    own.unlink()
+    assert running == {"6"} or "6" not in running
+"""
 SEEDED_TESTS = """
 import pytest
 from tests.support.seeds import seeds
@@ -54,9 +68,11 @@ def test_random(seed): pass
 @pytest.fixture
 def run_pytest(tmp_path):
     """Return a function that runs the sample tests, checks the exit code and the last line, and returns the output."""
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n extra_seed\n full_run\n long\n money\n quick_cases\n")
+    (tmp_path / "pytest.ini").write_text(
+        "[pytest]\nmarkers =\n exclusive\n extra_seed\n full_run\n long\n money\n quick_cases\n"
+    )
     (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
-    names = ("collection", "money", "ordering", "selection", "durations")
+    names = ("collection", "exclusive", "money", "ordering", "selection", "durations")
     plugins = ",".join(["xdist.plugin", *(f"tests.support.{name}" for name in names)])
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": plugins, "PYTEST_ADDOPTS": ""}
 
@@ -117,6 +133,12 @@ def test_pytest_plugin_writes_each_failure_to_a_file_before_the_next_test_runs(r
     write_tests(tmp_path, FAILING_TESTS + reader, "test_sample.py")
     run_pytest(f"--record-durations={tmp_path / 'durations.tsv'}", summary="2 failed, 1 passed", exit_code=1)
     assert failures.read_text().count("FAILED ") == 2
+
+
+@pytest.mark.long
+def test_no_other_test_runs_beside_an_exclusive_test(run_pytest, tmp_path):
+    write_tests(tmp_path, EXCLUSIVE_TESTS, "test_sample.py")
+    run_pytest("-n3", summary="24 passed")
 
 
 def write_tests(root, source, *paths):

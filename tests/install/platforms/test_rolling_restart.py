@@ -6,7 +6,7 @@ import pytest
 
 from tests.install.platforms.rolling_restart import format_results, measure
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.exclusive]
 
 
 def test_no_request_fails_while_every_server_restarts_with_a_new_address(tmp_path: Path) -> None:

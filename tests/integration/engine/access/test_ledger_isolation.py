@@ -55,6 +55,7 @@ SHARED_FIELDS = {
     *("position", "next_position", "log_index", "read_at", "MakeIdsResponse.ids"),
     *("GroupDescription.replicas", "GroupDescription.accounts", "GroupDescription.open_reservations"),
     "router_capacities",
+    "GroupDescription.lists_consumers",  # It becomes true ten seconds after an election.
 }
 """Times, random values, and the counters of a group, which docs/security.md lists as visible to every caller."""
 
