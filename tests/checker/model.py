@@ -125,8 +125,8 @@ class LedgerModel:
         self.annotations = AnnotationModel()
         self.partly_lost_refusals = set[str]()
         """The refusals that only some groups have kept through a restore. The others' accounts may not list them."""
-        self.second_attempts_ns = dict[str, int]()
-        """When each lost refusal of a split account was decided again. A group may still list the first refusal."""
+        self.repeated_refusals_ns = dict[str, int]()
+        """When each refusal of a split account was first reported, if it was decided again after a restore."""
 
     @property
     def listed_transfers(self) -> dict[str, ModelTransfer]:

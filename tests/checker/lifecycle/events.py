@@ -20,7 +20,7 @@ from postingengine.wire import read_answer
 from router.subscriptions import SubscribeHandler
 from tests.checker.caller import GIVE_UP_S
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.optional_refusals import is_superseded
+from tests.checker.lifecycle.optional_refusals import drop_superseded_refusals
 from tests.checker.lifecycle.reads import PUBLIC_FLAGS, describe_request, expect_account, get_value_ns
 from tests.checker.model import LedgerModel
 from tests.checker.violations import Violation, require_equal
@@ -111,7 +111,7 @@ def check_events(batches: list[EventBatch], model: LedgerModel) -> None:
     """Require one correct event per transfer, expiry, account and update."""
     events = [event for batch in batches for event in batch if event.kind is not EventKind.SETTINGS]
     events = [event for event in events if event.posted or event.kind is not EventKind.UPDATE_ACCOUNT]
-    events = [event for event in events if not is_superseded(event.id, event.outcome, event.timestamp, model)]
+    events = drop_superseded_refusals(events, model, lambda event: event.id)
     expected = [(transfer.leg.kind.name, name) for name, transfer in model.listed_transfers.items()]
     expected += [("CREATE_ACCOUNT", name) for name in model.account_texts]
     expected += [("UPDATE_ACCOUNT", name) for name in model.updates]

@@ -5,7 +5,6 @@ A lookup by id must still find each of them. `docs/reference/cross-group-differe
 """
 
 from engine.core.outcomes import took_effect
-from postingengine.v1.transfer_pb2 import StoredTransfer
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import LedgerModel
 from tests.equality.play import name_of
@@ -28,11 +27,16 @@ def find_optional_refusals(
     return ids
 
 
-def drop_superseded_refusals(listed: list[StoredTransfer], model: LedgerModel) -> list[StoredTransfer]:
-    """Return a search's results without those for which `is_superseded` holds."""
-    return [item for item in listed if not is_superseded(item.transfer.id, item.outcome, item.timestamp, model)]
+def drop_superseded_refusals(records: list, model: LedgerModel, get_id=lambda stored: stored.transfer.id) -> list:
+    """Return search results or events without the refusals that a restore kept, but that their retries did not find.
 
+    Such a refusal is dropped only if the retry has posted the transfer, or if the retry's own record is listed too.
+    """
 
-def is_superseded(id: bytes, outcome: int, time_ns: int, model: LedgerModel) -> bool:
-    """Return whether a record is a refusal that a restore has kept, but that the transfer's retry did not find."""
-    return not took_effect(outcome) and time_ns < model.second_attempts_ns.get(name_of(id), 0)
+    def is_first_attempt(record) -> bool:
+        first_response_ns = model.repeated_refusals_ns.get(name_of(get_id(record)), 0)
+        return not took_effect(record.outcome) and record.timestamp <= first_response_ns
+
+    decided_again = {name_of(get_id(record)) for record in records if not is_first_attempt(record)}
+    decided_again |= {name for name, transfer in model.transfers.items() if transfer.is_posted}
+    return [record for record in records if not (is_first_attempt(record) and name_of(get_id(record)) in decided_again)]

@@ -85,7 +85,7 @@ class WriteChecker:
             # A surviving group may remember the refusal or abort of a lost item, whatever the balances are now.
             lost = self._lost.pop(item, None)
             if lost is not None and not (lost.result.took_effect or results[0].replayed) and self._uses_buckets(item):
-                self.model.second_attempts_ns.update(dict.fromkeys(list_ids(item), min(booked_ns)))
+                self.model.repeated_refusals_ns.update(dict.fromkeys(list_ids(item), lost.received_ns))
             may_refuse = lost is not None and (not lost.result.took_effect or Outcome.CHAIN_ABORTED in outcomes)
             if may_refuse and not observed.took_effect:
                 self.model.apply(item, booked_ns, is_refused=True)
@@ -146,7 +146,7 @@ class WriteChecker:
                 self._lost[item] = first
         earlier, self.model, self.acknowledged = self.model, LedgerModel(), kept
         self.model.partly_lost_refusals = earlier.partly_lost_refusals
-        self.model.second_attempts_ns = earlier.second_attempts_ns
+        self.model.repeated_refusals_ns = earlier.repeated_refusals_ns
         for item, first in kept.items():
             self.model.advance(first.received_ns)
             if isinstance(item, Close):
