@@ -62,6 +62,9 @@ def generate_rows(generator: random.Random, *, is_odd: bool, has_formulas: bool)
             generator.choice((0, 1, 1, 1, -1)) * generator.randint(1, 10**7) / generator.choice((1, 100, 100, 1000))
             for _ in "ab"
         )
+        # Spreadsheets disagree about a half that a calculation has narrowly missed. We round the exact result.
+        exact = round(first - second, 3)
+        second = 0 if exact != first - second and str(exact).endswith("5") else second
         formats = generator.choices(ORDINARY_FORMATS + ODD_FORMATS * (is_odd and line == 3), k=3)
         # LibreOffice gives a formula with the format General the format of its inputs, and Excel does not.
         formats[2] = formats[2].replace("General", "0.00") if has_formulas else formats[2]
@@ -97,8 +100,11 @@ def interpret(cell: str) -> tuple[object, ...]:
     """Return the number in a cell with its sign and its other characters, or the words of a text."""
     cell = cell.replace(ROUNDED_MARK, "")
     if len(numbers := re.findall(r"[0-9][0-9,]*(?:\.[0-9]+)?", cell)) != 1:
+        if not cell:  # No generated cell is empty, so its format hides it. Only a zero may be read in spite of that.
+            return 0.0, False, ""
         return (0.0, False, "$") if re.fullmatch(r"\s*\$\s*-\s*", cell) else tuple(cell.split())
-    number, others = float(numbers[0].replace(",", "")), cell.replace(numbers[0], "")
+    # LibreOffice shows the error of a calculation in the format General, such as 78.2169999999996 for 78.217.
+    number, others = round(float(numbers[0].replace(",", "")), 9), cell.replace(numbers[0], "")
     return number, bool(number and re.search("[-(]", others)), re.sub(r"[-()\s]", "", others)
 
 
