@@ -44,7 +44,6 @@ from engine.rpc.faults import (
 )
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.groups.outages import is_outage
-from engine.upgrade_gate.levels import LEVEL_11
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -299,8 +298,8 @@ class Lanes(dict[int, Lane]):
 
     @property
     def take_claims(self) -> bool:
-        """Whether the lanes may carry claims, because no group is known to be unavailable or too old for that."""
-        return all(lane.is_available and lane.sender.gate.may_allow(LEVEL_11) for lane in self.values())
+        """Whether the lanes may carry claims, because no group is known to be unavailable."""
+        return all(lane.is_available for lane in self.values())
 
     def compute_round_s(self) -> float:
         """Return the duration of a round under load, which is 0 unless most of the groups are loaded."""

@@ -56,18 +56,6 @@ REVERSED_TOTAL_MODULUS: Final = (1 << 32) - 1
 PREVENTING_OUTCOMES: Final = (Outcome.FOLLOWED_MISSING, Outcome.RESERVATION_PREVENTED)
 """The outcomes with which a participant and the coordinator store a prevention."""
 
-PAYMENT_RULES_FEATURE: Final = "forced commits, expected totals, preventions, recalls and capped REMAINDER legs"
-"""How the upgrade gate's faults name the rows of `mask_payment_rules`."""
-
-_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
-_OPTION_FLAGS: Final = np.zeros(256, np.uint64)
-_OPTION_FLAGS[[Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST]] = (
-    Flag.FORCE,
-    OR_PREVENT,
-    UP_TO_AVAILABLE,
-    EXPECTS_TOTAL | Flag.FORCE,
-)
-
 Mask = npt.NDArray[np.bool_]
 
 
@@ -149,20 +137,6 @@ def mask_recalls(rows: Words) -> Mask:
     last_words = rows[:, LAST_WORD]
     has_flag = extract_flags(last_words) & np.uint64(UP_TO_AVAILABLE) != 0
     mask: Mask = (extract_kinds(last_words) == Kind.REVERSE) & has_flag
-    return mask
-
-
-def mask_payment_rules(rows: Words) -> Mask:
-    """Return which rows, shape (n, 16), are valid only from log record 23 on. All chains must be complete.
-
-    These are the transfers with an option of this module, and the REMAINDER legs that cap a part of their payment or
-    follow such a leg.
-    """
-    kinds, flags = extract_kinds(rows[:, LAST_WORD]), extract_flags(rows[:, LAST_WORD])
-    mask: Mask = (flags & _OPTION_FLAGS[kinds] != 0) | (kinds == Kind.REVERSE) & (rows[:, LEDGER] > LOW_32_MASK)
-    amounts = rows[:, AMOUNT : AMOUNT + 2]
-    is_remainder = (kinds[1:] <= Kind.RESERVE) & (flags[1:] & np.uint64(Flag.REMAINDER) != 0)
-    mask[1:] |= is_remainder & ((flags[:-1] & np.uint64(_BALANCING) == 0) | (amounts[1:] != amounts[:-1]).any(axis=1))
     return mask
 
 

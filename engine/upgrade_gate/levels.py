@@ -2,18 +2,18 @@
 
 from typing import Final
 
-LEVEL_11: Final = 11
-"""The format level of 0.4.0, which added log record 22."""
 LEVEL_12: Final = 12
 """The format level of 0.5.0, which added log record 23."""
-PREVIOUS_LEVEL: Final = LEVEL_11
+LEVEL_13: Final = 13
+"""The format level of 0.6.0, which added log record 24."""
+PREVIOUS_LEVEL: Final = LEVEL_12
 """The lowest level of a process that may run in one cluster with this release."""
-FORMAT_LEVEL: Final = LEVEL_12
+FORMAT_LEVEL: Final = LEVEL_13
 """The format level that this release reports, so that leaders know what it can apply (`log_gate`).
 
 Raise it at most once per release, if that release logs anything that the previous release cannot handle.
 """
-PREVIOUS_RELEASE: Final = "0.4.0"
+PREVIOUS_RELEASE: Final = "0.5.0"
 UPGRADE_ADVICE: Final = (
     f"upgrade the cluster to {PREVIOUS_RELEASE} first, or stop all of its processes and start them with the new release"
 )

@@ -6,10 +6,7 @@ level here cannot put an unreadable record into the log.
 
 
 class PeerGate:
-    """Tracks the level that one group has reported.
-
-    That level can be below `PREVIOUS_LEVEL`, because a leader of 0.4.0 reports level 10 until its peers have started.
-    """
+    """Tracks the level that one group has reported."""
 
     def __init__(self) -> None:
         self._level = 0

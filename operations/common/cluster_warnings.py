@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from engine.config import LEDGERS_ADDED_PREFIX
-from engine.upgrade_gate.levels import LEVEL_12
 from operations.common.connection import enum_value_name
 from operations.common.reversible_upgrade import describe_pin
 from operations.common.subscription_status import list_subscriptions
@@ -69,9 +68,9 @@ def list_replica_events(description: DescribeClusterResponse) -> list[ReplicaHap
 
 
 def has_all_replica_events(description: DescribeClusterResponse) -> bool:
-    """Return whether every replica has described itself, in a release that reports its restarts and elections."""
+    """Return whether every replica has described itself, including its restarts and elections."""
     replicas = [replica for group in description.groups for replica in group.replicas]
-    return bool(replicas) and all(replica.format_level >= LEVEL_12 for replica in replicas)
+    return bool(replicas) and all(replica.version for replica in replicas)
 
 
 def list_capacities(description: DescribeClusterResponse) -> list[tuple[Capacity, str]]:

@@ -53,18 +53,13 @@ class _Obstacle(NamedTuple):
 
 
 async def choose_coordinator(
-    transaction: PlannedTransaction, read_flags: ReadFlags, *, is_fixed: bool, prefers_tested_group: bool = True
+    transaction: PlannedTransaction, read_flags: ReadFlags, *, is_fixed: bool
 ) -> PlannedTransaction | None:
     """Return a cross-group chain with the best coordinator, or None if every choice could misjudge a leg.
 
     `is_fixed` means that the chain's original transfers determine the coordinator. Raises `CallFailed`.
-
-    `prefers_tested_group` must be false until the upgrade from 0.4.0 is final, because its routers lack that rule. If
-    two routers prepared one chain for different coordinators, it would end as CHAIN_ABORTED
-    (`test_routers_of_both_releases_choose_one_coordinator_until_the_upgrade_is_final`).
     """
-    tested_groups = _list_tested_groups(transaction) if prefers_tested_group else []
-    ranked = dict.fromkeys((*tested_groups, *_rank_coordinators(transaction)))
+    ranked = dict.fromkeys((*_list_tested_groups(transaction), *_rank_coordinators(transaction)))
     coordinators = [transaction.coordinator] if is_fixed else ranked
     candidates, flags_by_account = dict[int, set[_Obstacle]](), dict[bytes, int]()
     for coordinator in coordinators:

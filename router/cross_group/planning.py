@@ -9,7 +9,6 @@ import numpy as np
 
 from engine.commit_driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
-from engine.core.conditions import has_conditions
 from engine.core.cross_group.move_legs import list_caller_legs
 from engine.core.cross_group.plan import (
     LEG_SUMMARY,
@@ -22,11 +21,10 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import TransactionState
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.routing.id_tables import RecentIds
-from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, invalid, outcome_unknown, refused
-from engine.upgrade_gate.levels import LEVEL_11, LEVEL_12
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
 from router.cross_group.claims import find_id_conflicts
 from router.cross_group.coordinator_choice import choose_coordinator, order_groups
-from router.cross_group.lookups import groups_allow, query_groups, read_account_flags
+from router.cross_group.lookups import query_groups, read_account_flags
 from router.cross_group.original_search import ROUTE_OUTDATED, search_originals
 from router.cross_group.planner import ENTANGLED_AMOUNTS, PLAN_FAULT_MESSAGES, TransactionPlanner
 from router.cross_group.refusals import check_credit_limit, refuse_missing_original
@@ -41,10 +39,6 @@ PLAN_ATTEMPTS_MAX: Final = 8
 
 Another attempt is needed if an original transfer ran elsewhere, or if a concurrent request has changed its remainder.
 """
-CONDITIONS_UNSUPPORTED: Final = refused(
-    Reason.CALL_UNKNOWN,
-    "a group of this chain does not support conditions yet: finalize the upgrade, and retry with the same ids",
-)
 ORIGINAL_CHANGING: Final = outcome_unknown(
     f"the original transfer of this chain is being changed by another request; {MONEY_MAY_HAVE_MOVED}"
 )
@@ -203,16 +197,10 @@ class PlanningSession:
         transaction = planner.build_plan()
         if isinstance(transaction, PlanFault):
             return await self._find_earlier_driver(invalid(transaction, PLAN_FAULT_MESSAGES[transaction]))
-        if transaction.is_cross_group and transaction.leg_count > 1 and not await self._can_be_logged(transaction):
-            return await self._find_earlier_driver(CONDITIONS_UNSUPPORTED)
         if transaction.plan.resolved:
             return await self._create_resolved_driver() or await self._create_driver(is_redirected)
         if transaction.is_cross_group and transaction.leg_count > 1 and planner.missing_leg is None:
-            groups, has_test = transaction.groups, has_conditions(transaction.rows)
-            is_final = has_test and await groups_allow(self._context, groups, LEVEL_12)
-            chosen = await choose_coordinator(
-                transaction, self._read_flags, is_fixed=bool(planner.original_ids), prefers_tested_group=is_final
-            )
+            chosen = await choose_coordinator(transaction, self._read_flags, is_fixed=bool(planner.original_ids))
             if chosen is None:
                 return await self._find_earlier_driver(ENTANGLED_AMOUNTS)
             transaction = chosen
@@ -230,15 +218,6 @@ class PlanningSession:
                 await query_groups(driver)
             await refuse_missing_original(driver, planner.missing_leg)
         return driver
-
-    async def _can_be_logged(self, transaction: PlannedTransaction) -> bool:
-        """Return whether all groups of a chain support its conditions, if it has any. Raises `CallFailed`.
-
-        Otherwise one group could lock an account for a chain that another group can neither decide nor abort.
-        """
-        if not has_conditions(transaction.rows):
-            return True
-        return await groups_allow(self._context, transaction.groups, LEVEL_11)
 
     async def _create_resolved_driver(self) -> TransactionDriver | None:
         """Return a driver of a resolved plan, or None if an original is missing."""

@@ -34,7 +34,7 @@ from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from engine.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_11
+from engine.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_12
 from postingengine import (
     Account,
     AccountFlag,
@@ -72,7 +72,7 @@ CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_RELEASE: Final = Path(CHECKOUT)
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
 PREVIOUS_VERSION: Final = "0.4.0"
-PREVIOUS_LEVEL: Final = LEVEL_11
+PREVIOUS_LEVEL: Final = LEVEL_12
 PREVIOUS_RECORD_VERSION: Final = 22
 GROUPS: Final = 2
 STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS

@@ -1,4 +1,4 @@
-"""Tests when a condition waits, that it holds until its chain is decided, and that only upgraded groups log one."""
+"""Tests when a condition waits, and that it holds until its chain is decided."""
 
 import asyncio
 from typing import Any
@@ -7,7 +7,6 @@ import pytest
 
 from engine.core.conditions import AT_MOST, AVAILABLE, CONDITION_CODE_MIN, NEGATIVE
 from engine.core.cross_group.states import Step
-from engine.upgrade_gate.levels import LEVEL_11, LEVEL_12
 from tests.checker.runner import sweep
 from tests.checker.scenario import parse_script
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
@@ -85,40 +84,14 @@ def test_condition_on_a_split_account_is_refused() -> None:
     assert run_scenario(HOMES, HISTORY, scenario) == "CONDITION_ON_SPLIT_ACCOUNT, CHAIN_FAILED, CHAIN_FAILED"
 
 
-@pytest.mark.parametrize("pinned_group", [0, 1])
-def test_no_group_logs_a_condition_until_all_groups_of_its_chain_are_upgraded(
-    pinned_group: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A leader of 0.4.0 reports level 10, and refuses conditions, until all of its peers have started."""
-
-    async def scenario(cluster: SplitCluster) -> list[str]:
-        gate = cluster.simulated.nodes[pinned_group].replica.gate
-        monkeypatch.setattr(gate, "find_usable_level", lambda: LEVEL_11 - 1)
-        for payment in ("post ann bob 1 id=a", "post bob ann 1 id=b"):  # Each response reports its group's level.
-            assert await cluster.send(payment) == "POSTED"
-        assert "CALL_UNKNOWN" in await cluster.send(PAY_BOB_IF_ANN_IS_EMPTY)
-        assert not any(node.replica.machine.ledger_state.tables.locks.any() for node in cluster.simulated.nodes)
-        monkeypatch.undo()
-        return [await cluster.send(PAY_BOB_IF_ANN_IS_EMPTY)]
-
-    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED, POSTED"]
-
-
-@pytest.mark.parametrize(("level", "coordinator"), [(LEVEL_11, 1), (LEVEL_12, 0)])
 @pytest.mark.parametrize("count", [1, 20], ids=["driver", "rounds"])
-def test_routers_of_both_releases_choose_one_coordinator_until_the_upgrade_is_final(
-    level: int, coordinator: int, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A router of 0.4.0 lets the payee's group decide."""
-
+def test_the_group_of_the_tested_account_coordinates_the_chain(count: int) -> None:
     async def scenario(cluster: SplitCluster) -> list[int]:
-        monkeypatch.setattr(cluster.simulated.nodes[0].replica.gate, "find_usable_level", lambda: level)
-        await cluster.send("post ann bob 1 id=levels")
         steps = record_steps(cluster)
         await cluster.send(" ; ".join(write_payment("ann", "bob", number) for number in range(count)))
         return [step["decider"] for step in steps if step["legs"] > 1]
 
-    assert set(run_scenario(HOMES, HISTORY, scenario)) == {coordinator}
+    assert set(run_scenario(HOMES, HISTORY, scenario)) == {0}
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ The last 16 bytes of the header count the retries that the leader answered with 
 record, because retries write no rows. No rule reads them, and older engines leave them zero.
 
 The format version also selects the rules, so that a record has the same outcomes on every later engine. Leaders now
-write version 22 or 23 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
+write version 23 or 24 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
 
 1. The original rules.
 2. An amount of zero passes every limit. A REVERSE can reverse the whole remaining amount. A cross-group transaction
@@ -92,6 +92,7 @@ write version 22 or 23 for all transfers, account commands and ordinary steps. U
     (`engine.core.kernel.chain_totals`). A subscription's cursor may have a binding (`engine.core.cursor_bindings`).
     A condition waits only for amounts that could change its result, and locks one side (`engine.core.conditions`).
     Rows may have the options of `engine.core.scheme_options`, and a REMAINDER leg may cap its part of a payment.
+24. The rules of version 23. Leaders write it after their group has reached format level 13.
 """
 
 import struct
@@ -129,12 +130,13 @@ FAR_TIME_RULES: Final = 22
 TENANT_RULES: Final = 22
 BOOKS_RULES: Final = 22
 PAYMENT_RULES: Final = 23
+STORED_PAYMENT_RULES: Final = 24
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
 COMBINED_VERSION: Final = 20
-PREVIOUS_VERSION: Final = 22
+PREVIOUS_VERSION: Final = 23
 """The newest version that the previous release can read."""
-NEWEST_VERSION: Final = PAYMENT_RULES
+NEWEST_VERSION: Final = STORED_PAYMENT_RULES
 READABLE_VERSIONS: Final = range(1, NEWEST_VERSION + 1)
 """The log record format versions that this engine can read."""
 

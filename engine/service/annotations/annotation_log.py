@@ -32,7 +32,6 @@ from engine.rpc.faults import (
 from engine.rpc.groups.group_client import GroupClient
 from engine.service.pipeline.write import Caller
 from engine.service.replica_core import ReplicaCore
-from engine.upgrade_gate.levels import FORMAT_LEVEL
 
 LOG_ANNOTATIONS: Final = "/engine.peer.v1.PeerService/LogAnnotations"
 RECORD_ENTRIES_MAX: Final = 64
@@ -80,10 +79,8 @@ class AnnotationLog:
         log_index, receipts = 0, list[tuple[Receipt, bool]]()
         # A copy is not logged before the time of its change, so that a restore to any time has the change of each copy.
         not_before_ns = max((entry.state.changed_ns for entry in entries if isinstance(entry, StateCopy)), default=0)
-        version = TENANT_RULES
-        if any(is_sealed(text) for entry in entries for text in list_texts(entry)):
-            self._replica.gate.require("encrypted annotations", FORMAT_LEVEL)
-            version = PAYMENT_RULES
+        has_sealed_texts = any(is_sealed(text) for entry in entries for text in list_texts(entry))
+        version = PAYMENT_RULES if has_sealed_texts else TENANT_RULES
         try:
             async with asyncio.timeout_at(deadline_s):
                 for start in range(0, len(entries), RECORD_ENTRIES_MAX):
@@ -107,18 +104,12 @@ class AnnotationLog:
         calls = (self._send_to(group, entries, epoch, deadline_s) for group, entries in entries_by_group.items())
         return dict(zip(entries_by_group, await asyncio.gather(*calls), strict=True))
 
-    async def select_key_holders(
-        self, groups: Sequence[int], key_tree: bytes, epoch: int, deadline_s: float
-    ) -> set[int]:
-        """Wait until other groups have a key tree, and return them without those whose upgrade is not final."""
+    async def wait_for_key_tree(self, groups: Sequence[int], key_tree: bytes, epoch: int, deadline_s: float) -> None:
+        """Wait until other groups have a key tree."""
         calls = (self._send_to(group, [], epoch, deadline_s, key_tree) for group in groups)
-        holders = set[int]()
-        for group, response in zip(groups, await asyncio.gather(*calls), strict=True):
+        for response in await asyncio.gather(*calls):
             if isinstance(response, Fault):
                 raise CallFailed(response._replace(logged=Logged.NO))
-            if response.has_key_tree:
-                holders.add(group)
-        return holders
 
     async def serve_peer(self, request: LogAnnotationsRequest, deadline_s: float) -> LogAnnotationsResponse:
         """Log the entries that another group's leader has sent."""
@@ -127,17 +118,13 @@ class AnnotationLog:
         except msgspec.MsgspecError as error:
             raise CallFailed(unreadable("list of annotation entries")) from error
         await self.require_ready(deadline_s)
-        has_key_tree = False
-        if not self._replica.gate.allows(FORMAT_LEVEL):
-            entries = [_drop_text_key(entry) if isinstance(entry, StateCopy) else entry for entry in entries]
-        elif request.key_tree:
+        if request.key_tree:
             await self._wait_for_tree(request.key_tree, deadline_s)
-            has_key_tree = True
         log_index, receipts = await self.log(entries, Caller("", 1, epoch=request.placement_epoch), deadline_s)
         conflicts = [
             index for index, (receipt, _) in enumerate(receipts) if receipt.outcome is ChangeOutcome.ID_CONFLICT
         ]
-        return LogAnnotationsResponse(conflicts=conflicts, log_index=log_index, has_key_tree=has_key_tree)
+        return LogAnnotationsResponse(conflicts=conflicts, log_index=log_index, has_key_tree=bool(request.key_tree))
 
     async def _wait_for_tree(self, key_tree: bytes, deadline_s: float) -> None:
         loop = asyncio.get_running_loop()
@@ -164,12 +151,6 @@ class AnnotationLog:
         except CallFailed as error:
             return _explain_peer_fault(group, error.fault)
         return LogAnnotationsResponse.FromString(data)
-
-
-def _drop_text_key(copy: StateCopy) -> StateCopy:
-    """Return a copy that every release stores alike. This group has no sealed text that the key could name."""
-    target = msgspec.structs.replace(copy.state.target, text_key=b"")
-    return StateCopy(msgspec.structs.replace(copy.state, target=target))
 
 
 def _explain_peer_fault(group: int, fault: Fault) -> Fault:

@@ -8,11 +8,10 @@ from engine.service.annotations.annotation_log import KEY_WAIT_S_MAX, Annotation
 from engine.service.replica_core import ReplicaCore
 from engine.storage.erasure.annotation_sealing import ChangeSealer
 from engine.storage.erasure.key_tree import KeyTree
-from engine.upgrade_gate.levels import FORMAT_LEVEL
 
 
 class AnnotationSealer:
-    """Seals the changes whose groups can all read sealed pairs. Use it only on the event loop."""
+    """Seals changes with a key tree that all of their groups have. Use it only on the event loop."""
 
     def __init__(
         self, replica: ReplicaCore, log: AnnotationLog, acquire_tree: Callable[[float], Awaitable[KeyTree]]
@@ -26,20 +25,17 @@ class AnnotationSealer:
     async def seal(
         self, changes: Sequence[Change], copy_groups: Sequence[set[int]], epoch: int, deadline_s: float
     ) -> list[Change]:
-        """Return changes as they must be logged, given the other groups that show each. Raises `CallFailed`.
-
-        A change stays plain if one of its groups could still run the previous release, which cannot show a sealed pair.
-        """
+        """Return changes as they must be logged, given the other groups that show each. Raises `CallFailed`."""
         items = [item for item, change in enumerate(changes) if change.texts]
-        if not (items and self._replica.gate.allows(FORMAT_LEVEL)):
+        if not items:
             return list(changes)
         if self._tree_id not in self._replica.machine.store.keys.ring.trees:
             tree = await self._acquire_tree(min(deadline_s, asyncio.get_running_loop().time() + KEY_WAIT_S_MAX))
             self._tree_id, self._ready_groups = tree.id, set()
         tree_id, ready_groups = self._tree_id, self._ready_groups
         if new_groups := {group for item in items for group in copy_groups[item]} - ready_groups:
-            ready_groups |= await self._log.select_key_holders(sorted(new_groups), tree_id, epoch, deadline_s)
-        items = [item for item in items if copy_groups[item] <= ready_groups]
+            await self._log.wait_for_key_tree(sorted(new_groups), tree_id, epoch, deadline_s)
+            ready_groups |= new_groups
         tree = self._replica.machine.store.keys.ring.trees[tree_id]
         sealed = dict(zip(items, self._sealer.seal([changes[item] for item in items], tree), strict=True))
         return [sealed.get(item, change) for item, change in enumerate(changes)]

@@ -28,7 +28,6 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.row_reader import SIDES
-from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.ids import IdBytes
 from postingengine.metadata import encode_pairs
 from postingengine.v1.annotation_pb2 import (
@@ -100,7 +99,7 @@ async def _plan_changes(
     plans = list[_PlannedChange]()
     for start in range(0, len(changes), BATCH_IDS_MAX):
         part, consistency = changes[start : start + BATCH_IDS_MAX], CURRENT_STATE if start else _LINEARIZABLE
-        job = partial(_plan_part, replica, part, replica.gate.allows(FORMAT_LEVEL))
+        job = partial(_plan_part, replica, part)
         for plan in await replica.read(consistency, deadline_s, job, is_short=len(part) <= SHORT_IDS_MAX):
             if plan is not None:
                 plans.append(plan)
@@ -113,7 +112,7 @@ async def _plan_changes(
     return plans
 
 
-def _plan_part(replica: Replica, changes: Sequence[AnnotationChange], may_erase: bool) -> list[_PlannedChange | None]:
+def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_PlannedChange | None]:
     """Return each change's plan, or None unless this group has decided its transfer. Runs on the apply thread."""
     ledger_state, plans = replica.machine.ledger_state, list[_PlannedChange | None]([None] * len(changes))
     encoded = encode_transfers(replica, ids_to_words([change.transfer for change in changes]))
@@ -123,7 +122,7 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange], may_erase:
     columns = records.items, records.statuses[:, OUTCOME], records.details[:, SIDES : SIDES + 2]
     values = replica.machine.store.texts.read_row_values(records.rows)
     kinds = {records.items.item(index): value[0] for index, value in values.items() if value[0] != TextKind.REFERENCE}
-    text_keys = {records.items.item(index): key for index, key in find_text_keys(records.rows).items() if may_erase}
+    text_keys = {records.items.item(index): key for index, key in find_text_keys(records.rows).items()}
     for item, outcome, sides in zip(*(column.tolist() for column in columns), strict=True):
         stored = transfers[item]
         if stored is None or not outcome or stored.coordinator != stored.group:

@@ -41,7 +41,6 @@ from engine.service.resharding.cutover_participant import end_attempt, log_cutov
 from engine.service.resharding.transit_check import build_transit_report
 from engine.settings.ledgers import ledger_messages
 from engine.storage.sums.entry_sums import list_used_codes
-from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.types_pb2 import Consistency
 
 _REQUESTED_CHANGES: Final = (
@@ -83,7 +82,7 @@ async def change_ledgers(
     consistency = Consistency(stale=Consistency.Stale()) if is_standby_read else Consistency()
     settings = await replica.read(consistency, deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
-        version, payload = _choose_version(replica, change), request.change
+        version, payload = _choose_version(change), request.change
         if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock):
             require_unapplied(replica, request.proposal, request.proposal_digest)
             version, payload = PAYMENT_RULES, encode_change(ApplyProposal(request.proposal, change))
@@ -125,21 +124,18 @@ async def change_ledgers(
         supports_limit_exempt=True,
         supports_pinned_accounts=True,
         supports_grant_changes=True,
-        supports_approvals=replica.gate.allows(LEVEL_12),
+        supports_approvals=True,
     )
 
 
-def _choose_version(replica: Replica, change: SettingsChange) -> int:
-    """Return the log record version of a change. Raises `CallFailed` if the group cannot log that version yet."""
+def _choose_version(change: SettingsChange) -> int:
+    """Return the log record version of a change."""
     match change:
         case SetCalendar(calendar) if calendar.earlier:
-            replica.gate.require("a change of the calendar that leaves out the locked days", LEVEL_12)
             return PAYMENT_RULES
         case SetChart(chart) if chart.needs_level_12:
-            replica.gate.require("account numbers and closing entries in the chart of accounts", LEVEL_12)
             return PAYMENT_RULES
         case ChangeGrants(added=added) | SetRoles(added) if added.has_approvals:
-            replica.gate.require("the role approve and roles that need approval", LEVEL_12)
             return PAYMENT_RULES
         case SetChart() | SetPeriodLock():
             return BOOKS_RULES

@@ -50,7 +50,6 @@ from engine.rpc.faults import (
 )
 from engine.service.replica import Replica
 from engine.storage.erasure.proposal_sealing import open_proposal, seal_proposal
-from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.types_pb2 import Consistency
 
 LOG: Final = get_audit_logger("approvals")
@@ -99,7 +98,6 @@ async def change_proposals(
         proposals, settings = await _log_change(replica, ExpireProposals(), "", deadline_s)
     is_logged = change is not None and _is_new(proposals, settings, change)
     if change is not None and is_logged:
-        replica.gate.require("proposals", LEVEL_12)
         logged: ProposalChange = change
         if isinstance(change, AddProposal):
             logged = await _seal(replica, change, deadline_s)

@@ -39,7 +39,6 @@ from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica
 from engine.storage.erasure.sealing import could_be_same_text, has_erasable_texts, seal_name, seal_text
 from engine.storage.reading.transfer_lookup import look_up_ids
-from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.types_pb2 import Consistency
 
 
@@ -49,7 +48,7 @@ async def post_sealed(
     post: Callable[[AccountCommands], Awaitable[BatchResponse]],
     deadline_s: float,
 ) -> BatchResponse:
-    """Seal commands and pass them to `post`. They stay plain until an upgrade is final. Raises `CallFailed`."""
+    """Seal commands and pass them to `post`. Raises `CallFailed`."""
     stored_texts = {item: commands.texts.get(key) for item, key in find_text_keys(commands.rows).items()}
     texts = {item: value for item, value in stored_texts.items() if value and has_erasable_texts(value)}
     names = {item: str(settings[NAME]) for item, settings in enumerate(commands.tagged) if settings.get(NAME)}
@@ -59,8 +58,6 @@ async def post_sealed(
     replica.settings()
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
-    if not replica.gate.allows(FORMAT_LEVEL):
-        return await post(commands)
     sealed = await _seal(replica, commands, texts, names, deadline_s)
     response = await post(sealed)
     conflicts = np.flatnonzero(response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE).tolist()

@@ -23,7 +23,6 @@ from engine.service.erasure.key_exchange import RETRY_PAUSE_S_MAX, KeyExchange, 
 from engine.service.pipeline.texts import TextItems
 from engine.service.replica_core import ReplicaCore
 from engine.storage.erasure.transfer_sealing import TextSealer, needs_sealing
-from engine.upgrade_gate.levels import FORMAT_LEVEL
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -33,10 +32,7 @@ PROBE_COUNT: Final = round((RETRY_PAUSE_S_MAX + 1.0) / PROBE_PAUSE_S)
 
 
 class LeaderSealer:
-    """Implements `engine.service.pipeline.texts.Sealer`. Use it only on the event loop.
-
-    Texts also stay plain until an upgrade is final.
-    """
+    """Implements `engine.service.pipeline.texts.Sealer`. Use it only on the event loop."""
 
     def __init__(self, replica: ReplicaCore, exchange: KeyExchange) -> None:
         self._replica, self._exchange, self._loop = replica, exchange, asyncio.get_running_loop()
@@ -51,7 +47,7 @@ class LeaderSealer:
         replica = self._replica
         if self._sealer is not None or not replica.is_leader or self._allows_plain_texts:
             return True
-        if not (replica.gate.allows(FORMAT_LEVEL) and any(needs_sealing(value) for _, value in texts)):
+        if not any(needs_sealing(value) for _, value in texts):
             return True
         if self._task is None:
             self._task = start_background_task(self._acquire_tree(), "acquiring a key tree")
@@ -59,7 +55,7 @@ class LeaderSealer:
 
     def seal(self, texts: TextItems) -> TextItems:
         """Return the texts as they must be logged."""
-        if self._sealer is None or not self._replica.gate.allows(FORMAT_LEVEL):
+        if self._sealer is None:
             return texts
         return self._sealer.seal(texts, self._replica.machine.ledger_state.hash_seed)
 

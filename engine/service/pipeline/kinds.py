@@ -7,7 +7,7 @@ gate. Id claims are the simplest kind, so their functions are in this module.
 
 import dataclasses
 from math import inf
-from typing import Any, Final, TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 import numpy as np
 
@@ -20,9 +20,7 @@ from engine.core.cross_group.step_checks import scan_steps
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import CLAIMS_VERSION, FORMAT_VERSION, RUN_RULES, RecordKind
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
-from engine.core.formats.texts import TextKind
 from engine.core.ledger_state import LedgerState
-from engine.core.scheme_options import mask_payment_rules
 from engine.rpc.faults import CallFailed, Reason, invalid, stale_placement
 from engine.service.applying.inline_applier import Results
 from engine.service.pipeline import steps, texts, transfers
@@ -71,20 +69,12 @@ def _store_claim_results(slices: list[Slice], results: Results) -> None:
         piece.write.results = ClaimResults(conflicts[start:end].copy(), own_stored, is_first[start:end].copy())
 
 
-def _needs_newest_version(write: Write[bytes, Any]) -> bool:
-    """Return whether transfers use the payment rules, or account commands have sealed texts."""
-    has_sealed_names = write.caller.settings is not None and write.caller.settings.has_sealed_names
-    has_sealed_texts = any(value[0] == TextKind.SEALED for value in write.texts.values())
-    return has_sealed_names or has_sealed_texts or bool(mask_payment_rules(as_words(write.items)).any())
-
-
 TRANSFERS: Final = WriteKind(
     noun="transfers",
     record_kind=RecordKind.EVENTS,
     bytes_max=lambda limits: limits.admission_queue_bytes_max,
     bytes_target=lambda queue: transfers.count_target_rows(queue.limits) * RECORD_BYTES,
     validate=transfers.validate_transfers,
-    needs_newest_version=_needs_newest_version,
     fill=transfers.fill_transfers,
     pack=transfers.pack_transfers,
     respond=transfers.store_transfer_results,
@@ -107,7 +97,6 @@ STEPS: Final = WriteKind(
     bytes_max=lambda limits: limits.step_queue_bytes_max,
     bytes_target=steps.compute_step_target,
     validate=steps.validate_step_ids,
-    needs_newest_version=steps.needs_payment_rules,
     fill=steps.fill_steps,
     pack=steps.pack_steps,
     respond=steps.store_step_responses,
@@ -119,7 +108,6 @@ RUNS: Final = dataclasses.replace(
     version=RUN_RULES,
     bytes_target=steps.compute_run_target,
     validate=steps.validate_run_ids,
-    needs_newest_version=lambda _: False,
     fill=steps.fill_runs,
     pack=steps.pack_runs,
     respond=steps.store_run_results,

@@ -53,7 +53,6 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.records import Words
-from engine.core.scheme_options import PAYMENT_RULES_FEATURE
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.pacing.deadlines import DeadlineWatch
@@ -244,7 +243,7 @@ class Pipeline:
         if kind.validate is not None:
             kind.validate(write, self._machine.ledger_state)
         needs_gate = not self._machine.store.has_newest_version and kind.needs_newest_version(write)
-        if needs_gate and (fault := self._find_gate_fault(PAYMENT_RULES_FEATURE)):
+        if needs_gate and (fault := self._find_gate_fault(f"these {kind.noun}")):
             raise CallFailed(fault)
         if kind.list_remote_times is not None:
             self.pause.require_allowed(write)

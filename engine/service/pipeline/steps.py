@@ -60,9 +60,8 @@ from engine.core.cross_group.step_responses import (
     split_step_responses,
 )
 from engine.core.formats.log_record import CALLER, HEADER_BYTES
-from engine.core.formats.records import LAST_WORD, RECORD_BYTES, Kind, as_words, extract_kinds
+from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.ledger_state import LedgerState
-from engine.core.scheme_options import mask_payment_rules
 from engine.failpoints import Failpoint
 from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed, Reason, invalid
 from engine.service.applying.inline_applier import Results
@@ -249,18 +248,6 @@ def validate_step_ids(write: Steps, state: LedgerState) -> None:
         if not mark_opening_rows(*view_step_arrays(record), group, has_other_originals, is_opening):
             raise CallFailed(IDS_NOT_CLAIMED)
         require_own_ids(record.rows.compress(is_opening, axis=0), state)
-
-
-def needs_payment_rules(write: Steps) -> bool:
-    """Return whether a step has a transfer that is valid only from log record 23 on.
-
-    Only a step that validates its legs is sure to list them without gaps, and a gap can look like a capped leg.
-    """
-    record = write.items.record
-    if not (is_new := mask_payment_rules(record.rows)).any():
-        return False
-    is_validated = np.repeat(record.steps["step"] <= Step.DECIDE, record.steps["rows"])
-    return bool((is_new & (is_validated | (extract_kinds(record.rows[:, LAST_WORD]) > Kind.RESERVE))).any())
 
 
 def validate_run_ids(write: Runs, state: LedgerState) -> None:

@@ -27,7 +27,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import KIND_BYTE, Kind, Words
-from engine.core.formats.tagged_settings import SEALED_NAME, AccountSettings, encode_tagged_settings
+from engine.core.formats.tagged_settings import AccountSettings, encode_tagged_settings
 from engine.core.ledger_state import LedgerState
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import (
@@ -160,7 +160,7 @@ class CallSettings:
     def __init__(self) -> None:
         self.by_command = dict[bytes, bytes]()
         self.size_bytes = 0
-        self._has_amounts = self.has_sealed_names = False
+        self._has_amounts = False
 
     def add(self, row: bytes, settings: AccountSettings) -> None:
         """Add the call's next command. An equal later row is a replay, so the first update's settings win."""
@@ -168,7 +168,6 @@ class CallSettings:
             encoded = self.by_command.setdefault(row, encode_tagged_settings(settings) if settings else b"")
             self.size_bytes += _ENTRY_BYTES + len(encoded) if encoded else 0
             self._has_amounts |= has_amounts(settings)
-            self.has_sealed_names |= SEALED_NAME in settings
 
     @property
     def record_bytes(self) -> int:

@@ -40,7 +40,6 @@ from engine.rpc.faults import (
     overloaded,
 )
 from engine.service.replica import Replica
-from engine.upgrade_gate.levels import LEVEL_12
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 from postingengine.v1.types_pb2 import Consistency
 
@@ -117,7 +116,7 @@ class SubscriptionCursors:
                     await self._require_reached(request.places[0], deadline_s)
                     cursor = self._build_cursor(name, request.places[0], caller, binding)
                     await self._log_cursor(cursor, identity, immediately=request.action == LEAVE)
-                elif (stored := self._stored_cursor(name)) and stored.binding != self._choose_binding(stored, binding):
+                elif (stored := self._stored_cursor(name)) and binding not in ("", stored.binding):
                     place = GroupPosition(position=stored.position, time=stored.before_ns)
                     await self._log_cursor(self._build_cursor(name, place, caller, binding), identity, immediately=True)
                 elif request.action == TAKE:
@@ -162,13 +161,8 @@ class SubscriptionCursors:
         stored = self._stored_cursor(name)
         if caller and stored is not None and stored.sort_key[0]:
             caller = stored.caller
-        return SubscriptionCursor(name, target.position, target.time, caller, self._choose_binding(stored, binding))
-
-    def _choose_binding(self, stored: SubscriptionCursor | None, binding: str) -> str:
-        """Return the binding to store. A cursor gets its first binding only after every replica can read bindings."""
-        if stored is not None and stored.binding:
-            return binding or stored.binding
-        return binding if binding and self._replica.gate.allows(LEVEL_12) else ""
+        binding = binding or (stored.binding if stored else "")
+        return SubscriptionCursor(name, target.position, target.time, caller, binding)
 
     def _require_binding(self, request: KeepPlaceRequest) -> None:
         """Raise `CallFailed` if the binding is invalid, or if the cursor belongs to another target or filter."""

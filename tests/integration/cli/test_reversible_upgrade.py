@@ -94,7 +94,7 @@ def test_upgrade_can_be_made_reversible_only_while_every_group_still_writes_old_
 )
 def test_cluster_before_the_previous_release_is_refused_with_both_ways_out(description, problem):
     (refusal,) = check_upgrade(description, "2").refused
-    assert all(text in refusal for text in (problem, "0.4.0 first", "or stop all"))
+    assert all(text in refusal for text in (problem, "0.5.0 first", "or stop all"))
     with pytest.raises(EngineStopped, match=re.escape(refusal)):
         choose_pin_level(serve(description))
 
