@@ -59,7 +59,7 @@ from engine.storage.journal.journal import (
 )
 from engine.storage.journal.packs import enables_packs
 from engine.storage.journal.rows import PackedBlock
-from engine.storage.journal.span_sections import find_payloads, read_span_texts
+from engine.storage.journal.span_sections import find_payloads, read_span_rules, read_span_texts
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.map_size import choose_automatic_map_bytes
 from engine.storage.padding import GapPadding
@@ -233,13 +233,9 @@ class Store:
             if not self.uses_packs and enables_packs(span):
                 transaction.put(USES_PACKS_KEY, b"", db=self.state)
                 self.uses_packs = True
-            if not self.has_newest_version and (span.versions >= NEWEST_VERSION).any():
-                self._record_newest_version(transaction)
-
-    def _record_newest_version(self, transaction: lmdb.Transaction) -> None:
-        if not self.has_newest_version:
-            transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
-            self.has_newest_version = True
+            if not self.has_newest_version and np.max(read_span_rules(span), initial=0) >= NEWEST_VERSION:
+                transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
+                self.has_newest_version = True
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
@@ -252,8 +248,6 @@ class Store:
         self.texts.save(transaction, blocks)
         self.annotations.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
-        if self.uses_keys:  # A sealed text can be in a log record of an older version.
-            self._record_newest_version(transaction)
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
             self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.core.format_pin import PIN_PREFIX
+from engine.core.formats.log_record import NEWEST_VERSION, PREVIOUS_VERSION, read_parts
 from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, ReadBucketsRequest, StepRequest, StepResponse
 from engine.rpc.faults import CallFailed
 from engine.rpc.groups.group_client import GroupClient
@@ -18,8 +19,11 @@ from engine.upgrade_gate import log_gate
 from engine.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from operations.common.connection import Server
 from operations.common.reversible_upgrade import find_router_problem
+from postingengine import Outcome
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MarkTimeRequest, NoteBackupRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest
+from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
+from tests.release.log_entries import read_log_entries
 from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, running_node
 
 
@@ -61,6 +65,33 @@ async def test_backup_of_the_previous_release_cannot_bring_back_the_old_rules_af
         with pytest.raises(grpc.aio.AioRpcError, match="this backup process is too old"):
             await report_backup(node, PREVIOUS_LEVEL)
         assert await read_usable_level(node) == FORMAT_LEVEL
+
+
+async def test_pinned_group_writes_the_previous_version_although_it_encrypts_texts(tmp_path: Path) -> None:
+    async def change_pin(action: str, **fields: object) -> None:
+        name, action = f"{PIN_PREFIX}{PREVIOUS_LEVEL}", f"SUBSCRIPTION_ACTION_{action}"
+        await node.posting.KeepPlace(
+            KeepPlaceRequest(subscription=name, instance=b"i" * 16, action=action, **fields), timeout=30
+        )
+
+    async def create_account(number: int) -> None:
+        account = {"id": bytes([number]) * 16, "ledger": 1, "description": "An encrypted text"}
+        (result,) = (await node.posting.CreateAccounts(CreateAccountsRequest(accounts=[account]), timeout=30)).results
+        assert result.outcome == Outcome.ACCOUNT_CREATED
+
+    def read_newest_version() -> int:
+        return max(read_parts(record)[0] for _, _, record in read_log_entries(next(tmp_path.rglob("log"))))
+
+    config = cluster(tmp_path)
+    async with running_node(config) as node:
+        await change_pin("LEAVE", places=[{}])
+        await create_account(1)
+    async with running_node(config) as node:  # The restart has saved the text.
+        await create_account(2)
+        assert (await read_usable_level(node), read_newest_version()) == (PREVIOUS_LEVEL, PREVIOUS_VERSION)
+        await change_pin("FORGET")
+        await create_account(3)
+        assert (await read_usable_level(node), read_newest_version()) == (FORMAT_LEVEL, NEWEST_VERSION)
 
 
 async def test_backup_by_the_current_release_does_not_disable_new_formats(tmp_path: Path) -> None:
