@@ -10,9 +10,9 @@ from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     DescribeClusterResponse,
     GroupDescription,
-    SetChartRequest,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
+from postingengine.v1.payment_pb2 import PostPaymentsRequest
 
 
 def find_cluster_pin(description: DescribeClusterResponse) -> int | None:
@@ -38,7 +38,7 @@ def find_release_problem(description: DescribeClusterResponse) -> str:
 def find_router_problem(router: Server) -> str:
     """Return why a router rules out a rolling upgrade, or an empty string if it does not or is unreachable."""
     # Routers report no format level, so this looks for a message that the previous release added.
-    is_missing = router.is_missing_symbol(SetChartRequest.DESCRIPTOR.full_name)
+    is_missing = router.is_missing_symbol(PostPaymentsRequest.DESCRIPTOR.full_name)
     return describe_too_old(f"the server at {router.address}") if is_missing else ""
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from engine.core.formats.log_record import read_format_version
@@ -16,7 +17,8 @@ from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Fault, NotAllowed, Outcome, new_id
 from postingengine.conditions import is_condition
-from tests.release import eighth, fifth, fourth, requests, second, seventh, sixth, third
+from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from tests.release import eighth, fifth, fourth, ninth, requests, second, seventh, sixth, third
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster, run
@@ -244,3 +246,22 @@ def test_eighth_release_data_keeps_its_outcomes_roles_lock_and_annotation_sides(
         late = bank.post(eighth.BANK, eighth.WALLETS[0], 1, ledger=1, effective_at=eighth.LOCKED_NS)
         assert late.outcome is Outcome.PERIOD_LOCKED
     require_sound(cluster)
+
+
+@pytest.mark.parametrize("opened", ["hot"], indirect=True)
+def test_payments_of_the_ninth_release_are_retried_committed_and_refunded_as_in_that_release(
+    opened: Opened, tmp_path: Path
+) -> None:
+    cluster, recording = opened("ninth.tar.xz"), ninth.load_recording()
+    with Client(cluster.router, timeout_s=WAIT_S_MAX) as client, grpc.insecure_channel(cluster.router) as channel:
+        stub = PostingServiceStub(channel)
+        assert all(result.replayed for result in ninth.send_setup(client))
+        ninth.check_stored_payments(client, stub)
+
+        for payment in recording["later_payments"]:
+            result = ninth.send_payment(stub, payment["request"])
+            assert ninth.sum_by_accounts(result) == ninth.sum_by_accounts(payment["result"]), payment["request"]["id"]
+        assert ninth.read_all(client, stub, [])["accounts"] == recording["later_reads"]["accounts"]
+    require_sound(cluster)
+    with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
+        assert ninth.read_all(client, stub, []) == recording["reads"] | {"payments": {}}

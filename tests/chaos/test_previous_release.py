@@ -1,6 +1,6 @@
 """Tests upgrades from the previous release and rollbacks to it, with real processes of both releases under load.
 
-Set PREVIOUS_RELEASE to a folder with the source of release 0.4.0, as `.ci/run` does. That source runs with this
+Set PREVIOUS_RELEASE to a folder with the source of release 0.5.0, as `.ci/run` does. That source runs with this
 checkout's dependencies. The tests are skipped without the variable.
 """
 
@@ -12,8 +12,7 @@ import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, nullcontext
-from dataclasses import replace
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -29,36 +28,31 @@ from chaos.workload.callers import FEES, PAYROLL
 from chaos.workload.runner import RunPlan
 from chaos.workload.runner import run as run_workload
 from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
-from engine.process.process import installed_version
+from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from engine.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_12
+from engine.upgrade_gate.levels import LEVEL_12
+from operations.common.connection import Server
+from operations.common.reversible_upgrade import pin_formats
 from postingengine import (
     Account,
     AccountFlag,
     AsyncClient,
     Client,
-    Fault,
-    Kind,
-    Outcome,
     Result,
     Transfer,
     id_of_name,
-    new_id,
 )
-from postingengine.amounts import uint128
 from postingengine.annotations import AnnotationResult
-from postingengine.v1 import transfer_pb2
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
-from tests.release import seventh
+from tests.release import ninth, seventh
 from tests.support.hash_seeds import CLUSTER_HASH_SEED
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes import forked_servers
@@ -71,9 +65,8 @@ from tests.support.processes.mixed_caller import Ask
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_RELEASE: Final = Path(CHECKOUT)
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
-PREVIOUS_VERSION: Final = "0.4.0"
 PREVIOUS_LEVEL: Final = LEVEL_12
-PREVIOUS_RECORD_VERSION: Final = 22
+PREVIOUS_RECORD_VERSION: Final = 23
 GROUPS: Final = 2
 STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
@@ -325,7 +318,7 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     await caller.settle()
     assert await caller.check_answers(caller.books.told) == []
     await check_books(cluster, caller, "router1")
-    assert read_newest_record_version(cluster) >= PREVIOUS_RECORD_VERSION
+    assert read_newest_record_version(cluster) == NEWEST_VERSION
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
     for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
@@ -511,12 +504,48 @@ def test_stored_folder_survives_an_upgrade_a_rollback_and_a_final_upgrade(
     switch(*cluster.nodes, "router", is_old=False)
     assert "The upgrade is final" in run_upgrade("--finalize")
     send_next_round()
-    # The old release refuses a rollback only if this release has a newer format level or version.
-    is_newer = FORMAT_LEVEL > PREVIOUS_LEVEL or not installed_version().startswith(f"{PREVIOUS_VERSION}+")
-    with pytest.raises(AssertionError, match="may be unable to read") if is_newer else nullcontext():
+    with pytest.raises(AssertionError, match="may be unable to read"):
         run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
     assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
+
+
+def test_stored_payments_keep_their_results_through_an_upgrade_and_a_rollback(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    def switch(*names: str, is_old: bool) -> None:
+        asyncio.run(restart(cluster, *names, is_old=is_old))
+        wait_for_leaders(cluster)
+
+    shutil.unpack_archive(Path(ninth.__file__).with_name("ninth.tar.xz"), tmp_path)
+    cluster, later_payments = open_old_cluster(tmp_path / "folder"), ninth.load_recording()["later_payments"]
+    pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
+    assert pinning.returncode == 0, pinning.stderr
+    for names in (("router", "a"), ("1a",)):
+        switch(*names, is_old=False)
+        with Client(cluster.router, timeout_s=HEAL_S_MAX) as client, grpc.insecure_channel(cluster.router) as channel:
+            ninth.check_stored_payments(client, PostingServiceStub(channel))
+
+    for is_old in (False, True):  # The previous release receives retries of the requests that this release has planned.
+        switch("router", *cluster.nodes, is_old=is_old)
+        with grpc.insecure_channel(cluster.router) as channel:
+            for payment in later_payments:
+                result = ninth.send_payment(PostingServiceStub(channel), payment["request"])
+                assert ninth.sum_by_accounts(result) == ninth.sum_by_accounts(payment["result"])
+                assert result.get("replayed", False) == is_old
+    assert read_newest_record_version(cluster) == PREVIOUS_RECORD_VERSION
+
+
+def test_earlier_reversible_upgrade_must_be_final_before_the_next_upgrade(
+    old_cluster: MixedCluster,
+) -> None:
+    with Server(old_cluster.router, HEAL_S_MAX, None) as server:
+        pin_formats(server, PREVIOUS_LEVEL - 1)
+    check = ("upgrade", "--check", "--folder", str(old_cluster.folder), "--deadline", str(HEAL_S_MAX))
+    refusal = run(*check, timeout_s=HEAL_S_MAX)
+    assert refusal.returncode == ExitCode.REFUSED and "`posting-engine upgrade --finalize` of 0.5.0" in refusal.stderr
+    run_old("upgrade", "--finalize", "--folder", old_cluster.folder)
+    assert run(*check, timeout_s=HEAL_S_MAX).returncode == 0
 
 
 def list_outcomes(results: Iterable[Result | AnnotationResult]) -> list[object]:
@@ -667,87 +696,6 @@ def old_cluster(open_old_cluster: OpenCluster, tmp_path: Path) -> MixedCluster:
         people = [Account(person, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) for person in PEOPLE]
         client.create_accounts([Account(BANK, "EUR"), *people[:-1]]).results()
     return cluster
-
-
-def build_requests(client: Client, person: object) -> list[Transfer]:
-    """Post a reservation and a payment to a person, and return one request with each option."""
-    reservation = Transfer(BANK, person, 40, "EUR", id=new_id(), kind=Kind.RESERVE)
-    payment = Transfer(BANK, person, 50, "EUR", id=new_id())
-    assert all(result.posted for result in client.post_batch([reservation, payment]).results())
-    return [
-        reservation.adjust(45, expected_total=40),
-        reservation.commit(60, force=True),
-        replace(reservation, id=new_id()).release(or_prevent=True),
-        replace(payment.reverse(1), expected_total=0),
-        payment.reverse(70, up_to_available=True),
-    ]
-
-
-def require_rejected(client: Client, requests: list[Transfer]) -> None:
-    for request in requests:
-        with pytest.raises(Fault):
-            client.post_transfer(request)
-    assert not any(client.transfers([request.id for request in requests]))
-
-
-async def test_options_are_rejected_until_the_upgrade_and_then_survive_a_restart(old_cluster: MixedCluster) -> None:
-    cluster = old_cluster
-    with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
-        requests = [request for person in PEOPLE[:-1] for request in build_requests(client, person)]
-        require_rejected(client, requests)
-        adjustment = transfer_pb2.Transfer(
-            id=new_id().bytes,
-            debit_account=BANK.bytes,
-            credit_account=PEOPLE[0].bytes,
-            amount=uint128(45),
-            ledger=1,
-            kind="TRANSFER_KIND_ADJUST",
-            followed=requests[0].followed.bytes,
-            flags=["TRANSFER_FLAG_EXPECTS_TOTAL"],
-            expected_total=uint128(1),
-        )
-        async with open_channel(cluster.router) as channel:
-            response = await PostingServiceStub(channel).PostTransfers(PostTransfersRequest(transfers=[adjustment]))
-        assert response.results[0].fault.code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
-        await restart(cluster, "router")
-        require_rejected(client, requests)
-
-        await restart(cluster, *cluster.nodes)
-        await asyncio.to_thread(cluster.until_level)
-        results = await post_when_upgraded(client, requests)
-        await restart(cluster, *cluster.nodes)
-        late = [
-            replace(request, id=request.followed, kind=Kind.RESERVE, amount=5, followed=bytes(16), flags=0)
-            for request in requests[2::5]
-        ]
-
-        assert (
-            results
-            == [
-                (Outcome.POSTED, 45),
-                (Outcome.POSTED, 60),
-                (Outcome.RESERVATION_PREVENTED, 0),
-                (Outcome.POSTED, 1),
-                (Outcome.POSTED, 49),
-            ]
-            * 5
-        )
-        assert await post_when_upgraded(client, requests) == results
-        assert {client.post_transfer(request).outcome for request in late} == {Outcome.RESERVATION_ALREADY_RELEASED}
-        assert client.balance(PEOPLE[0]).posted == 60
-    assert set(cluster.stop(*cluster.nodes)) == {0}
-    assert cluster.verify(cluster.nodes) == []
-
-
-async def post_when_upgraded(client: Client, requests: list[Transfer]) -> list[tuple[Outcome, int | None]]:
-    async with asyncio.timeout(HEAL_S_MAX):
-        while True:
-            try:
-                return [(result.outcome, result.moved) for result in map(client.post_transfer, requests)]
-            except Fault as fault:
-                if fault.reason != "CALL_UNKNOWN":
-                    raise
-            await asyncio.sleep(0.2)
 
 
 def test_payroll_of_the_previous_release_continues_and_pays_nobody_twice(

@@ -177,7 +177,7 @@ def test_ci_fails_if_the_extra_random_seed_tests_hang(tmp_path: Path) -> None:
         ("print('compiled')", 4600, 0, "compiled"),
         ("raise SystemExit(1)", 4600, 1, "The previous release does not compile"),
         ("", 0, 1, "The previous release was not compiled before the deadline"),
-        (None, 4600, 0, "skipped, because this clone has no commit 221b8354"),
+        (None, 4600, 0, "skipped, because this clone has no commit f18ea56e"),
     ],
     ids=["compiled", "broken", "late", "shallow clone"],
 )

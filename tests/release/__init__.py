@@ -11,6 +11,7 @@ de45fffd  `fifth.tar.xz`    `fifth.json`    `fifth.py`     two groups, controls,
 e1690eda  `sixth.tar.xz`    `sixth.json`    `sixth.py`     two groups, keys, packs, routed chains, an archive
 66cfdb39  `seventh.tar.xz`  `seventh.json`  `seventh.py`   three groups, owners, annotations, pins, an archive
 221b8354  `eighth.tar.xz`   `eighth.json`   `eighth.py`    two groups, roles, conditions, chart, lock, an archive
+f18ea56e  `ninth.tar.xz`    `ninth.json`    `ninth.py`     two groups, whole payments, encrypted texts, an archive
 ========  ================  ==============  =============  ==========================================================
 
 `input_files.py` describes the recorded input files for the import, `match` and payrolls.

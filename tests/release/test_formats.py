@@ -1,7 +1,6 @@
 """Tests that the folders of 0.1.4 and later releases hold their new formats, and that their logs replay exactly."""
 
 import shutil
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -10,12 +9,11 @@ import numpy as np
 import pytest
 
 from engine.core.accounts.amounts import has_amounts
-from engine.core.formats.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_format_version, read_parts, read_record_kind
 from engine.core.formats.records import AMOUNT, LAST_WORD, Kind, extract_kinds
 from engine.core.formats.tagged_settings import OWNER, decode_settings_payload, decode_tagged_settings
 from engine.core.formats.texts import decode_texts
 from engine.core.settings import ChainRouting, decode_settings
-from engine.replication.wal import segment_format
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.folder import FolderIdentity, open_folder
@@ -26,6 +24,7 @@ from engine.storage.journal.packs import is_pack
 from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
+from tests.release.log_entries import read_log_entries
 from tests.release.seventh import SPLIT_ACCOUNTS
 from tests.support.storage.histories import ROOMY
 
@@ -58,6 +57,11 @@ def seventh(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def eighth(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack("eighth", tmp_path_factory.mktemp("eighth"))
+
+
+@pytest.fixture(scope="module")
+def ninth(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("ninth", tmp_path_factory.mktemp("ninth"))
 
 
 def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(fourth: Path) -> None:
@@ -143,6 +147,17 @@ def test_eighth_release_fixture_contains_conditions_annotation_sides_and_the_new
         assert text in changes
 
 
+def test_ninth_release_fixture_contains_the_payment_rules_and_only_encrypted_texts(ninth: Path) -> None:
+    archive = ninth / "archive"
+    blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
+    kinds = {read_record_kind(block.preamble) for block in blocks if read_format_version(block.preamble) == 23}
+    assert kinds >= {RecordKind.EVENTS, RecordKind.STEPS, RecordKind.ANNOTATIONS}
+    combined = [read_parts(block.preamble) for block in blocks if read_format_version(block.preamble) == 20]
+    assert any(step_rules == 23 and texts_bytes for _, step_rules, texts_bytes in combined)
+    assert (archive / "keys").exists()
+    assert not any(b"Order with" in block.extra for block in blocks)
+
+
 def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
     with (
         lmdb.open(str(folder), max_dbs=1, readonly=True, lock=False) as environment,
@@ -152,7 +167,7 @@ def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("group", [0, 1])
-@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth", "seventh", "eighth"])
+@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth", "seventh", "eighth", "ninth"])
 def test_log_of_a_release_replays_to_the_state_hash_that_the_release_stored(
     request: pytest.FixtureRequest, tmp_path: Path, release: str, group: int
 ) -> None:
@@ -165,15 +180,3 @@ def test_log_of_a_release_replays_to_the_state_hash_that_the_release_stored(
         for entry in read_log_entries(replica / "log"):
             machine.apply(*entry)
         assert machine.head == old_store.head()
-
-
-def read_log_entries(log: Path) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the log index, term and record of each entry in the log of a group with one replica."""
-    for path in sorted(log.rglob("segment-*")):
-        data, offset = path.read_bytes(), segment_format.SEGMENT_HEADER_BYTES
-        segment = segment_format.decode_segment_header(data[:offset])
-        while segment and (header := segment_format.decode_record(data, offset, segment.seed)):
-            if header.kind == segment_format.RecordKind.ENTRY and header.length > 1:  # A Raft no-op has one byte.
-                start = offset + segment_format.RECORD_HEADER_BYTES
-                yield header.log_index, header.term, data[start : start + header.length]
-            offset += segment_format.size_on_disk(header.length)

@@ -1,6 +1,6 @@
 """Describes the public surface of the client, the command line and the HTTP gateway.
 
-`golden/released_api.json` holds this description for release 0.4.0 (commit 221b8354). That file never changes.
+`golden/released_api.json` holds this description for release 0.5.0 (commit f18ea56e). Only a release changes it.
 """
 
 import enum

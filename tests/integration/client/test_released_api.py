@@ -1,4 +1,4 @@
-"""Tests that programs and scripts written for release 0.4.0 still work with the client and the command line."""
+"""Tests that programs and scripts written for release 0.5.0 still work with the client and the command line."""
 
 import copy
 import dataclasses
@@ -34,25 +34,16 @@ from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
 RELEASED = json.loads((TESTS / "golden" / "released_api.json").read_text())
-CHANGED_CLIENT_NAMES = {"AccountUpdate", "refund_backwards"}
+CHANGED_CLIENT_NAMES = set[str]()
 """The names whose signature has changed deliberately. The changelog has an upgrade step for each."""
-CHANGED_OPTIONS = {
-    ("posting-engine init", "--groups"),
-    ("posting-engine up", "--groups"),
-    ("posting-engine import history", "--groups"),
-    ("posting-engine gateway", "--reject-nulls"),
-    ("posting-engine relay webhook", "--attempts"),
-}
+CHANGED_OPTIONS = set[tuple[str, str]]()
 """The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
-EQUIVALENT_OPTIONS = {("posting-engine accounts create", "--code")}
-"""The options whose default is declared differently, but has the same effect."""
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
 
 
 def test_client_api_stays_compatible_with_the_previous_release() -> None:
     today = seen_of_client(postingengine, testing)
-    today |= {name: "UnionType" for name, seen in today.items() if seen == "Union"}  # Python 3.14 renamed that type.
     changed_names = {name for name, seen in RELEASED["client"].items() if not serves(seen, today.get(name), name)}
     assert changed_names == CHANGED_CLIENT_NAMES
 
@@ -90,7 +81,7 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible() -> None:
                 changed_options.add((name, option))
         required_options = {option for option, (default, *_) in today[name].items() if default == "required"}
         changed_options |= {(name, option) for option in required_options - released_options.keys()}
-    assert changed_options == CHANGED_OPTIONS | EQUIVALENT_OPTIONS
+    assert changed_options == CHANGED_OPTIONS
 
 
 def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:

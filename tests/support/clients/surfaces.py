@@ -88,21 +88,13 @@ def _describe_java(classes: Path) -> frozenset[tuple[str, str]]:
     return frozenset(facts)
 
 
-def find_typescript_breaks(commits: tuple[str, ...], package: Path, new_flags: tuple[str, ...] = ()) -> dict[str, str]:
-    """Return the compiler's message for each failed comparison. `package` is a copy of the built client.
-
-    The released `TransferFlag` first gets `new_flags`, because they would otherwise hide every other change of a type
-    that has flags.
-    """
+def find_typescript_breaks(commits: tuple[str, ...], package: Path) -> dict[str, str]:
+    """Return the compiler's message for each failed comparison. `package` is a copy of the built client."""
     checks: dict[str, str] = {}
     imports = ['import type * as today from "./src/index.js";']
     for commit in commits:
         source = unpack_release(commit, "client/typescript/src", package / commit)
         shutil.copy(package / "src/schema.json", source)
-        transfers, opening = source / "transfers.ts", "const TRANSFER_FLAGS = ["
-        transfers.write_text(
-            transfers.read_text().replace(opening, opening + "".join(f'"{flag}", ' for flag in new_flags))
-        )
         imports.append(f'import type * as at{commit} from "./{commit}/index.js";')
         checks |= {f"{commit} {name}": check for name, check in _compare_exports(f"at{commit}", source)}
     return _compile_checks(package, checks, "\n".join([*imports, TYPESCRIPT_HELPERS]))
