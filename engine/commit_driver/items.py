@@ -120,6 +120,12 @@ class Item(ABC):
         """Divide the response to a part among its items. Raises `ValueError` if it cannot be read."""
 
 
+def needs_texts(command: StepCommand) -> bool:
+    """Return whether a step may store transfers that reads show. A withdrawal must pass in a group without a key."""
+    is_withdrawal = command.step is Step.ABORT and command.attempt_ns > 0
+    return command.step in STEPS_WITH_ALL_LEGS and command.step is not _ASK and not is_withdrawal
+
+
 class StepItem(Item):
     """One step of one transaction."""
 
@@ -142,7 +148,7 @@ class StepItem(Item):
         self.command, self.time_ns, self._on_reply = command, time_ns, on_reply
         if command.step is _ASK:  # A query's read barrier would delay the other steps of its part.
             self.options = self.is_retried = True
-        elif origin.texts and has_all_legs:
+        elif origin.texts and needs_texts(command):
             self.attach_texts(select_texts(rows, origin.texts))
 
     @property

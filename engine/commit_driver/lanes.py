@@ -34,6 +34,7 @@ from engine.pacing.waits import STALL_ROUNDS, RoundTime
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     MONEY_MAY_HAVE_MOVED,
+    WITHDRAWAL_REASONS,
     Fault,
     Logged,
     Reason,
@@ -66,7 +67,7 @@ FLUSH_TURNS_MAX: Final = 8
 
 The tasks that one call or one response wakes reach the lanes in different turns.
 """
-_DRIVER_REASONS: Final = frozenset({Reason.PLACEMENT_STALE, Reason.GROUP_FULL})
+_DRIVER_REASONS: Final = frozenset({Reason.PLACEMENT_STALE, *WITHDRAWAL_REASONS})
 """The retryable faults that a lane does not retry, because the driver must plan again or withdraw."""
 
 

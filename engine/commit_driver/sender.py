@@ -325,7 +325,7 @@ def build_bug_fault(group: int) -> Fault:
 
 def may_be_item_specific(fault: Fault) -> bool:
     """Return whether a group may have rejected a part because of only some of its transfers."""
-    if fault.reason in (Reason.COLD_HISTORY_UNAVAILABLE, Reason.CALL_UNKNOWN):
+    if fault.reason in (Reason.COLD_HISTORY_UNAVAILABLE, Reason.CALL_UNKNOWN, Reason.KEY_NOT_STORED):
         return True
     if fault.reason == Reason.GROUP_FULL:
         return fault.item is not None

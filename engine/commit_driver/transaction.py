@@ -24,6 +24,7 @@ from engine.core.outcomes import Outcome
 from engine.pacing.waits import STALL_ROUNDS
 from engine.rpc.faults import (
     IDS_NOT_CLAIMED,
+    WITHDRAWAL_REASONS,
     CallFailed,
     Fault,
     Logged,
@@ -476,7 +477,7 @@ class TransactionDriver:
             coordinator, reason = self.own.coordinator, Outcome.FOLLOWED_MISSING
             abort = StepCommand(_ABORT, coordinator, self.own, reason=reason, leg=self.mismatched_leg)
             self._send(self.lanes[coordinator], abort)
-        elif fault.reason == Reason.GROUP_FULL and self._round_ended is None:
+        elif fault.reason in WITHDRAWAL_REASONS and self._round_ended is None:
             self.has_lost_response |= fault.logged is Logged.UNKNOWN
             self._withdraw_before(fault._replace(item=None, group=command.group))
         else:

@@ -26,6 +26,7 @@ PUSHBACK_OVERLOADED_MS: Final = 100
 PUSHBACK_NO_LEADER_MS: Final = 50
 PUSHBACK_COLD_HISTORY_MS: Final = 500
 PUSHBACK_GROUP_FULL_MS: Final = 500
+PUSHBACK_KEY_MS: Final = 500
 MILLISECOND_NS: Final = 1_000_000
 
 
@@ -185,6 +186,12 @@ class Reason(StrEnum):
     """A step's digest does not match its transfers and plan, or the plan omits this group. Nothing was logged."""
     COLD_HISTORY_UNAVAILABLE = "COLD_HISTORY_UNAVAILABLE"
     """The request needs old history, and cold storage is slow, down or damaged. Retry with the same ids."""
+    KEY_NOT_STORED = "KEY_NOT_STORED"
+    """A group cannot store the key that would encrypt a name, description or metadata. Retry with the same ids."""
+
+
+WITHDRAWAL_REASONS: Final = frozenset({Reason.GROUP_FULL, Reason.KEY_NOT_STORED})
+"""The faults of a step after which its driver withdraws the transaction, so that no money stays reserved for it."""
 
 
 class Logged(StrEnum):
@@ -279,6 +286,12 @@ def unreachable_fault(group: int, message: str = "") -> Fault:
     """Return the retryable fault for a group that did not respond."""
     message = message or f"group {group} does not answer; retry when it is back"
     return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
+
+
+def key_not_stored(cause: str) -> Fault:
+    """Return the fault for a write with texts that cannot be encrypted."""
+    message = f"texts cannot be encrypted, because {cause}; retry with the same ids"
+    return Fault(UNAVAILABLE, Reason.KEY_NOT_STORED, message, retry_after_ms=PUSHBACK_KEY_MS)
 
 
 def cold_history_unavailable(message: str) -> Fault:

@@ -7,22 +7,35 @@ from unittest import mock
 import pytest
 
 from engine.core.outcomes import Outcome
+from engine.rpc.faults import fault_from_status
 from engine.service.erasure.key_exchange import RETRY_PAUSE_S_MAX
-from engine.service.erasure.leader_sealer import PROBE_COUNT, PROBE_PAUSE_S
-from engine.service.pipeline.leader import Pipeline
+from engine.service.erasure.leader_sealer import HOLD_S_MAX
 from engine.storage.erasure.key_ring import KeyFile
 from postingengine.amounts import uint128
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetTransfersRequest, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer
+from tests.checker.caller import send
 from tests.checker.disasters.books import Books
 from tests.checker.disasters.cluster import DisasterCluster, Shape, deploy
 from tests.checker.disasters.events import Damage
-from tests.equality.cluster import Layout
-from tests.equality.play import id_of
+from tests.equality import reports
+from tests.equality.cluster import ROUTER, Layout
+from tests.equality.erasure import TWO_GROUPS
+from tests.equality.play import Player, id_of
+from tests.equality.reports import call
 
 pytestmark = pytest.mark.long
-PROBING_S = PROBE_COUNT * PROBE_PAUSE_S
+
+
+def build_transfer(id: str) -> Transfer:
+    """Return a transfer whose description is its id, unless that starts with `bare`."""
+    accounts, description = {"debit_account": id_of("a"), "credit_account": id_of("b")}, id * (id[:4] != "bare")
+    return Transfer(id=id_of(id), ledger=1, amount=uint128(1), kind=1, description=description, **accounts)
+
+
+def refuse_write(*_: object) -> None:
+    raise OSError("read-only file system")
 
 
 class Group:
@@ -33,13 +46,21 @@ class Group:
         self.followers = [node for node in cluster.nodes if node is not self.leader]
         self.unwritable_nodes = []
 
-    async def pay(self, id: str) -> int:
-        """Post a transfer whose description is its id, and return the number of probes that it has waited for."""
-        accounts = {"debit_account": id_of("a"), "credit_account": id_of("b")}
-        transfer = Transfer(id=id_of(id), ledger=1, amount=uint128(1), kind=1, description=id, **accounts)
-        with mock.patch.object(Pipeline, "advance_time", autospec=True, side_effect=Pipeline.advance_time) as probe:
-            assert (await self.call(PostTransfersRequest(transfers=[transfer]))).results[0].outcome == Outcome.POSTED
-        return probe.call_count
+    async def post(self, *ids: str) -> list[str]:
+        """Post transfers for independent callers once, and return each outcome or fault's reason."""
+        request = PostTransfersRequest(transfers=map(build_transfer, ids), shared=True)
+        attempt = await send(self.cluster, ROUTER, request, 5.0)
+        if attempt.response is None:
+            return [attempt.fault.reason]
+        return [
+            fault_from_status(result.fault).reason if result.HasField("fault") else Outcome(result.outcome).name
+            for result in attempt.response.results
+        ]
+
+    async def pay(self, id: str) -> None:
+        """Post a transfer, and retry it after faults."""
+        request = PostTransfersRequest(transfers=[build_transfer(id)])
+        assert (await self.call(request)).results[0].outcome == Outcome.POSTED
 
     async def is_sealed(self, id: str) -> bool:
         """Check that a transfer has its description, and return whether a redaction can erase it."""
@@ -75,7 +96,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Group], Awaitabl
 def test_an_acknowledged_description_survives_its_leader_although_the_key_was_late(run) -> None:
     async def test(group: Group) -> None:
         group.unwritable_nodes += group.followers
-        group.cluster.loop.call_later(PROBING_S / 3, group.unwritable_nodes.clear)
+        group.cluster.loop.call_later(2 * HOLD_S_MAX, group.unwritable_nodes.clear)
         await group.pay("first")
         group.cluster.harm([group.leader], Damage.KILL)
         assert await group.is_sealed("first")
@@ -86,7 +107,7 @@ def test_an_acknowledged_description_survives_its_leader_although_the_key_was_la
 def test_one_follower_without_keys_delays_nothing(run) -> None:
     async def test(group: Group) -> None:
         group.unwritable_nodes += group.followers[:1]
-        assert await group.pay("first") == 0
+        assert await group.post("first") == ["POSTED"]
         assert await group.is_sealed("first")
 
     run(test)
@@ -97,7 +118,7 @@ def test_a_group_without_a_majority_logs_no_plain_text(run, damage: Damage) -> N
     async def test(group: Group) -> None:
         group.cluster.harm(group.followers, damage)
         payment = asyncio.create_task(group.pay("first"))
-        await asyncio.sleep(3 * PROBING_S)
+        await asyncio.sleep(20 * HOLD_S_MAX)
         await group.cluster.repair_all()
         await payment
         assert await group.is_sealed("first")
@@ -105,36 +126,39 @@ def test_a_group_without_a_majority_logs_no_plain_text(run, damage: Damage) -> N
     run(test)
 
 
-def test_a_slow_group_gets_more_time_for_its_key(run, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def commit_slowly(pipeline: Pipeline, to_ns: int, advance_time=Pipeline.advance_time) -> None:
-        await asyncio.sleep(1.0)
-        await advance_time(pipeline, to_ns)
-
+@pytest.mark.parametrize("broken", ["followers", "leader"])
+def test_only_texts_get_a_fault_while_keys_cannot_be_stored(run, monkeypatch: pytest.MonkeyPatch, broken: str) -> None:
     async def test(group: Group) -> None:
-        monkeypatch.setattr(Pipeline, "advance_time", commit_slowly)
-        group.unwritable_nodes += group.followers
-        group.cluster.loop.call_later(2 * PROBING_S, group.unwritable_nodes.clear)
-        await group.pay("first")
+        monkeypatch.setattr("engine.service.erasure.leader_sealer.LOG", log := mock.Mock())
+        group.unwritable_nodes += group.followers if broken == "followers" else [group.leader]
+        for index in range(3):
+            assert await group.post("first", f"bare{index}") == ["KEY_NOT_STORED", "POSTED"]
+            await asyncio.sleep(RETRY_PAUSE_S_MAX / 2)
+        assert log.warning.call_count == 1
+        group.unwritable_nodes.clear()
+        await asyncio.sleep(2 * RETRY_PAUSE_S_MAX + 1)
+        assert await group.post("first") == ["POSTED"]
         assert await group.is_sealed("first")
 
     run(test)
 
 
-@pytest.mark.parametrize(("broken", "probe_count"), [("followers", PROBE_COUNT), ("leader", 1)])
-def test_payments_wait_only_once_if_keys_cannot_be_stored_and_are_sealed_after_a_repair(
-    run, monkeypatch: pytest.MonkeyPatch, broken: str, probe_count: int
-) -> None:
-    async def test(group: Group) -> None:
-        monkeypatch.setattr("engine.service.erasure.leader_sealer.LOG", log := mock.Mock())
-        group.unwritable_nodes += group.followers if broken == "followers" else [group.leader]
-        assert await group.pay("first") == probe_count
-        for index in range(4):
-            await asyncio.sleep(RETRY_PAUSE_S_MAX / 2)
-            assert await group.pay(f"later{index}") == 0
-        assert log.warning.call_count == 1
-        group.unwritable_nodes.clear()
-        await asyncio.sleep(2 * RETRY_PAUSE_S_MAX + 1)
-        await group.pay("repaired")
-        assert [await group.is_sealed(id) for id in ("first", "later3", "repaired")] == [False, False, True]
+@pytest.mark.parametrize("broken_group", [0, 1])
+@pytest.mark.parametrize("count", [1, 600])
+def test_a_group_without_a_key_leaves_no_money_reserved(monkeypatch, broken_group: int, count: int) -> None:
+    async def test(player: Player) -> None:
+        ids = [f"{name}{index}" for index in range(count) for name in ("text", "bare")]
+        request = PostTransfersRequest(transfers=map(build_transfer, ids), shared=True)
+        with monkeypatch.context() as failure:
+            failure.setattr(player.cluster.begun[broken_group].replica.machine.store.keys, "_write", refuse_write)
+            results = (await call(player, request)).results
+            assert {result.outcome for result in results[1::2]} == {Outcome.POSTED}
+            assert all(result.HasField("fault") for result in results[::2])
+            await asyncio.sleep(10)
+            assert not any(node.replica.machine.ledger_state.open_transaction_count for node in player.cluster.begun)
+        await asyncio.sleep(2 * RETRY_PAUSE_S_MAX)
+        assert {result.outcome for result in (await call(player, request)).results} == {Outcome.POSTED}
+        (lookup,) = (await call(player, GetTransfersRequest(ids=[id_of("text0")]))).transfers
+        assert lookup.stored.transfer.description == "text0"
 
-    run(test)
+    reports.run(TWO_GROUPS, "account a\naccount b", test)

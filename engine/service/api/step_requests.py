@@ -360,7 +360,10 @@ class Part(ABC):
             self._end(encode_answers(answers, log_index))
 
     def _has_unlogged_texts(self) -> bool:
-        return bool(self._caller.texts) and not self._replica.pipeline.texts.are_applied(self._caller.texts)
+        pipeline, texts = self._replica.pipeline, self._caller.texts
+        if not texts or pipeline.texts.are_applied(texts):
+            return False
+        return pipeline.sealer is None or pipeline.sealer.is_ready(texts)  # Otherwise their rows have got a fault.
 
     def _continue(self, rest: Coroutine[Any, Any, Answers]) -> None:
         def end(response: bytes | Fault) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 import cryptography.hazmat.primitives.ciphers.aead  # noqa: F401 - otherwise the first text would wait for this import
 import grpc
 
-from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.faults import CallFailed, key_not_stored
 from engine.rpc.groups.group_client import GroupClient
 from engine.service.background_tasks import start_background_task
 from engine.service.replica_core import ReplicaCore
@@ -39,15 +39,10 @@ RETRY_PAUSE_S_MAX: Final = PAGE_TIMEOUT_S
 """The longest time from the start of a failed exchange to the start of the next."""
 MAJORITY_WAIT_S_MAX: Final = 2.0
 KNOWN_FINGERPRINTS_MAX: Final = 1024
-_NO_MAJORITY: Final = unavailable(
-    Reason.NOT_READY,
-    "a majority of the group's replicas has not stored the key for new texts yet; retry, and check that the "
-    "replicas reach each other's gRPC addresses and can write their file store/keys",
+_NO_MAJORITY: Final = key_not_stored(
+    "a majority of the group's replicas has not stored their key: check that the replicas reach each other's gRPC "
+    "addresses and can write their file store/keys"
 )
-
-
-class KeyFileUnwritable(CallFailed):
-    """Raised if this replica needs a new key tree, and cannot store it."""
 
 
 class KeyExchange:
@@ -139,8 +134,7 @@ class KeyExchange:
         try:
             await asyncio.to_thread(key_file.merge, KeyRing([KeyTree.generate()]))
         except OSError as error:
-            message = f"{key_file.path} cannot be written ({error}), so no text can be encrypted: repair it"
-            raise KeyFileUnwritable(unavailable(Reason.NOT_READY, message)) from error
+            raise CallFailed(key_not_stored(f"{key_file.path} cannot be written ({error}): repair it")) from error
 
     async def _wait_for_majority(self, choices: list[set[bytes]], until_s: float) -> set[bytes]:
         """Return the first of several sets of this replica's trees that a majority has. Raises `CallFailed`."""

@@ -52,7 +52,7 @@ from engine.core.formats.log_record import (
     encode_log_record,
 )
 from engine.core.formats.log_record import Caller as LoggedCaller
-from engine.core.formats.records import Words
+from engine.core.formats.records import Words, as_words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.pacing.deadlines import DeadlineWatch
@@ -76,7 +76,7 @@ from engine.service.clocks.clock import TimestampSource, stamp_after
 from engine.service.pipeline.capacity import MapBudget, Mask, TableBudget, TableRows, mask_held_rows, mask_known_ids
 from engine.service.pipeline.cross_group_pause import CrossGroupPause
 from engine.service.pipeline.kinds import KINDS, MARKED, RUNS, STEPS, TEXTS, TRANSFERS, wrap_texts
-from engine.service.pipeline.texts import RecentTexts, Sealer, count_text_bytes, pack_texts
+from engine.service.pipeline.texts import RecentTexts, Sealer, count_text_bytes, mask_rows_needing_keys, pack_texts
 from engine.service.pipeline.thawing import INLINE_ROWS_MAX, Thawer
 from engine.service.pipeline.transfers import (
     Transfers,
@@ -98,6 +98,7 @@ from engine.service.pipeline.write import (
 )
 from engine.storage.apply.state_machine import ALREADY_APPLIED, StateMachine
 from engine.storage.cold.records import ColdChange, encode_cold_record
+from engine.storage.erasure.transfer_sealing import needs_sealing
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -229,6 +230,9 @@ class Pipeline:
 
     def can_admit(self, write: AnyWrite) -> bool:
         """Return whether a write may go to `admit` at once. Otherwise it needs `submit`, which can wait."""
+        return (self.sealer is None or self.sealer.is_ready(write.texts)) and self._has_no_obstacle(write)
+
+    def _has_no_obstacle(self, write: AnyWrite) -> bool:
         if (kind := write.kind).view_rows is None:
             return True
         if kind.list_remote_times is not None and self.pause.is_active:
@@ -271,11 +275,28 @@ class Pipeline:
             self.turns.stop_awaiting()
 
     async def submit[W: Write[Any, Any]](self, write: W) -> W:
-        """Admit a write after any cutover, cold history or check of the tables, and return it after it has ended.
+        """Admit a write after any key, cutover, cold history or check of the tables, and return it after it has ended.
 
         Raises `CallFailed` if it fails as a whole. Transfers that cannot be logged may be `missing` instead.
         """
-        if self.can_admit(write):
+        if self.sealer is not None and not self.sealer.is_ready(write.texts):
+            failure_count, fault = self._failure_count, await self.sealer.find_fault(write.texts)
+            if self._failure_count != failure_count:  # Its checks are as outdated as those of the queued writes.
+                raise CallFailed(self._last_failure)
+            if fault is not None:
+                await self._submit_rows_without_texts(write, fault)
+                return write
+        return await self._submit_with_key(write)
+
+    async def _submit_rows_without_texts(self, write: AnyWrite, fault: Fault) -> None:
+        if not write.kind.fails_by_item or fault.reason != Reason.KEY_NOT_STORED:
+            raise CallFailed(fault)
+        is_held = mask_rows_needing_keys(as_words(write.items), write.texts, is_shared=write.caller.is_shared)
+        write.texts = {key: value for key, value in write.texts.items() if not needs_sealing(value)}
+        await submit_other_rows(write, is_held, fault, self._submit_with_key)
+
+    async def _submit_with_key[W: Write[Any, Any]](self, write: W) -> W:
+        if self._has_no_obstacle(write):
             await self._admit_and_wait(self._failure_count, write)
             return write
         await self.pause.wait_until_resumed(write)
@@ -473,9 +494,6 @@ class Pipeline:
     def _pack_due_writes(self, awaits_senders: bool) -> list[Proposal]:
         """Pack the first queue that is due, with the texts that must precede it. Runs take local transfers along."""
         queues, proposals, has_other_writes = self.queues, list[Proposal](), False
-        waiting, sealer = queues[TEXTS].urgent, self.sealer
-        if waiting and sealer and not sealer.is_ready(item for write in waiting for item in write.items):
-            return []  # All writes wait, because a caller's later batch must not overtake one with texts.
         are_runs_first = queues[RUNS].urgent and not queues[STEPS].urgent  # They continue open transactions.
         for queue in (queues[RUNS], *queues.values()) if are_runs_first else queues.values():
             if (queue.urgent or queue.ordinary) and queue.kind is not TEXTS:

@@ -10,10 +10,16 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final, Protocol, TypeAlias
 
-from engine.core.formats.texts import encode_texts
+import numpy as np
+
+from engine.core.formats.records import Words
+from engine.core.formats.texts import encode_texts, find_text_keys
 from engine.messages.texts import Texts
+from engine.rpc.faults import Fault
+from engine.service.pipeline.capacity import Mask, count_transfer_needs, mask_held_rows
 from engine.service.pipeline.write import Packed, Slice, Write, WriteQueue
 from engine.storage.erasure.text_uses import TEXT_REUSE_S
+from engine.storage.erasure.transfer_sealing import needs_sealing
 
 TextItems: TypeAlias = list[tuple[bytes, bytes]]
 """The key and the encoded value of each text."""
@@ -26,8 +32,14 @@ _TEXT_HEADER_BYTES: Final = 18
 class Sealer(Protocol):
     """Encrypts the texts of transfers before they are logged."""
 
-    def is_ready(self, texts: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Return whether these texts may be packed. Otherwise the sealer wakes the pipeline within a bounded time."""
+    refusal: Fault | None
+    """The fault that transfers with texts currently get, if any."""
+
+    def is_ready(self, texts: Texts) -> bool:
+        """Return whether a write with these texts may be admitted at once. Otherwise it needs `find_fault`."""
+
+    async def find_fault(self, texts: Texts) -> Fault | None:
+        """Wait for a key for a bounded time, and return the fault of the transfers that have these texts, if any."""
 
     def seal(self, texts: TextItems) -> TextItems:
         """Return the texts as they must be logged."""
@@ -69,6 +81,16 @@ class RecentTexts:
         self._unapplied_keys.difference_update(dict(write.items))
         if write.fault is not None:
             self.forget()
+
+
+def mask_rows_needing_keys(rows: Words, texts: Texts, *, is_shared: bool) -> Mask:
+    """Return the rows, of shape (n, 16), whose chain has a text to seal, and the later rows that may depend on them."""
+    needs, has_text = count_transfer_needs(rows), np.zeros(len(rows), np.bool_)
+    has_text[[row for row, key in find_text_keys(rows).items() if key in texts and needs_sealing(texts[key])]] = True
+    if not has_text.any():
+        return has_text
+    is_refused = np.logical_or.reduceat(has_text, needs.starts)
+    return mask_held_rows(needs, is_refused, np.zeros_like(has_text), is_shared=is_shared)
 
 
 def count_text_bytes(items: Iterable[tuple[bytes, bytes]]) -> int:

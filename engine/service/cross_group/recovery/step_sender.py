@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Final, TypeAlias
 
-from engine.commit_driver.items import Origin, StepItem, select_texts
+from engine.commit_driver.items import Origin, StepItem, needs_texts, select_texts
 from engine.commit_driver.lanes import Lanes
 from engine.commit_driver.sender import StepFailpoints, may_be_item_specific
 from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.core.caller_names import name_recovery_worker
-from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
+from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT, StepReply
 from engine.core.formats.records import as_words
 from engine.core.formats.texts import list_text_keys
@@ -24,7 +24,7 @@ from engine.core.outcomes import Outcome
 from engine.failpoints import Failpoint
 from engine.messages.texts import Texts
 from engine.pacing.waits import AdaptiveTimeout
-from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason
+from engine.rpc.faults import INTERNAL_ERROR, WITHDRAWAL_REASONS, CallFailed, Fault, Reason
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
 
 LOG: Final = logging.getLogger(__name__)
@@ -94,8 +94,7 @@ class RecoveryStepSender:
         except CallFailed as error:
             item.receive(error.fault)
             return
-        may_need_texts = group != self._group and command.step in STEPS_WITH_ALL_LEGS and command.step is not Step.ASK
-        if may_need_texts and list_text_keys(as_words(command.transaction.rows)):
+        if group != self._group and needs_texts(command) and list_text_keys(as_words(command.transaction.rows)):
             self._awaiting_texts.append(item)
             if len(self._awaiting_texts) == 1:
                 lane.sender.spawn(self._send_with_texts())
@@ -130,7 +129,7 @@ class RecoveryStepSender:
             return
         group, elapsed_s = item.command.group, asyncio.get_running_loop().time() - sent_s
         self._in_flight[group, item.command.step is Step.RESERVE] -= 1
-        if isinstance(reply, Fault) and reply.reason == Reason.GROUP_FULL:
+        if isinstance(reply, Fault) and reply.reason in WITHDRAWAL_REASONS:
             reply = _MUST_WITHDRAW
         if isinstance(reply, StepReply):
             self._timeouts[group].record_response(elapsed_s)
