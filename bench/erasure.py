@@ -17,7 +17,8 @@ import numpy as np
 from bench.cluster import measure_command, run_benchmark, running_cluster
 from bench.harness.machine import MachineConditions
 from bench.options import at_least, create_parser
-from engine.storage.erasure.key_ring import KEYS_FILE, KeyFile
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.key_ring import KEYS_FILE
 from postingengine import Account, Client, Transfer, new_id
 
 OTHER_ACCOUNTS: Final = 16

@@ -186,6 +186,14 @@ groups:
           summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found corruption in its stored data
           description: "Run `posting-engine describe` to locate the damage, and `posting-engine replace` to rebuild the replica from its peers. A group of one or two needs a restore instead."
 
+      - alert: PostingEngineKeysLost
+        expr: posting_engine_keys_lost == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} has lost the keys of some texts
+          description: "Names, descriptions or metadata are unreadable. Let no archive expire, and run `posting-engine describe` for the next step."
+
       - alert: PostingEngineBalanceError
         expr: posting_engine_balance_error == 1
         labels: {severity: critical}

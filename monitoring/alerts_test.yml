@@ -44,6 +44,21 @@ tests:
               description: "Run `posting-engine describe` for the ledger, the amount and the next step. The wrong balances were not saved, but a payment may have been decided on them."
       - {eval_time: 3m, alertname: PostingEngineBalanceError}
 
+  - name: one replica gets its keys from a peer, and another does not
+    interval: 15s
+    input_series:
+      - {series: 'posting_engine_keys_lost{cluster="c", group="0", replica="a"}', values: 1 1 0x10}
+      - {series: 'posting_engine_keys_lost{cluster="c", group="1", replica="a"}', values: 1x12}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: PostingEngineKeysLost}
+      - eval_time: 2m
+        alertname: PostingEngineKeysLost
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: "1", replica: a}
+            exp_annotations:
+              summary: Replica a of group 1 has lost the keys of some texts
+              description: "Names, descriptions or metadata are unreadable. Let no archive expire, and run `posting-engine describe` for the next step."
+
   - name: one disk stalls briefly, and another hangs until its replica exits
     interval: 15s
     input_series:

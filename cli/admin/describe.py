@@ -247,6 +247,7 @@ def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
         "reused_ids": replica.reused_ids,
         "capacities": _capacities_to_json(replica.capacities),
         "damage": replica.damage,
+        "key_error": replica.key_error,
         "balance_error": replica.balance_error,
         "copying": replica.copying,
         "standby": _standby_to_json(replica.standby) if replica.HasField("standby") else None,

@@ -106,6 +106,8 @@ class ReplicaCore:
         """A sentence explaining why writes are refused for lack of space. Empty if there is enough space."""
         self.damage = ""
         """A sentence describing damage found in the journal or log. Empty if none was found."""
+        self.key_error = ""
+        """A sentence about lost keys, while some texts are unreadable."""
         self.balance_error = ""
         """A sentence about accounts that did not balance, until an operator deletes its record. Otherwise empty."""
         self.cutover_error = ""

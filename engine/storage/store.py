@@ -1,8 +1,6 @@
 """The store of one replica, which is one LMDB environment with these databases.
 
-==============  ==========================================================================================
 database        contents
-==============  ==========================================================================================
 `journal`       the journal's blocks, which are the source of truth (`journal/journal.py`)
 `page-sums`     per-page checksums of large and compact blocks (`journal/page_checksums.py`)
 `runs`          the parts of the id index's sorted runs (`ids/run_store.py`)
@@ -14,9 +12,8 @@ database        contents
 `padding`       filler for gaps in the file that no block can use (`padding.py`)
 `state`         the journal head, the store's origin, the manifests of the id runs and the checkpoint,
                 and the catalog of cold history (`cold/catalog.py`)
-==============  ==========================================================================================
 
-The folder also holds the key ring (`erasure/key_ring.py`), which no snapshot contains.
+The folder also holds the key ring (`erasure/key_file.py`), which no snapshot contains.
 """
 
 import mmap
@@ -44,7 +41,8 @@ from engine.storage.environment import (
     write_transaction,
 )
 from engine.storage.erasure.eraser import Eraser
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.used_trees import UsedTrees
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA
 from engine.storage.journal.block_span import BlockSpan, join_blocks
@@ -189,6 +187,10 @@ class Store:
                 """Whether the journal has a block that allows packs (`engine.storage.journal.packs.enables_packs`)."""
                 self.has_newest_version = transaction.get(NEWEST_VERSION_KEY) is not None
                 """Whether the journal has a block whose log record the previous release cannot read."""
+            self.keys.may_use_entries |= self.has_newest_version
+            self.used_trees = UsedTrees(self.environment, self.state, self.keys)
+            if self.uses_keys and not self.used_trees.ids:
+                self.used_trees.reconstruct(self.journal)
 
     @property
     def uses_keys(self) -> bool:
@@ -234,8 +236,12 @@ class Store:
                 transaction.put(USES_PACKS_KEY, b"", db=self.state)
                 self.uses_packs = True
             if not self.has_newest_version and np.max(read_span_rules(span), initial=0) >= NEWEST_VERSION:
-                transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
-                self.has_newest_version = True
+                self._record_newest_version(transaction)
+
+    def _record_newest_version(self, transaction: lmdb.Transaction) -> None:
+        if not self.has_newest_version:
+            transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
+            self.has_newest_version = self.keys.may_use_entries = True
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
@@ -248,6 +254,8 @@ class Store:
         self.texts.save(transaction, blocks)
         self.annotations.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
+        if self.uses_keys:
+            self.used_trees.save(transaction, join_blocks(block.data for block in blocks))
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
             self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)

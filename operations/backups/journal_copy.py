@@ -204,12 +204,12 @@ class JournalCopier:
                 return self._clients[group].call_replica(address, READ_JOURNAL, request, timeout_s)
 
             try:
-                request = KeyRingRequest(fingerprint=archive.keys.fingerprint)
-                _, ring = await fetch_ring(send, self._cluster_id, group, request)
+                request = KeyRingRequest(fingerprint=archive.keys.fingerprint, trees=list(archive.keys.trees))
+                page, ring = await fetch_ring(send, self._cluster_id, group, request)
             except grpc.aio.AioRpcError, KeyRingDamaged:
                 return False
             async with merging:
-                await asyncio.to_thread(archive.add_keys, ring)
+                await asyncio.to_thread(archive.add_keys, ring, has_lost_keys=page.has_lost_keys)
             return True
 
         replicas = [(group.group, replica.address) for group in self._groups for replica in group.replicas]

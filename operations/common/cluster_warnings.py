@@ -119,7 +119,7 @@ def _warn_replica(replica: ReplicaDescription, name: str) -> Iterator[ClusterWar
         yield ClusterWarning(f"{name} stays there: {replica.standby.stays}", is_severe=True)
     if replica.clock_warning:
         yield ClusterWarning(replica.clock_warning)
-    for problem in filter(None, (replica.shortage, replica.damage, replica.balance_error)):
+    for problem in filter(None, (replica.shortage, replica.damage, replica.key_error, replica.balance_error)):
         yield ClusterWarning(f"{name}: {problem}", is_severe=True)
     if replica.copying:
         yield ClusterWarning(f"{name}: {replica.copying}")

@@ -15,7 +15,7 @@ from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.progress import Advance
 from engine.storage.environment import DATA_FILE
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder
 from engine.storage.journal.block_span import join_blocks

@@ -13,7 +13,8 @@ import numpy as np
 from engine.core.formats.records import REFERENCE, Kind, Words, as_records, as_words
 from engine.core.formats.texts import decode_texts, encode_texts, find_text_keys
 from engine.messages.texts import compute_text_key
-from engine.storage.erasure.key_ring import KeyFile, KeyRing
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.key_tree import KeyTree
 from engine.storage.erasure.sealing import has_erasable_texts, seal_name, seal_text
 from engine.storage.erasure.transfer_sealing import TextSealer

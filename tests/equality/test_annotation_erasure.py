@@ -7,7 +7,6 @@ from engine.core.annotations import BOTH_SIDES
 from engine.core.formats.annotation_pairs import list_leaf_addresses
 from engine.storage.erasure.key_ring import KEYS_FILE
 from engine.storage.erasure.transfer_sealing import COPY_DTYPE
-from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import AnnotationOutcome
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
@@ -78,14 +77,14 @@ def test_an_owners_redaction_erases_what_it_hides_and_the_banks_erases_the_rest(
     run(TWO_GROUPS, SCRIPT, test)
 
 
-@pytest.mark.parametrize("old_groups", [(0, 1), (0,), (1,)], ids=str)
-def test_pairs_stay_plain_until_both_groups_are_upgraded_and_then_mix_with_sealed_pairs(
-    monkeypatch, old_groups
-) -> None:
+def test_the_plain_pairs_of_an_earlier_release_mix_with_sealed_pairs(monkeypatch) -> None:
+    async def keep_plain(_sealer, changes, *_):
+        return list(changes)
+
     async def test(player: Player) -> None:
         plain = {"set": {"a": "qzplainzq", "b": "v" * 500, "state": "open"}}
         with monkeypatch.context() as previous_release:
-            previous_release.setattr(UpgradeGate, "allows", lambda gate, _: gate._group not in old_groups)
+            previous_release.setattr("engine.service.annotations.sealer.AnnotationSealer.seal", keep_plain)
             await send(player, ("c1", "t", plain), ("c2", "v", {"set": {"state": "open", "n": "1"}}))
             assert await read_pairs(player, "t") == plain["set"]
         assert await annotate(player, "c1", "t", **plain) == "APPLIED replayed"

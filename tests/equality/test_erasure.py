@@ -5,10 +5,14 @@ import shutil
 import pytest
 
 from engine.core.outcomes import Outcome
-from engine.storage.erasure.key_ring import KEYS_FILE, KeyFile
+from engine.storage.erasure.key_file import RECOVERED_FILE, KeyFile
+from engine.storage.erasure.key_ring import KEYS_FILE
+from engine.upgrade_gate.levels import LEVEL_12
 from engine.upgrade_gate.log_gate import UpgradeGate
+from operations.common.cluster_warnings import list_warnings
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import ListAccountChangesRequest
 from postingengine.v1.posting_service_pb2 import (
@@ -51,6 +55,11 @@ async def read_description(player: Player, id: str) -> str:
     return (await call(player, GetTransfersRequest(ids=[id_of(id)]))).transfers[0].stored.transfer.description
 
 
+async def list_key_warnings(player: Player) -> list[str]:
+    warnings = list_warnings(await call(player, DescribeClusterRequest()))
+    return [str(warning) for warning in warnings if "has lost keys" in str(warning)]
+
+
 def test_a_shared_text_lasts_until_its_last_transfer_is_redacted_and_can_be_used_again() -> None:
     async def test(player: Player) -> None:
         for id in ("t1", "t2"):
@@ -85,9 +94,14 @@ def test_a_transfer_keeps_its_text_if_it_arrives_while_an_equal_text_waits_for_e
 
 
 def test_texts_from_before_the_upgrade_are_reported_and_their_retries_are_replays(monkeypatch) -> None:
+    async def keep_plain(_replica, commands, *_):
+        return commands
+
     async def test(player: Player) -> None:
         with monkeypatch.context() as previous_release:
-            previous_release.setattr(UpgradeGate, "allows", lambda *_: False)
+            previous_release.setattr(UpgradeGate, "find_usable_level", lambda _: LEVEL_12)
+            previous_release.setattr("engine.service.api.sealed_commands._seal", keep_plain)
+            previous_release.setattr("engine.service.erasure.leader_sealer.LeaderSealer.seal", lambda _, texts: texts)
             await create(player, name="qzoldzq", description="first")
             await pay(player, "t1", description="qzplainzq")
             await wait(player, 6)
@@ -96,6 +110,7 @@ def test_texts_from_before_the_upgrade_are_reported_and_their_retries_are_replay
         await update(player, 1, name="qznewzq", description="qzsecondzq")
         for id in ("t2", "t3"):
             await pay(player, id, description="qzplainzq" if id == "t2" else "qzsealedzq")
+        await wait(player, 2)
         assert [(await redact(player, id)).has_permanent_texts for id in ("t2", "t3")] == [True, False]
         await update(player, 2, closed=True, redact=True)
         assert await wait(player, 40) == {b"qzoldzq", b"qzplainzq"}
@@ -130,8 +145,13 @@ def test_payments_continue_without_any_key_and_texts_return_with_the_keys() -> N
         assert (await pay(player, "t2", description="new")).outcome == Outcome.POSTED
         assert await read_description(player, "t2") == "new"
 
-        player.cluster.begun[1].replica.machine.store.keys.merge(ring)
-        await wait(player, 4)
+        assert len(await list_key_warnings(player)) == 2
+        assert [path.read_bytes() for path in (node.folder / "store").glob("keys.damaged-*")] == [b"damaged"]
+
+        (node.folder / "store" / RECOVERED_FILE).write_bytes(ring.encoded)
+        await wait(player, 64)
+        assert await list_key_warnings(player) == []
+        assert [path.name for path in (node.folder / "store").glob("keys*")] == [KEYS_FILE]
         account = await read_account(player)
         assert (account.name, account.description, dict(account.metadata)) == ("Anna", "second", {"tier": "gold"})
         for search in ({"name": "Anna"}, {"metadata": {"tier": "gold"}}):

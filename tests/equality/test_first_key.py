@@ -10,7 +10,7 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_from_status
 from engine.service.erasure.key_exchange import RETRY_PAUSE_S_MAX
 from engine.service.erasure.leader_sealer import HOLD_S_MAX
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 from postingengine.amounts import uint128
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetTransfersRequest, PostTransfersRequest

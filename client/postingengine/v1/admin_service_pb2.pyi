@@ -72,7 +72,7 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class ReplicaDescription(_message.Message):
-    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error", "events", "erased_index", "keys_fingerprint")
+    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error", "events", "erased_index", "keys_fingerprint", "key_error")
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +110,7 @@ class ReplicaDescription(_message.Message):
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     ERASED_INDEX_FIELD_NUMBER: _ClassVar[int]
     KEYS_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    KEY_ERROR_FIELD_NUMBER: _ClassVar[int]
     replica: str
     address: str
     role: ReplicaRole
@@ -147,7 +148,8 @@ class ReplicaDescription(_message.Message):
     events: _containers.RepeatedCompositeFieldContainer[ReplicaEvent]
     erased_index: int
     keys_fingerprint: bytes
-    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ..., events: _Optional[_Iterable[_Union[ReplicaEvent, _Mapping]]] = ..., erased_index: _Optional[int] = ..., keys_fingerprint: _Optional[bytes] = ...) -> None: ...
+    key_error: str
+    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ..., events: _Optional[_Iterable[_Union[ReplicaEvent, _Mapping]]] = ..., erased_index: _Optional[int] = ..., keys_fingerprint: _Optional[bytes] = ..., key_error: _Optional[str] = ...) -> None: ...
 
 class ReplicaEvent(_message.Message):
     __slots__ = ("kind", "age_ms")
@@ -1009,26 +1011,32 @@ class ReadJournalRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., after_log_index: _Optional[int] = ..., position: _Optional[int] = ..., skip_bytes: _Optional[int] = ..., until_log_index: _Optional[int] = ..., logged: _Optional[bool] = ..., list_cold: _Optional[bool] = ..., keys: _Optional[_Union[KeyRingRequest, _Mapping]] = ...) -> None: ...
 
 class KeyRingRequest(_message.Message):
-    __slots__ = ("fingerprint", "skip_bytes", "is_replica")
+    __slots__ = ("fingerprint", "skip_bytes", "is_replica", "trees", "merged")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     SKIP_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    TREES_FIELD_NUMBER: _ClassVar[int]
+    MERGED_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     skip_bytes: int
     is_replica: bool
-    def __init__(self, fingerprint: _Optional[bytes] = ..., skip_bytes: _Optional[int] = ..., is_replica: _Optional[bool] = ...) -> None: ...
+    trees: _containers.RepeatedScalarFieldContainer[bytes]
+    merged: bytes
+    def __init__(self, fingerprint: _Optional[bytes] = ..., skip_bytes: _Optional[int] = ..., is_replica: _Optional[bool] = ..., trees: _Optional[_Iterable[bytes]] = ..., merged: _Optional[bytes] = ...) -> None: ...
 
 class KeyRingPage(_message.Message):
-    __slots__ = ("fingerprint", "trees", "data", "total_bytes")
+    __slots__ = ("fingerprint", "trees", "data", "total_bytes", "has_lost_keys")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TREES_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOST_KEYS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     trees: _containers.RepeatedScalarFieldContainer[bytes]
     data: bytes
     total_bytes: int
-    def __init__(self, fingerprint: _Optional[bytes] = ..., trees: _Optional[_Iterable[bytes]] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
+    has_lost_keys: bool
+    def __init__(self, fingerprint: _Optional[bytes] = ..., trees: _Optional[_Iterable[bytes]] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ..., has_lost_keys: _Optional[bool] = ...) -> None: ...
 
 class LoggedRecord(_message.Message):
     __slots__ = ("log_index", "term", "record")

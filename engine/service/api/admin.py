@@ -506,6 +506,7 @@ class AdminServicer:
             events=replica.history.list_events(),
             erased_index=machine.store.eraser.find_erased_index(machine.synced_log_index),
             keys_fingerprint=machine.store.keys.ring.fingerprint,
+            key_error=replica.key_error,
             damage=replica.damage,
             balance_error=replica.cutover_error or replica.balance_error,
             sync_stall_ms=round(status.sync_stall_s * 1000),

@@ -33,7 +33,7 @@ from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import Tails
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
 from engine.storage.journal.journal import JournalHead

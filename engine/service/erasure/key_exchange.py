@@ -1,7 +1,8 @@
 """Keeps the key rings of all replicas equal, outside the log, because a log would keep every key that it has carried.
 
 1. A replica whose ring has changed, or that has just started, sends the ring's fingerprint to every other replica.
-2. A replica with another fingerprint responds with its ring, which the caller merges. It also starts step 1 itself.
+2. A replica with another fingerprint responds with the trees that the caller is missing, and with its removals since
+   their last exchange. The caller merges them. The replica also starts step 1 itself.
 3. Each replica repeats its request until the response has its own fingerprint. Equal rings cause no traffic.
 
 Merging only adds trees and removes keys, so the rings converge in any order. A leader encrypts with a tree only after
@@ -53,6 +54,8 @@ class KeyExchange:
         self._get_client: Callable[[int], GroupClient] | None = None
         self._agreed, self._trees = dict[str, bytes](), dict[str, frozenset[bytes]]()
         """By address: the fingerprint that the replica last shared with this one, and the trees that it has."""
+        self._merged = dict[str, tuple[object, bytes]]()
+        """By address: this replica's key file and trees at its last merge, and the fingerprint that it merged."""
         self._tasks, self._wake_up = dict[str, asyncio.Task[None]](), asyncio.Event()
         self._announced_fingerprints, self._durable_trees = set[bytes](), set[bytes]()
         self._generating, self._checked_fingerprint = asyncio.Lock(), b""
@@ -98,7 +101,9 @@ class KeyExchange:
             self.check()
         if request.fingerprint == ring.fingerprint:
             return build_page(ring, request)
-        return await asyncio.to_thread(build_page, ring, request)
+        page = await asyncio.to_thread(build_page, ring, request)
+        page.has_lost_keys = self._replica.machine.store.used_trees.are_missing
+        return page
 
     async def acquire_keys(self, accounts: Collection[bytes], deadline_s: float) -> dict[bytes, AccountKey]:
         """Return a key for each account that a majority of the group can derive. Raises `CallFailed`."""
@@ -193,17 +198,23 @@ class KeyExchange:
             del self._tasks[address]
 
     async def _fetch(self, client: GroupClient, address: str) -> None:
+        key_file = self._replica.machine.store.keys
+        own_ring, (merged_into, merged) = key_file.ring, self._merged.get(address, (None, b""))
+        target = key_file, frozenset(own_ring.trees)
+        request = KeyRingRequest(fingerprint=own_ring.fingerprint, is_replica=True, trees=list(own_ring.trees))
+        request.merged = merged if merged_into == target else b""
         page, ring = await fetch_ring(
-            lambda request: client.call_replica(address, READ_JOURNAL, request, PAGE_TIMEOUT_S),
+            lambda data: client.call_replica(address, READ_JOURNAL, data, PAGE_TIMEOUT_S),
             self._replica.identity.config.cluster_id,
             client.group,
-            KeyRingRequest(fingerprint=self._ring.fingerprint, is_replica=True),
+            request,
         )
         self._agreed[address], self._trees[address] = page.fingerprint, frozenset(page.trees)
         if ring.trees:
-            key_file = self._replica.machine.store.keys
             try:
                 await asyncio.to_thread(key_file.merge, ring)
             except OSError as error:
                 LOG.warning("%s cannot be written (%s), so this replica cannot store new keys", key_file.path, error)
+                return
             self.check()
+        self._merged[address] = target, page.fingerprint

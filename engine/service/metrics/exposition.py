@@ -265,6 +265,8 @@ class NodeMetrics:
         yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_nearly_full)
         has_damage = float(bool(self._replica.damage))
         yield gauge("damage_found", "1 if the background scrub found damage in the journal or log.", has_damage)
+        has_lost_keys = float(bool(self._replica.key_error))
+        yield gauge("keys_lost", "1 while some texts are unreadable, because their keys are missing.", has_lost_keys)
         has_balance_error = float(bool(self._replica.balance_error or self._replica.cutover_error))
         help_text = "1 after debits differed from credits, until an operator has resolved the error."
         yield gauge("balance_error", help_text, has_balance_error)

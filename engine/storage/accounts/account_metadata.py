@@ -117,12 +117,12 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         self._stored_texts, self._keys = texts, texts.keys
         self._index = DecryptedIndex(folder, self._keys, self._list_accounts, self._read_index_entries)
         self._saving_accounts = set[bytes]()
-        self.uses_keys, self.redacted_accounts = False, set[bytes]()
-        """The accounts whose redaction is saved, or is being saved."""
+        self.uses_keys, self.redacted_accounts = False, list[bytes]()
+        """The accounts whose redaction is saved, or is being saved. New ones are appended."""
         if self.has_any:
             with environment.begin(db=self._database) as transaction:
                 self.uses_keys = transaction.get(_USES_KEYS) is not None
-                self.redacted_accounts = {key[1:] for key, _ in read_prefixed_items(transaction, _REDACTED)}
+                self.redacted_accounts = [key[1:] for key, _ in read_prefixed_items(transaction, _REDACTED)]
         self.texts = AccountTextStore(environment, DATABASE, folder, texts, self._begin_search)
         """The accounts' current descriptions and the callers' own pairs, which are saved with the names."""
 
@@ -319,7 +319,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 previous = values.get(change.account)
                 if REDACT in change.settings:
                     first_entries[_REDACTED + change.account] = b""
-                    self.redacted_accounts.add(change.account)
+                    self.redacted_accounts.append(change.account)
                 if (value := apply_metadata_change(values, change)) is None:
                     continue
                 self.has_any = True

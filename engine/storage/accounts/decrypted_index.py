@@ -16,7 +16,7 @@ import lmdb
 import msgspec
 
 from engine.storage.environment import translate_storage_errors
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 
 ACCOUNTS_PER_TRANSACTION: Final = 4096
 FIRST_MAP_BYTES: Final = 64 << 20
@@ -73,7 +73,7 @@ class DecryptedIndex:
             with tempfile.TemporaryDirectory(dir=self._folder) as folder:
                 environment = lmdb.open(folder, map_size=self._map_bytes, sync=False)
         elif self._ring is not previous_ring:
-            accounts = {*accounts, *(self._ring.erased - previous_ring.erased)}
+            accounts = {*accounts, *self._ring.list_removals([previous_ring.fingerprint]).erased}
         for part in batched(accounts, ACCOUNTS_PER_TRANSACTION, strict=False):
             _replace_entries(environment, part, self._read_entries(part))
         return environment

@@ -12,9 +12,11 @@ from engine.storage.archive.block_files import read_file_span
 from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import fetch_cold_spans, read_prefix
+from engine.storage.archive.keys import require_keys
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.tail import read_tail
+from engine.storage.erasure.used_trees import list_used_trees
 from engine.storage.journal.block import BlockDamaged, BlockHeader
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
@@ -243,11 +245,15 @@ def stop_at_index(spans: Iterable[BlockSpan], log_index: int) -> Iterator[BlockS
 
 
 def scrub_archive(archive: ArchivePath, manifest: ArchiveManifest) -> Iterator[int]:
-    """Verify all journal blocks and unapplied log records in an archive, yielding the size of each read.
+    """Verify an archive's journal blocks, unapplied log records and keys, yielding the size of each read.
 
     Cold objects are not read, because the replicas check them. Raises `EngineStopped(DATA_DAMAGED)`.
     """
+    used_trees = set[bytes]()
     for group in manifest.groups:
         read_prefix(archive, group)
-        yield from (size for _, size in _read_files(archive, group, None))
+        for span, size in _read_files(archive, group, None):
+            used_trees |= list_used_trees(span)
+            yield size
         read_tail(archive, group)
+    require_keys(archive, manifest, used_trees)

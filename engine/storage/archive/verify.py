@@ -5,11 +5,12 @@ from typing import NamedTuple
 
 from engine.core.ledger_state import LedgerState
 from engine.progress import ProgressDisplay, hide_progress
-from engine.storage.archive.keys import read_keys
+from engine.storage.archive.keys import require_keys
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import extend_with_tails, read_tails
+from engine.storage.erasure.used_trees import list_used_trees
 from engine.storage.store import StoreRole
 from engine.storage.sums.audit import trial_balances
 from engine.storage.verify.replay import replay_and_check
@@ -46,22 +47,27 @@ def verify_archive(
     for corruption or CHECK_FAILED for a result that breaks the rules.
     """
     manifest = read_manifest(archive)
-    reports = [_verify_group(archive, group, outcomes, show_progress) for group in manifest.groups]
+    used_trees = set[bytes]()
+    reports = [_verify_group(archive, group, outcomes, show_progress, used_trees) for group in manifest.groups]
     # Check that the tails can be decoded, because a restore applies them.
     extend_with_tails(manifest, read_tails(archive, manifest))
-    read_keys(archive, manifest)
+    require_keys(archive, manifest, used_trees)
     return reports
 
 
 def _verify_group(
-    archive: ArchivePath, archived_group: ArchivedGroup, outcomes: bool, show_progress: ProgressDisplay
+    archive: ArchivePath,
+    archived_group: ArchivedGroup,
+    outcomes: bool,
+    show_progress: ProgressDisplay,
+    used_trees: set[bytes],
 ) -> ArchivedGroupReport:
     lineage = archived_group.path or (archived_group.group,)
     role = StoreRole(lineage[0], lineage[1:])
     ledger_state = LedgerState(role.group, future_groups=role.becomes)
     read = partial(read_spans, archive, archived_group)
-    for _ in replay_and_check(ledger_state, role, read, archived_group.position, outcomes, show_progress):
-        pass
+    for span in replay_and_check(ledger_state, role, read, archived_group.position, outcomes, show_progress):
+        used_trees |= list_used_trees(span)
     for balance in trial_balances(ledger_state):
         expect(balance.is_even, f"ledger {balance.ledger} of group {archived_group.group} does not balance: {balance}")
     return ArchivedGroupReport(

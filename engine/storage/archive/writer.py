@@ -37,6 +37,7 @@ from engine.storage.archive.manifest import (
 from engine.storage.archive.paths import ArchivePath, store_file
 from engine.storage.archive.reader import read_held_spans, verify_next_span
 from engine.storage.archive.tail import TailRecord, write_tail
+from engine.storage.erasure.key_file import name_damaged_file
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
 from engine.storage.journal.block import (
     HEADER_BYTES,
@@ -369,15 +370,21 @@ class ArchiveWriter:
         writers = self._groups.values()
         return {cutover.group: cutover for writer in writers for cutover in writer.cold_cutovers + writer.cutovers}
 
-    def add_keys(self, ring: KeyRing) -> None:
-        """Store a replica's new keys, and destroy those that it has destroyed. Raises `EngineStopped`."""
+    def add_keys(self, ring: KeyRing, *, has_lost_keys: bool = False) -> None:
+        """Store a replica's new keys, and destroy those that it has destroyed. Raises `EngineStopped`.
+
+        If that replica has lost keys, a damaged file may hold their last copy, so it is kept under another name.
+        """
         if (merged := self.keys.merge(ring)) is self.keys:
             return
 
         def merge_stored(data: bytes) -> bytes:
             nonlocal merged
-            with contextlib.suppress(KeyRingDamaged):  # Another backup may have destroyed further keys.
+            try:  # Another backup may have destroyed further keys.
                 merged = merged.merge(KeyRing.decode(data))
+            except KeyRingDamaged:
+                if data and has_lost_keys:
+                    self._target.update_file(name_damaged_file(), lambda _: data)
             return merged.encoded
 
         with translate_archive_errors(self.folder):

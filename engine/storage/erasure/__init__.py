@@ -10,10 +10,10 @@ Steps
 1. A leader *seals* every name, description, metadata, block reason and annotation before it logs them. Each account has
    a key (`sealing`), and so has each logged text of a transfer (`transfer_sealing`) and each change of annotations
    (`annotation_sealing`). A *key tree* derives them (`key_tree`).
-2. The trees form the *key ring*, which is the file `keys` of each store and each archive (`key_ring`). It is never in a
-   log or a journal. Replicas send it to each other (`engine.service.erasure.key_exchange`).
+2. The trees form the *key ring*, which is the file `keys` of each store and each archive (`key_ring`, `key_file`). It
+   is never in a log or a journal. Replicas send it to each other (`engine.service.erasure.key_exchange`).
 3. A store keeps texts sealed, and opens them for each read.
-4. After a replica has saved a redaction, it removes the keys from their trees, and replaces the file (`eraser`). A
+4. After a replica has saved a redaction, it removes the keys from their trees and from the file (`eraser`). A
    text of transfers goes after the last transfer that uses it is redacted (`text_uses`).
 5. Merging two rings keeps every removal, so a removal reaches all groups, archives and standbys.
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from engine.storage.accounts.account_metadata import AccountMetadataStore
 from engine.storage.annotations.annotation_store import AnnotationStore
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.text_uses import TextUses
 from engine.storage.erasure.transfer_sealing import COPY_DTYPE
 
@@ -49,7 +49,8 @@ class Eraser:
         """
         try:
             if self._has_account_work(state := self._describe_state()):
-                self._keys.destroy_keys(self._accounts.redacted_accounts)
+                first = self._settled[1] if state[0] == self._settled[0] else 0
+                self._keys.destroy_keys(self._accounts.redacted_accounts[first : state[1]])
                 self._settled = state
             if self._has_annotation_work():
                 self._destroy_annotation_leaves()

@@ -1,11 +1,10 @@
-"""The key ring, which holds all key trees of a cluster, and its file in a store's folder.
+"""The key ring, which holds all key trees of a cluster.
 
-The encoding is a 16-byte BLAKE3 digest, followed by the msgpack of `_EncodedRing`.
+Archives and messages hold a ring as a 16-byte BLAKE3 digest, followed by the msgpack of `_EncodedRing`. A store's file
+has that format too until the upgrade to format level 13 is final, and then that of `key_entries`.
 """
 
-import logging
-import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Set
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -15,15 +14,23 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.exit_codes import DerivedDataDamaged, EngineStopped
+from engine.exit_codes import DerivedDataDamaged
 from engine.storage.environment import seal, unseal
-from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
-from engine.storage.files import write_durably
-
-LOG: Final = logging.getLogger(__name__)
+from engine.storage.erasure.key_entries import EntriesDamaged, decode_entries, has_entries
+from engine.storage.erasure.key_tree import (
+    ACCOUNT_ID_DTYPE,
+    NO_ACCOUNTS,
+    NO_LEAVES,
+    NO_NODES,
+    NODE_DTYPE,
+    AccountIds,
+    KeyTree,
+    Removal,
+    pack_accounts,
+)
 
 KEYS_FILE: Final = "keys"
-_ID_DTYPE: Final = np.dtype("V16")
+HISTORY_CHANGES_MAX: Final = 256
 
 
 class _EncodedRing(msgspec.Struct, frozen=True, array_like=True):
@@ -37,32 +44,59 @@ class KeyRingDamaged(ValueError):
     """Raised if bytes are not an intact key ring."""
 
 
+class ErasedAccounts(Set[bytes]):
+    """The accounts whose key was removed from any of some trees. Testing an account costs no pass over the others."""
+
+    def __init__(self, trees: Iterable[KeyTree]) -> None:
+        self._arrays = [tree.erased for tree in trees]
+
+    def __contains__(self, account: object) -> bool:
+        """Search each tree's sorted ids."""
+        id = np.array(account, ACCOUNT_ID_DTYPE)
+        return any(ids.searchsorted(id) < ids.searchsorted(id, "right") for ids in self._arrays)
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield each account once."""
+        yield from self._join().view("V16").tolist()
+
+    def __len__(self) -> int:
+        """Count the distinct accounts."""
+        return len(self._join())
+
+    @classmethod
+    def _from_iterable[T](cls, members: Iterable[T], /) -> frozenset[T]:
+        return frozenset(members)
+
+    def _join(self) -> AccountIds:
+        return np.unique(np.concatenate([NO_ACCOUNTS, *self._arrays]))
+
+
 class KeyRing:
     """An immutable set of key trees, in the order of their arrival. Any thread may use it."""
 
     def __init__(self, trees: Iterable[KeyTree] = ()) -> None:
         self.trees = {tree.id: tree for tree in trees}
+        self._history: tuple[tuple[bytes, dict[bytes, Removal]], ...] = ()
+        """The latest changes since a tree was added: the fingerprint before each, and its removals by tree."""
+        self._last_difference: tuple[object, bytes] = None, b""
 
     @classmethod
     def decode(cls, data: bytes) -> KeyRing:
-        """Decode the result of `encoded`. Raises `KeyRingDamaged`."""
+        """Decode the result of `encoded` or `encode_difference`, or a store's file. Raises `KeyRingDamaged`."""
         try:
+            if has_entries(data):
+                return cls(decode_entries(data).trees)
             trees = unseal(data, _EncodedRing, Path(KEYS_FILE)).trees
-        except DerivedDataDamaged as error:
-            raise KeyRingDamaged("the key ring's digest does not match its contents") from error
+        except (DerivedDataDamaged, EntriesDamaged) as error:
+            raise KeyRingDamaged("the key ring does not match its checksums") from error
         return cls(
-            KeyTree(
-                id,
-                np.frombuffer(nodes, NODE_DTYPE),
-                frozenset(np.frombuffer(accounts, _ID_DTYPE).tolist()),
-                np.frombuffer(leaves, "<u8"),
-            )
+            KeyTree(id, np.frombuffer(nodes, NODE_DTYPE), pack_accounts([accounts]), np.frombuffer(leaves, "<u8"))
             for id, nodes, accounts, leaves in trees
         )
 
     @cached_property
     def encoded(self) -> bytes:
-        """The ring as files and messages hold it."""
+        """The ring as archives and messages hold it."""
         trees = self.trees.values()
         return seal(_EncodedRing([(tree.id, tree.nodes.tobytes(), *_encode_removals(tree)) for tree in trees]))
 
@@ -72,10 +106,34 @@ class KeyRing:
         contents = [(id, _encode_removals(self.trees[id])) for id in sorted(self.trees)]
         return blake3(msgspec.msgpack.encode(contents)).digest(16) if contents else b""
 
-    @cached_property
-    def erased(self) -> frozenset[bytes]:
+    @property
+    def erased(self) -> Set[bytes]:
         """The accounts whose key was removed from any tree."""
-        return frozenset[bytes]().union(*(tree.erased for tree in self.trees.values()))
+        return ErasedAccounts(self.trees.values())
+
+    def list_removals(self, fingerprints: Collection[bytes]) -> KeyRing:
+        """Return the removals since this ring had one of `fingerprints`, or else all, as trees without nodes."""
+        firsts = [index for index, (fingerprint, _) in enumerate(self._history) if fingerprint in fingerprints]
+        if not (firsts or self.fingerprint in fingerprints):
+            return KeyRing(KeyTree(id, NO_NODES, tree.erased, tree.erased_leaves) for id, tree in self.trees.items())
+        changes, trees = () if self.fingerprint in fingerprints else self._history[firsts[-1] :], list[KeyTree]()
+        for id in self.trees:
+            removals = [by_tree[id] for _, by_tree in changes if id in by_tree]
+            accounts = np.concatenate([NO_ACCOUNTS, *(removal.accounts for removal in removals)])
+            leaves = np.concatenate([NO_LEAVES, *(removal.leaves for removal in removals)])
+            trees.append(KeyTree(id, NO_NODES, np.sort(accounts), np.sort(leaves)))
+        return KeyRing(trees)
+
+    def encode_difference(self, known_trees: frozenset[bytes], fingerprints: frozenset[bytes]) -> bytes:
+        """Encode what a ring is missing that has `known_trees`, and has merged rings with these `fingerprints`."""
+        if known_trees.isdisjoint(self.trees):
+            return self.encoded
+        arguments, data = self._last_difference
+        if arguments != (known_trees, fingerprints):
+            removals = self.list_removals(fingerprints).trees
+            data = KeyRing(removals[id] if id in known_trees else tree for id, tree in self.trees.items()).encoded
+            self._last_difference = (known_trees, fingerprints), data
+        return data
 
     def merge(self, other: KeyRing) -> KeyRing:
         """Return a ring with the trees of both rings, without the keys that either has removed."""
@@ -83,77 +141,36 @@ class KeyRing:
             tree.without(other.trees[id].erased, other.trees[id].erased_leaves) if id in other.trees else tree
             for id, tree in self.trees.items()
         )
-        return self._replace([*own_trees, *(tree for id, tree in other.trees.items() if id not in self.trees)])
+        new_trees = (tree for id, tree in other.trees.items() if id not in self.trees and tree.has_nodes)
+        return self._replace([*own_trees, *new_trees])
 
     def without(self, accounts: Collection[bytes]) -> KeyRing:
         """Return a ring in which no tree has the key of one of `accounts`."""
-        return self._replace([tree.without(accounts) for tree in self.trees.values()])
+        ids = pack_accounts(accounts)
+        return self._replace([tree.without(ids) for tree in self.trees.values()])
 
     def without_copies(self, copies: npt.NDArray[np.void]) -> KeyRing:
         """Return a ring without the leaves of some texts. Each of `copies` has the fields `tree` and `leaf`."""
         return self._replace(
-            [tree.without((), copies["leaf"][copies["tree"] == np.void(id)]) for id, tree in self.trees.items()]
+            [
+                tree.without(NO_ACCOUNTS, copies["leaf"][copies["tree"] == np.void(id)])
+                for id, tree in self.trees.items()
+            ]
         )
 
     def _replace(self, trees: list[KeyTree]) -> KeyRing:
         """Return a ring of `trees`, which is this object if nothing has changed."""
-        return self if trees == list(self.trees.values()) else KeyRing(trees)
+        if trees == list(self.trees.values()):
+            return self
+        ring = KeyRing(trees)
+        if len(trees) == len(self.trees):
+            changed_trees = (tree for tree in trees if tree is not self.trees[tree.id])
+            removals = {
+                tree.id: Removal(tree.last_removal.accounts, tree.last_removal.leaves) for tree in changed_trees
+            }
+            ring._history = (*self._history[1 - HISTORY_CHANGES_MAX :], (self.fingerprint, removals))
+        return ring
 
 
 def _encode_removals(tree: KeyTree) -> tuple[bytes, bytes]:
-    return b"".join(sorted(tree.erased)), tree.erased_leaves.tobytes()
-
-
-class KeyFile:
-    """The key ring of one store. Any thread may use it. Methods that write raise `OSError`."""
-
-    def __init__(self, folder: Path) -> None:
-        """Read the ring in a store's folder. A missing or damaged file counts as an empty ring."""
-        self.path, self.ring, self._lock = folder / KEYS_FILE, KeyRing(), threading.Lock()
-        self.is_needed = False
-        """Whether a sealed text was applied since the store was opened, even if it is not saved yet."""
-        try:
-            self.ring = KeyRing.decode(self.path.read_bytes())
-        except FileNotFoundError:
-            pass
-        except (KeyRingDamaged, OSError) as error:
-            LOG.warning("%s cannot be read (%s), so the keys must come from another replica", self.path, error)
-
-    def merge(self, other: KeyRing) -> None:
-        """Durably add the trees and the removals of another ring."""
-        with self._lock:
-            self._adopt(self.ring.merge(other))
-
-    def destroy_keys(self, accounts: Collection[bytes]) -> None:
-        """Durably remove the keys of accounts from all trees."""
-        with self._lock:
-            self._adopt(self.ring.without(accounts))
-
-    def destroy_copies(self, copies: npt.NDArray[np.void]) -> bool:
-        """Durably remove the leaves of texts (`KeyRing.without_copies`), and return whether it has all their trees."""
-        with self._lock:
-            self._adopt(self.ring.without_copies(copies))
-            return set(np.unique(copies["tree"]).tolist()) <= self.ring.trees.keys()
-
-    def repair(self) -> None:
-        """Write the ring again if its file was lost or damaged while this process ran."""
-        with self._lock:
-            try:
-                is_intact = not self.ring.trees or self.path.read_bytes() == self.ring.encoded
-            except OSError:
-                is_intact = False
-            if not is_intact:
-                LOG.warning("%s is missing or damaged, and is written again from memory", self.path)
-                self._write(self.ring)
-
-    def _adopt(self, ring: KeyRing) -> None:
-        if ring is not self.ring:
-            self._write(ring)
-            _ = ring.fingerprint, ring.erased  # Other threads must not have to compute these.
-            self.ring = ring
-
-    def _write(self, ring: KeyRing) -> None:
-        try:
-            write_durably(self.path, ring.encoded)
-        except EngineStopped as error:  # A failed sync of this file loses no payment, so the process continues.
-            raise OSError(str(error)) from error
+    return tree.erased.tobytes(), tree.erased_leaves.tobytes()

@@ -13,39 +13,65 @@ of a request. The derivation is a stored format: never change it.
 import os
 from collections.abc import Callable, Collection, Sequence
 from hashlib import blake2b, sha256
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import Words
+from engine.storage.erasure.paged_rows import Leaves, PagedRows, Rows
 
 TREE_ID_BYTES: Final = 8
 NODE_KEY_BYTES: Final = 16
 DEPTH: Final = 64
 CACHED_KEYS_MAX: Final = 1 << 16
 NODE_DTYPE: Final = np.dtype([("first_leaf", "<u8"), ("depth", "u1"), ("key", "<u8", 2)])
-_LEAF_MASKS: Final = np.array([(1 << DEPTH - depth) - 1 for depth in range(DEPTH + 1)], np.uint64)
+LEAF_MASKS: Final = np.array([(1 << DEPTH - depth) - 1 for depth in range(DEPTH + 1)], np.uint64)
 """For each depth, the bits in which the leaves below one node differ."""
 _BIT_SHIFTS: Final = np.arange(DEPTH, dtype=np.uint64)[::-1, None]
 NO_LEAVES: Final = np.empty(0, np.uint64)
+NO_NODES: Final = np.empty(0, NODE_DTYPE)
+ACCOUNT_ID_DTYPE: Final = np.dtype("S16")
+"""Sorts account ids. Convert them to `bytes` through the type `V16`, which keeps their trailing zeros."""
+NO_ACCOUNTS: Final = np.empty(0, ACCOUNT_ID_DTYPE)
 _PUBLIC_AES_KEY: Final = b"posting-engine 1"
+
+type AccountIds = npt.NDArray[np.bytes_]
+
+
+class Removal(NamedTuple):
+    """The difference between a tree and the tree from which `KeyTree.without` has made it."""
+
+    accounts: AccountIds = NO_ACCOUNTS
+    leaves: Leaves = NO_LEAVES
+    dropped: Leaves = NO_LEAVES
+    """The first leaf of each node that was replaced."""
+    added: Rows = NO_NODES
 
 
 class KeyTree:
     """An immutable tree of keys. Any thread may use it."""
 
     def __init__(
-        self,
-        id: bytes,
-        nodes: npt.NDArray[np.void],
-        erased: frozenset[bytes] = frozenset(),
-        erased_leaves: npt.NDArray[np.uint64] = NO_LEAVES,
+        self, id: bytes, nodes: Rows | PagedRows, erased: AccountIds = NO_ACCOUNTS, erased_leaves: Leaves = NO_LEAVES
     ) -> None:
-        """`nodes` has the `NODE_DTYPE`. `erased` has the accounts whose keys were removed. Both arrays are sorted."""
-        self.id, self.nodes, self.erased, self.erased_leaves = id, nodes, erased, erased_leaves
-        self._first_leaves = np.ascontiguousarray(nodes["first_leaf"])
-        self._cached_keys = dict[bytes, bytes]()
+        """`nodes` has the `NODE_DTYPE`. `erased` has the accounts whose keys were removed. All arrays are sorted.
+
+        A tree without nodes only describes removals, for `KeyRing.merge`.
+        """
+        self.id, self.erased, self.erased_leaves = id, erased, erased_leaves
+        self._nodes = nodes if isinstance(nodes, PagedRows) else PagedRows.divide(nodes)
+        self._cached_keys, self.last_removal = dict[bytes, bytes](), Removal()
+
+    @property
+    def has_nodes(self) -> bool:
+        """Whether the tree holds any key."""
+        return bool(self._nodes.pages)
+
+    @property
+    def nodes(self) -> Rows:
+        """A sorted copy of all nodes."""
+        return np.frombuffer(b"".join(page.tobytes() for page in self._nodes.pages), NODE_DTYPE)
 
     @classmethod
     def generate(cls) -> Self:
@@ -56,7 +82,7 @@ class KeyTree:
 
     def derive_keys(self, accounts: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the 32-byte key of each account by its id. An account whose key was removed is omitted."""
-        keys = self._derive_cached(accounts, self._locate)
+        keys = self._derive_cached(accounts, self.locate)
         return {account: sha256(key + account).digest() for account, key in keys.items()}
 
     def derive_leaf_keys(self, leaves: Collection[bytes]) -> dict[bytes, bytes]:
@@ -65,9 +91,9 @@ class KeyTree:
 
     def derive(self, leaves: npt.NDArray[np.uint64]) -> list[bytes | None]:
         """Return the 16-byte key of each leaf, or None if it was removed. There must be at least one leaf."""
-        nodes = self.nodes[self._first_leaves.searchsorted(leaves, "right") - 1]
+        nodes = self._nodes.find(leaves)
         depths, encrypt = nodes["depth"], _create_cipher()
-        has_key, deepest = leaves & ~_LEAF_MASKS[depths] == nodes["first_leaf"], int(depths.max())
+        has_key, deepest = leaves & ~LEAF_MASKS[depths] == nodes["first_leaf"], int(depths.max())
         # Neighboring leaves share most of their path, so only the first leaf walks the levels that all of them share.
         fork = DEPTH - int(np.bitwise_or.reduce(leaves ^ leaves[0])).bit_length()
         if deepest <= fork and (depths == deepest).all():
@@ -78,28 +104,32 @@ class KeyTree:
         leaf_keys = zip(keys.view("V16").ravel().tolist(), has_key.tolist(), strict=True)
         return [key if is_kept else None for key, is_kept in leaf_keys]
 
-    def without(self, accounts: Collection[bytes] = (), text_leaves: npt.NDArray[np.uint64] = NO_LEAVES) -> KeyTree:
+    def without(self, accounts: AccountIds = NO_ACCOUNTS, text_leaves: Leaves = NO_LEAVES) -> KeyTree:
         """Return a tree without the keys of some accounts and texts. It is this tree if none of them is left."""
-        new_accounts, new_leaves = frozenset(accounts) - self.erased, np.setdiff1d(text_leaves, self.erased_leaves)
-        if not (new_accounts or len(new_leaves)):
+        erased, new_accounts = _insert_sorted(self.erased, accounts)
+        erased_leaves, new_leaves = _insert_sorted(self.erased_leaves, text_leaves)
+        if not (len(new_accounts) or len(new_leaves)):
             return self
-        leaves, encrypt = np.sort(np.append(self._locate(list(new_accounts)), new_leaves)), _create_cipher()
-        kept, nodes = [self.nodes[:0]], self.nodes
+        leaves = np.sort(np.append(self.locate(new_accounts.view("V16").tolist()), new_leaves))
+        nodes = self._nodes.find(leaves)
+        nodes = nodes[leaves & ~LEAF_MASKS[nodes["depth"]] == nodes["first_leaf"]]
+        dropped, indexes = np.unique(nodes["first_leaf"], return_index=True)
+        kept, nodes, encrypt = [NO_NODES], nodes[indexes], _create_cipher()
         while len(nodes):
-            last_leaves = nodes["first_leaf"] | _LEAF_MASKS[nodes["depth"]]
+            last_leaves = nodes["first_leaf"] | LEAF_MASKS[nodes["depth"]]
             is_affected = leaves.searchsorted(nodes["first_leaf"]) < leaves.searchsorted(last_leaves, "right")
             kept.append(nodes[~is_affected])
             nodes = nodes[is_affected & (nodes["depth"] < DEPTH)].repeat(2)
             nodes["depth"] += 1
-            nodes["first_leaf"][1::2] |= _LEAF_MASKS[nodes["depth"][1::2]] + np.uint64(1)
+            nodes["first_leaf"][1::2] |= LEAF_MASKS[nodes["depth"][1::2]] + np.uint64(1)
             nodes["key"][1::2, 0] ^= np.uint64(1)
             nodes["key"] ^= encrypt(nodes["key"])
-        nodes, erased_leaves = np.concatenate(kept), np.sort(np.append(self.erased_leaves, new_leaves))
-        return KeyTree(
-            self.id, nodes[nodes["first_leaf"].argsort(kind="stable")], self.erased | new_accounts, erased_leaves
-        )
+        removal = Removal(new_accounts, new_leaves, dropped, np.concatenate(kept))
+        tree = KeyTree(self.id, self._nodes.replace(dropped, removal.added), erased, erased_leaves)
+        tree.last_removal = removal
+        return tree
 
-    def _locate(self, accounts: Sequence[bytes]) -> npt.NDArray[np.uint64]:
+    def locate(self, accounts: Sequence[bytes]) -> npt.NDArray[np.uint64]:
         """Return the leaf of each account. It depends on the tree, so that no caller can choose colliding ids."""
         digests = [blake2b(self.id + account, digest_size=DEPTH // 8).digest() for account in accounts]
         return np.frombuffer(b"".join(digests), "<u8")
@@ -116,6 +146,21 @@ class KeyTree:
             cache.update(derived if len(derived) <= CACHED_KEYS_MAX else {})
             keys |= derived
         return keys
+
+
+def pack_accounts(accounts: Collection[bytes]) -> AccountIds:
+    """Return account ids as an array."""
+    return np.frombuffer(b"".join(accounts), ACCOUNT_ID_DTYPE)
+
+
+def _insert_sorted[T: np.generic](
+    members: npt.NDArray[T], values: npt.NDArray[T]
+) -> tuple[npt.NDArray[T], npt.NDArray[T]]:
+    """Return the union of a sorted array and some values, and the values that are new. Both results are sorted."""
+    values = np.unique(values)
+    indexes = members.searchsorted(values)
+    is_new = indexes == members.searchsorted(values, "right")
+    return np.insert(members, indexes[is_new], values[is_new]) if is_new.any() else members, values[is_new]
 
 
 def _descend(

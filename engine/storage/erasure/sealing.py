@@ -44,6 +44,7 @@ _PADDING: Final = b"\xff"
 """UTF-8 never contains this byte."""
 _ACCOUNT: Final = slice(17, 33)
 _OUTLINE: Final = slice(33, 35)
+BOX_TREE: Final = slice(_OUTLINE.stop, _OUTLINE.stop + TREE_ID_BYTES)
 
 
 class NoKey(Enum):

@@ -47,7 +47,8 @@ from engine.core.formats.records import REFERENCE, Words
 from engine.core.formats.texts import ID_BYTES, may_have_texts
 from engine.formatting import NS_PER_S
 from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
-from engine.storage.erasure.key_ring import KeyFile, KeyRing
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.transfer_sealing import (
     COPY,
     COPY_DTYPE,
@@ -61,7 +62,7 @@ DATABASE: Final = b"erasure"
 TEXT_REUSE_S: Final = 5.0
 ERASURE_DELAY_NS: Final = 20 * NS_PER_S
 BATCH_NS: Final = 10 * NS_PER_S
-"""Texts are examined at multiples of this time, because each batch replaces the key ring on every replica."""
+"""Texts are examined at multiples of this time, because each batch syncs the key file on every replica."""
 STEP_S: Final = 0.05
 USE_WORDS: Final = 3
 _USE_HEADER: Final = struct.Struct("<QI")

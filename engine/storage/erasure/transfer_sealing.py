@@ -44,6 +44,7 @@ from engine.storage.views.index.pair_hashes import digest_pairs, shorten_pair_di
 SEALED_TRANSFER_KIND: Final = int(TextKind.SEALED_TRANSFER)
 COPY: Final = slice(17, 33)
 """The bytes of a sealed text that name its tree and its leaf."""
+COPY_TREE: Final = slice(COPY.start, COPY.start + TREE_ID_BYTES)
 COPY_DTYPE: Final = np.dtype([("tree", f"V{TREE_ID_BYTES}"), ("leaf", "<u8")])
 ERASED_TEXT: Final = bytes((SEALED_TRANSFER_KIND,)) + bytes(34)
 """A sealed text without contents."""
@@ -107,7 +108,7 @@ def open_transfer_texts[K](values: Mapping[K, bytes], ring: KeyRing) -> tuple[di
     by_tree = defaultdict[bytes, list[K]](list)
     for key, value in values.items():
         if value[0] == SEALED_TRANSFER_KIND:
-            by_tree[value[COPY][:TREE_ID_BYTES]].append(key)
+            by_tree[value[COPY_TREE]].append(key)
     opened, failures = dict[K, bytes](), dict[K, NoKey]()
     for tree_id, keys in by_tree.items():
         tree, leaves = ring.trees.get(tree_id), [values[key][COPY][TREE_ID_BYTES:] for key in keys]

@@ -27,7 +27,7 @@ from engine.core.formats.texts import (
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.environment import RecordPayloadStore
-from engine.storage.erasure.key_ring import KeyFile
+from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.sealing import SEALED_KIND, open_texts
 from engine.storage.erasure.text_uses import TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import SEALED_TRANSFER_KIND, open_transfer_texts

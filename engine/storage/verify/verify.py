@@ -15,7 +15,7 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.texts import TextsDamaged, decode_texts, extract_reference
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists
 from engine.progress import ProgressDisplay, hide_progress
 from engine.storage.accounts.account_metadata import MetadataByAccount, list_metadata_changes
@@ -27,6 +27,7 @@ from engine.storage.cross_group.open_transactions import OpenTransaction, list_o
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages, data_file_bytes
 from engine.storage.erasure.transfer_sealing import COPY, SEALED_TRANSFER_KIND, split_first_user
+from engine.storage.erasure.used_trees import describe_lost_keys, list_used_trees
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH
@@ -165,7 +166,7 @@ def _verify_store(
     ledger_state = LedgerState(role.group, future_groups=role.becomes)
     checkpoints = Checkpoints(store)
     checkpoint, block_count, metadata = checkpoints.manifest, 0, MetadataByAccount()
-    account_texts = dict[bytes, AccountTexts]()
+    account_texts, used_trees = dict[bytes, AccountTexts](), set[bytes]()
     read_spans = partial(_read_spans, store, audited_head, checkpoint.log_index)
     with (
         _open_id_index(store) as ids,
@@ -181,6 +182,7 @@ def _verify_store(
             if store.texts.has_any:
                 account_texts.update(compute_account_texts(span.rows, store.texts, lambda _: account_texts))
             _check_texts(store, span)
+            used_trees |= list_used_trees(span)
             if span.last_header.log_index == checkpoint.log_index:
                 expect(
                     span.last_header.hash == checkpoint.hash,
@@ -195,12 +197,7 @@ def _verify_store(
         checkpoint.log_index <= head.log_index,
         f"the checkpoint is at log index {checkpoint.log_index}, past the end of the journal",
     )
-    if store.uses_keys and not store.keys.ring.trees:
-        raise EngineStopped(
-            ExitCode.DATA_DAMAGED,
-            f"{store.keys.path} is missing or damaged, so names and descriptions cannot be read: start this replica, "
-            "which then fetches the keys from its peers, or copy the file `keys` there from an archive",
-        )
+    require(used_trees <= store.keys.ring.trees.keys(), ExitCode.DATA_DAMAGED, describe_lost_keys(store.keys))
     expect(store.account_metadata.matches_exactly(metadata), "the stored account names differ from the journal")
     expect(
         store.account_metadata.texts.matches_exactly(account_texts),

@@ -52,7 +52,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "second-run-takes-new-ids": {"router.approvals.runner.CommandRunner.run": _run_again_under_new_ids},
     "restore-drops-proposals": {_UPDATE: _drop_at_restore},
     "restore-revives-a-revoked-grant": {_UPDATE: _keep_outdated},
-    "redaction-destroys-no-key": {"engine.storage.erasure.key_ring.KeyFile.destroy_keys": lambda *_: None},
+    "redaction-destroys-no-key": {"engine.storage.erasure.key_file.KeyFile.destroy_keys": lambda *_: None},
     "merge-keeps-destroyed-keys": {"engine.storage.erasure.key_ring.KeyRing.merge": _add_only_new_trees},
     "proposal-is-logged-plain": {"engine.service.api.proposals.seal_proposal": lambda proposal, _: proposal},
 }

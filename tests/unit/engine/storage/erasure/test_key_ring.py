@@ -1,15 +1,16 @@
 """Tests that removing keys from a ring keeps all other keys, in any order of merges."""
 
 import random
-from pathlib import Path
 
 import numpy as np
 
-from engine.storage.erasure.key_ring import KeyFile, KeyRing
-from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
+from engine.storage.erasure.key_pages import build_page
+from engine.storage.erasure.key_ring import KeyRing
+from engine.storage.erasure.key_tree import NO_ACCOUNTS, NODE_DTYPE, KeyTree, pack_accounts
 from engine.storage.erasure.sealing import NoKey, open_names
 from engine.storage.erasure.transfer_sealing import TextSealer, list_pair_digests, open_transfer_texts
 from engine.storage.views.index.pair_hashes import digest_pairs, hash_pair_digests, hash_pairs
+from postingengine.v1.admin_service_pb2 import KeyRingRequest
 
 FIXED_TREE = KeyTree(b"fixed id", np.array([(0, 0, (1, 2))], NODE_DTYPE))
 
@@ -21,7 +22,7 @@ def test_a_tree_loses_exactly_the_removed_keys_and_keeps_no_node_above_them() ->
     account_keys, leaf_keys, tree = FIXED_TREE.derive_keys(accounts), FIXED_TREE.derive(leaves), FIXED_TREE
     assert len({*account_keys.values(), *leaf_keys}) == len(accounts) + len(leaves)
     for step in range(3):
-        tree = tree.without(accounts[step::7], leaves[step::7])
+        tree = tree.without(pack_accounts(accounts[step::7]), leaves[step::7])
     assert tree.derive_keys(accounts) == {id: account_keys[id] for index, id in enumerate(accounts) if index % 7 > 2}
     assert tree.derive(leaves) == [key if index % 7 > 2 else None for index, key in enumerate(leaf_keys)]
     covered = sum(1 << 64 - int(depth) for depth in tree.nodes["depth"])
@@ -30,7 +31,10 @@ def test_a_tree_loses_exactly_the_removed_keys_and_keeps_no_node_above_them() ->
 
 def test_merged_rings_have_every_tree_and_no_key_that_either_has_removed() -> None:
     ann, bob, other = b"a" * 16, b"b" * 16, KeyTree.generate()
-    first, second = KeyRing([FIXED_TREE.without([ann])]), KeyRing([other, FIXED_TREE.without([bob])])
+    first, second = (
+        KeyRing([FIXED_TREE.without(pack_accounts([ann]))]),
+        KeyRing([other, FIXED_TREE.without(pack_accounts([bob]))]),
+    )
     merged = KeyRing.decode(first.merge(second).encoded)
     assert merged.fingerprint == second.merge(first).fingerprint != first.fingerprint
     assert merged.trees[FIXED_TREE.id].derive_keys([ann, bob]) == {}
@@ -38,12 +42,30 @@ def test_merged_rings_have_every_tree_and_no_key_that_either_has_removed() -> No
     assert merged.trees[other.id].derive_keys([ann]) == other.derive_keys([ann])
 
 
-def test_a_damaged_file_counts_as_empty_and_a_running_process_writes_it_again(tmp_path: Path) -> None:
-    (key_file := KeyFile(tmp_path)).merge(KeyRing([FIXED_TREE]))
-    key_file.path.write_bytes(key_file.path.read_bytes()[:-1])
-    assert KeyFile(tmp_path).ring.trees == {}
-    key_file.repair()
-    assert KeyFile(tmp_path).ring.fingerprint == key_file.ring.fingerprint
+def test_the_fingerprint_and_the_encoding_are_those_of_the_previous_release() -> None:
+    ring = KeyRing([FIXED_TREE.without(pack_accounts([b"b" * 15 + b"\0", b"a" * 16]), np.array([7, 3], np.uint64))])
+    assert (ring.fingerprint.hex(), ring.encoded[:16].hex()) == (
+        "1feb86a8d9c10ab705b72e777108e6fd",
+        "f889d3562175273e505176d9837b8977",
+    )
+
+
+def test_a_peer_receives_only_the_removals_and_trees_that_it_is_missing() -> None:
+    accounts = [bytes([number]) * 16 for number in range(200)]
+    shared = KeyRing([FIXED_TREE]).without(accounts[:100])
+    ours, theirs = shared.without(accounts[100:101]).without(accounts[101:102]), shared.without(accounts[102:103])
+
+    def receive(sender: KeyRing, merged: bytes) -> tuple[int, KeyRing]:
+        request = KeyRingRequest(fingerprint=theirs.fingerprint, trees=list(theirs.trees), merged=merged)
+        data = build_page(sender, request).data
+        return len(data), theirs.merge(KeyRing.decode(data))
+
+    size, merged = receive(ours, shared.fingerprint)
+    assert size < 100 and merged.erased == set(accounts[:103])
+    size, merged = receive(ours, b"")
+    assert size < 2000 and merged.erased == set(accounts[:103])
+    larger = ours.merge(KeyRing([KeyTree.generate()]))
+    assert receive(larger, shared.fingerprint)[1].fingerprint == theirs.merge(larger).fingerprint
 
 
 def test_the_stored_forms_of_sealed_texts_do_not_change() -> None:
@@ -73,11 +95,11 @@ def test_the_stored_forms_of_sealed_texts_do_not_change() -> None:
 def test_a_leaf_has_the_same_key_alone_and_among_its_neighbors() -> None:
     leaves = np.arange(2**40 - 5, 2**40 + 60, dtype=np.uint64)
     scattered = FIXED_TREE.derive(np.append(leaves, np.uint64(2**64 - 1)))[:-1]
-    for tree, kept in ((FIXED_TREE, slice(None)), (FIXED_TREE.without((), leaves[:20]), slice(20, None))):
+    for tree, kept in ((FIXED_TREE, slice(None)), (FIXED_TREE.without(NO_ACCOUNTS, leaves[:20]), slice(20, None))):
         assert tree.derive(leaves[kept]) == scattered[kept]
         assert tree.derive(leaves[30:]) == scattered[30:]
         assert [tree.derive(leaves[index : index + 1])[0] for index in (20, 64)] == [scattered[20], scattered[64]]
-    assert FIXED_TREE.without((), leaves).derive(leaves[8:16]) == [None] * 8
+    assert FIXED_TREE.without(NO_ACCOUNTS, leaves).derive(leaves[8:16]) == [None] * 8
 
 
 def test_a_sealed_text_holds_only_the_search_hashes_of_its_pairs() -> None:

@@ -12,7 +12,8 @@ from engine.core.annotations import TRANSFER_KEY_BYTES, Target
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import encode_description
-from engine.storage.erasure.key_ring import KeyFile, KeyRing
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
 from engine.storage.erasure.text_uses import BATCH_NS, ERASURE_DELAY_NS, TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import TextSealer, open_transfer_texts
