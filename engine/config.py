@@ -760,7 +760,7 @@ def _build_initial_roles(cluster_id: str, *, is_enforced: bool) -> Roles:
     operator = f"spiffe://{cluster_id}/client/{OPERATOR}"
     if not is_enforced:
         return Roles(grants=(Grant(operator, Role.ADMIN),))
-    # `accounts` allows more than `manage`, and a replica of the previous release cannot read the roles of approvals.
+    # `accounts` allows more than `manage`, and the roles of approvals must be granted deliberately.
     grants = (Grant(operator, role) for role in Role if role not in (Role.MANAGE, *APPROVAL_ROLES))
     return Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
 

@@ -122,7 +122,7 @@ COUNT_TRANSFERS_SQL: Final = """
     SELECT count(*) FILTER (WHERE "timestamp" >= %s), count(*) FILTER (WHERE expired_at >= %s) FROM transfers
     WHERE NOT flags @> '{BALANCING_DEBIT,KEEP_REST}'
 """
-"""Counts the rows that must have events. A replica of 0.4.0 may have delivered conditions, which now have none."""
+"""Counts the rows that must have events. Conditions that an earlier release delivered have none."""
 
 
 class RowMismatch(NamedTuple):

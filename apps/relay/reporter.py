@@ -101,8 +101,7 @@ class RelayReporter:
             return cast(KeepPlaceResponse, connection.call(connection.posting.KeepPlace, request))
         except EngineStopped as error:
             fault = underlying_fault(error)
-            # Release 0.4.0 refuses the action of a report, but stores the copy of the cursor.
-            is_expected = fault is not None and (fault.reason == TAKEN or fault.field == "action")
+            is_expected = fault is not None and fault.reason == TAKEN
             if error.code is ExitCode.REFUSED and not (is_expected or self._has_warned or self._stopping.is_set()):
                 self._has_warned = True
                 print_relay_status(f"operators cannot see this relay's progress, but delivery goes on: {error}")

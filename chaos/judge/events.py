@@ -92,9 +92,6 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
                     findings.add(Promise.PLACE, message, call.responded_ns or call.sent_ns)
                 if evt.kind != EXPIRE:
                     by_id.setdefault(evt.id, evt)
-    # Only a replica of 0.4.0 publishes conditions, so a subscriber need not receive one that another has received.
-    conditions = {leg.id for payment in facts.payments for leg in payment.legs if leg.is_condition}
-    places = {place for place, event in by_position.items() if event.id not in conditions}
     for call in last_calls.values():
         if call.fault and not call.unknown:
             message = f"a subscriber could not resume from the cursor that it had received: {call.fault}"
@@ -102,7 +99,7 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
         elif call.result is None:
             findings.unverified.append(f"a subscriber had not received all events when the run ended ({call.scenario})")
         else:
-            _check_stream_has_no_gaps(call, places, findings)
+            _check_stream_has_no_gaps(call, set(by_position), findings)
             _check_stream_has_payments(facts, call, findings)
     for call, leg, result in _iter_leg_results(facts):
         event = by_id.get(leg.id)

@@ -178,6 +178,7 @@ class Scenarios:
             races.run_race: 4,
             self.post_in_bulk: 0.4,
             self.reserve_in_bulk: 0.2,
+            self.pay_by_card: 2,
             controls.restrict_briefly: 2,
             controls.add_balance_limit: 0.03,
             controls.erase_customer: 0.04,
@@ -195,7 +196,6 @@ class Scenarios:
             lock_next_day = LockScenario(recorder, self._post_in_race, [BANK, *self._shops], rng).lock_next_day
             self.scenarios[lock_next_day] = 0.5
             self._first_scenarios.append(lock_next_day)
-            self.scenarios[self.pay_by_card] = 2  # A cluster of release 0.4.0 would apply the limit to each leg.
 
     async def fund(self) -> None:
         """Post the opening balances of the wallets and the payroll account, and record each account's group."""

@@ -354,8 +354,6 @@ def is_unsupported(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
     """Return whether a payment is invalid or cannot span its groups, so that no attempt can succeed."""
     if fault.reason in ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS"):  # Other chains only need an upgrade.
         return any("BALANCING" in leg.flags for leg in legs)
-    if fault.reason == "CALL_UNKNOWN":  # The cluster's upgrade is not final.
-        return legs[0].is_condition
     return fault.code.name == "INVALID_ARGUMENT"
 
 

@@ -236,7 +236,6 @@ def add(
     config = load_folder_config(target.folder)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         source = _choose_source_group(config, cluster, split)
-        source_slots = sum(_count_slots(group) for group in cluster.description.groups if group.group == source)
         has_unique_ids = cluster.description.unique_ids
         misses_keys = len(config.groups) == 1 and cluster.description.placement_hash == UNKEYED_HASH_VERSION
     if check:
@@ -262,7 +261,7 @@ def add(
         print_note("without `unique_ids: true` in that file, two different transfers under one id can both post")
     certify_new_groups(config, target.folder)
     if wait:
-        _reload_and_wait(target, group, count_share(source_slots, share))
+        _reload_and_wait(target, group)
         return
     print_line(f"now run `posting-engine up --reload --folder {target.folder}`")
     print_line(f"`posting-engine groups list --folder {target.folder}` shows the progress and the time left")
@@ -306,7 +305,7 @@ def _print_forecast(result: Forecast, sample: EventSample, *, as_json: bool) -> 
     print_line(result.describe_verdict())
 
 
-def _reload_and_wait(target: ClusterTarget, group: int, wanted_slots: int) -> None:
+def _reload_and_wait(target: ClusterTarget, group: int) -> None:
     """Have the new group started, and print its progress until it has accounts.
 
     Raises `EngineStopped` if the copy stalls, or if the cutover finds that the groups do not balance.
@@ -320,14 +319,8 @@ def _reload_and_wait(target: ClusterTarget, group: int, wanted_slots: int) -> No
         with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
             descriptions = [description for description in cluster.description.groups if description.group == group]
         require_no_balance_error(descriptions)
-        if slots := sum(map(_count_slots, descriptions)):
+        if any(map(_count_slots, descriptions)):
             print_line(f"group {group} has taken over its accounts")
-            if slots < wanted_slots:
-                print_note(
-                    f"group {group} has {slots} slots instead of {wanted_slots}, because slots with split accounts "
-                    "cannot move until the upgrade is final and every replica and backup runs this release: after "
-                    "that, add another group if you need more"
-                )
             return
         lines = _describe_copies(descriptions)
         if lines != printed_lines and time.monotonic() - printed_s >= PROGRESS_LINE_INTERVAL_S:

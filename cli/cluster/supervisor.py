@@ -286,7 +286,7 @@ class Supervisor:
         self.nodes, self.routers = self._build_children(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
-        self._reload_state = ReloadState(os.getpid(), begun_ns=0, knows_insecure=True)
+        self._reload_state = ReloadState(os.getpid(), begun_ns=0)
         self._serving: set[SupervisedProcess] = set()
         """The processes that have served at least once."""
         self._stop_requested = asyncio.Event()

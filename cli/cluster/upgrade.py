@@ -15,7 +15,7 @@ import click
 from cli.admin.replicas import transfer_leadership
 from cli.cluster.preflight import find_omitted_members, find_restart_problems, wait_until_spare
 from cli.cluster.up import reload_cluster
-from cli.cluster.upgrade_steps import find_required_steps, list_advice, read_policy
+from cli.cluster.upgrade_steps import find_required_steps, read_policy
 from engine.config import ClusterConfig, split_address
 from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import EngineStopped, ExitCode, require
@@ -41,7 +41,6 @@ from operations.common.target import ClusterTarget
 from operations.local_cluster.up_state import (
     LOGS_FOLDER,
     find_supervisor_pid,
-    knows_insecure,
     read_running_cluster,
 )
 from operations.options.common import server_options
@@ -182,10 +181,7 @@ def _require_restartable(
             with Server(address, target.deadline, target.credentials()) as router:
                 checks.refused.extend(filter(None, [find_router_problem(router)]))
         checks.refused.extend(find_omitted_members(config, cluster.description))
-        policy = read_policy(cluster)
-        is_old_up = supervisor is not None and not knows_insecure(target.folder / LOGS_FOLDER, supervisor)
-        checks.refused.extend(find_required_steps(config, policy, is_under_old_up=is_old_up))
-        checks.notes.extend(list_advice(config, policy, cluster.description))
+        checks.refused.extend(find_required_steps(config, read_policy(cluster)))
         groups = () if checks.refused else cluster.description.groups
         checks.refused.extend(
             filter(

@@ -83,7 +83,6 @@ from postingengine.ids import NAME_PREFIX
 from postingengine.messages import (
     account_state,
 )
-from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.v1.account_pb2 import (
     Account,
     AccountAnswer,
@@ -692,15 +691,14 @@ def update(
     state = answer.state
     if redact and not closed and AccountFlag.ACCOUNT_FLAG_CLOSED not in state.account.flags:
         raise click.UsageError("--redact requires a closed account: add --close to close it permanently.")
-    was_frozen = AccountFlag.ACCOUNT_FLAG_FROZEN in state.account.flags
     limit, scale = state.account.overdraft_limit, server.scale(state.account.ledger)
     account_update = AccountUpdate(
         id=update_id or secrets.token_bytes(16),
         account=account,
         ledger=state.account.ledger,
         expected_version=state.version,
-        overdraft_limit=uint128(_parse_limit_amount(overdraft, scale)) if overdraft else limit,
-        frozen=was_frozen if frozen is None else frozen,
+        overdraft_limit=uint128(_parse_limit_amount(overdraft, scale)) if overdraft else None,
+        frozen=frozen,
         closed=closed or redact,
         name=name,
         description=description,
@@ -773,8 +771,6 @@ def _report_outcome(
     if result.HasField("fault"):
         code = ExitCode.UNREACHABLE if is_group_unavailable(result.fault) else ExitCode.REFUSED
         raise EngineStopped(code, format_fault(result.fault))
-    if is_server_too_old(request, result):
-        raise EngineStopped(ExitCode.REFUSED, SERVER_TOO_OLD.message)
     name = enum_value_name(Outcome, result.outcome)
     if as_json:
         print_json(

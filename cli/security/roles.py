@@ -441,9 +441,6 @@ def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
 def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: bool) -> ChangeRolesResponse:
     request.only_named_callers = not as_json
     response: ChangeRolesResponse = cluster.call("ChangeRoles", request)
-    if request.grant_for_owners and not response.owner_grants:
-        message = "nothing was granted, because the server runs a release without owners: upgrade it, and retry"
-        raise EngineStopped(ExitCode.REFUSED, message)
     if as_json:
         grants = [
             {"name": role_grant.name, "role": role_grant.role, "ledger": role_grant.ledger or None}

@@ -147,9 +147,6 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 	defer cancel()
 	ledger, err := c.ledgerByCode(ctx, state.Ledger)
 	e := encoder{err}
-	if change.OverdraftLimit == nil {
-		change.OverdraftLimit = state.OverdraftLimit
-	}
 	if rule := change.AddBalanceLimit; rule != 0 && rule != DebitsMustNotExceedCredits && rule != CreditsMustNotExceedDebits {
 		e.fail(invalid("add_balance_limit", "add_balance_limit must be one of the two balance rules; got %d", rule))
 	}
@@ -158,7 +155,6 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		Account:         e.requiredID("account", state.ID),
 		Ledger:          ledger.Number,
 		ExpectedVersion: state.Version,
-		// The update repeats the overdraft limit and the frozen flag, because an engine of release 0.4.0 resets them.
 		OverdraftLimit:  e.amount("overdraft_limit", change.OverdraftLimit, ledger),
 		Frozen:          change.Frozen,
 		Closed:          change.Close || change.Redact && state.Flags&Closed != 0,
@@ -173,10 +169,6 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		CreditLimits:    e.limits("credit_limits", change.CreditLimits, ledger),
 		LimitsTimeZone:  e.text("limits_time_zone", change.LimitsTimeZone),
 		Owner:           e.text("owner", change.Owner),
-	}
-	if change.Frozen == nil {
-		isFrozen := state.Flags&Frozen != 0
-		update.Frozen = &isFrozen
 	}
 	if change.Metadata != nil {
 		update.Metadata, update.ClearMetadata = e.metadata(*change.Metadata), *change.Metadata == Metadata{}

@@ -282,9 +282,6 @@ func (s *eventStream) receive(
 // decodeEvents unpacks the records of a response. SubscribeResponse in event.proto gives the layout.
 func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeResponse) ([]Event, error) {
 	events := make([]Event, len(response.Packed)/eventBytes)
-	if err := refuseOldServer(s.request, response); err != nil {
-		return nil, err
-	}
 	isMissingSides := s.request.Entries && len(response.Sides) != len(events)
 	if len(response.Packed)%eventBytes != 0 || len(response.Positions) != 8*len(events) || isMissingSides {
 		return nil, malformed("has incomplete events")

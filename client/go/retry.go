@@ -125,7 +125,7 @@ func (c *Client) attemptAt(ctx context.Context, router int, mayShare bool, attem
 	if mayShare {
 		connection = sharingConnection{c.routers.connections[router], &c.sharedCalls, token}
 	}
-	service := services{pb.NewPostingServiceClient(releaseCheckingConnection{connection}), pb.NewAdminServiceClient(connection)}
+	service := services{pb.NewPostingServiceClient(connection), pb.NewAdminServiceClient(connection)}
 	if err := attempt(withToken(ctx, token), service); err != nil {
 		return faultFromError(err)
 	}

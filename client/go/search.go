@@ -113,9 +113,6 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		Caller:        e.text("caller", query.Caller),
 		Owners:        e.owners(query.Owners),
 	}
-	if isAuditSearch(request) && request.FromTime == 0 {
-		request.FromTime = 1 // A cursor is bound to its request, in which release 0.4.0 set this time.
-	}
 	for _, kind := range query.Kinds {
 		request.Kinds = append(request.Kinds, pb.TransferKind(kind))
 	}
@@ -133,10 +130,6 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		transfers, err := decodeAll(ctx, page.Transfers, c.decodeStoredTransfer)
 		return transfers, page.NextPageToken, err
 	})
-}
-
-func isAuditSearch(request *pb.ListTransfersRequest) bool {
-	return len(request.Flags) > 0 || request.Caller != ""
 }
 
 // FindAccounts searches for accounts, and returns them with their balances.

@@ -54,7 +54,7 @@ class AccountStatus(IntEnum):
 NO_LIMIT: Final = AMOUNT_MAX
 """Use this value in an `AccountUpdate` to remove a velocity limit or the maximum balance."""
 OVERDRAFT_UNCHANGED: Final = AMOUNT_MAX - 1
-"""The `overdraft_limit` on the wire of an update with omitted fields. An engine that would reset them rejects it."""
+"""The `overdraft_limit` with which the Python client of release 0.5.0 leaves the limit unchanged."""
 
 
 class Limits(NamedTuple):
@@ -94,7 +94,7 @@ class Allowance(Extended, _Allowance):
     counts_from: int | None = None
     """Time from which payments count towards the velocity limits, in nanoseconds since the Unix epoch.
 
-    For a new limit, this is when the account's debit or credit side got its first limit. An older engine reports None.
+    For a new limit, this is when the account's debit or credit side got its first limit.
     The attribute is not a tuple field, because programs unpack the tuple.
     """
 
@@ -346,10 +346,8 @@ class AccountState(Extended, _AccountState):
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""
-        frozen = AccountFlag.FROZEN in self.flags
         closed = AccountFlag.CLOSED in self.flags and bool(changes.get("redact"))
-        update = AccountUpdate(self.id, self.ledger, self.version, self.overdraft_limit, frozen, closed)
-        return replace(update, **changes)
+        return replace(AccountUpdate(self.id, self.ledger, self.version, closed=closed), **changes)
 
 
 LIMITED_SIDES: Final[Mapping[int, str]] = {

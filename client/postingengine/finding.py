@@ -170,7 +170,6 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         request.from_time = time_ns(search["from_time"], "from_time")
     if "to_time" in search:
         request.to_time = time_ns(search["to_time"], "to_time")
-    request.amount_min.SetInParent()  # A cursor is bound to its request, in which 0.4.0 set this field.
     if "amount_min" in search:
         request.amount_min.CopyFrom(uint128(whole(search["amount_min"], "amount_min", AMOUNT_MAX)))
     if (amount_max := search.get("amount_max")) is not None:
@@ -179,31 +178,16 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         raise invalid("reference is empty: pass a reference, or add an account to the search", "reference")
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
-    if "flags" in search or "caller" in search or "owners" in search:
-        _add_newer_filters(request, search)
-    return request
-
-
-def _add_newer_filters(request: ListTransfersRequest, search: Search) -> None:
     request.owners.extend(check_owners(search.get("owners", ())))
     request.flags.extend(_check_flags(search.get("flags", ())))
     if "caller" in search:
         request.caller = _check_caller(search["caller"])
-    keep_filtered(request)
+    return request
 
 
 def is_audit_search(request: ListTransfersRequest) -> bool:
     """Return whether a search has a filter by flag or caller."""
     return bool(request.flags or request.caller)
-
-
-def keep_filtered(request: ListTransfersRequest) -> None:
-    """Give a search by flag or caller a start time that excludes nothing, unless it has one.
-
-    Cursors are bound to their requests, in which release 0.4.0 set this time.
-    """
-    if is_audit_search(request):
-        request.from_time = request.from_time or 1
 
 
 def _check_flags(flags: Flag | Iterable[Flag]) -> list[TransferFlag]:

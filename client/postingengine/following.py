@@ -33,7 +33,6 @@ from postingengine.sending.coalescer import CLOSED, Coalescer
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import AttemptFailed
-from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.statements import Basis
 from postingengine.subscriptions import STALL_WARNING, TAKEN, Subscription
 from postingengine.transfers import Time, time_ns
@@ -387,10 +386,7 @@ async def _stream_responses(
                 data = await call.read()
             if not isinstance(data, bytes):  # This is gRPC's end-of-stream marker.
                 return
-            response, packed = read_answer(data)
-            if is_server_too_old(request, response):
-                raise AttemptFailed(SERVER_TOO_OLD)
-            yield response, packed
+            yield read_answer(data)
     except grpc.aio.AioRpcError as error:
         raise AttemptFailed(endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)) from None
     except TimeoutError:

@@ -23,7 +23,6 @@ from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.load_shedding import LoadShedder, Ticket, build_rejection
 from postingengine.sending.retry import ATTEMPT_S_MAX, Attempts, pause_s
-from postingengine.server_release import refuse_old_server
 from postingengine.statements import Basis
 from postingengine.transfers import Time, inclusive_time_ns
 from postingengine.v1 import posting_service_pb2 as messages
@@ -173,7 +172,6 @@ class Reader(ABC):
             request.page_token = cursor
         while True:
             page: Any = await self.read(path, request, kind, deadline_of())
-            refuse_old_server(request, page)
             yield page
             request.page_token = page.next_page_token
             if not request.page_token:
@@ -201,9 +199,7 @@ class Reader(ABC):
             time=inclusive_time_ns(time, "time"),
             consistency=self.consistency(freshness),
         )
-        response = await self.read(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)
-        refuse_old_server(request, response)
-        return response
+        return await self.read(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
         """Read and cache all ledgers, and return them by number."""

@@ -68,6 +68,8 @@ def _render_message(message: DescriptorProto, path: tuple[int, ...], comments: C
         if nested.options.map_entry
     }
     for index, field in enumerate(message.field):
+        if field.options.deprecated:
+            continue
         meaning = comments[*path, message.FIELD_FIELD_NUMBER, index]
         if field.HasField("oneof_index") and not field.proto3_optional:
             meaning += f" Part of the oneof `{message.oneof_decl[field.oneof_index].name}`."

@@ -1,7 +1,7 @@
 """Removes the data of other ledgers from the responses to a caller whose role covers only some ledgers.
 
 Each filter changes a response in place. Replicas already leave other ledgers out of a search, before they divide it
-into pages (`visible_ledgers`). Pages are filtered here too, because replicas of earlier releases ignore that field.
+into pages (`visible_ledgers`). Pages are filtered here too, so that isolation does not depend on that field alone.
 
 State hashes are removed, because a caller could use them to test guesses about the transfers of other ledgers.
 """

@@ -23,9 +23,10 @@ from typing import Final
 
 from engine.access.owner_scope import OwnerScope
 from engine.core.roles import Role
+from engine.messages.account_codec import read_stated_overdraft
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, refused
 from postingengine.account_settings import CONTROLS, VELOCITY_LIMITS
-from postingengine.accounts import NO_LIMIT, OVERDRAFT_UNCHANGED
+from postingengine.accounts import NO_LIMIT
 from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate
 from postingengine.v1.history_pb2 import ListAccountChangesRequest, ListAccountChangesResponse
@@ -94,16 +95,12 @@ def read_controls(command: Account | AccountUpdate) -> dict[str, int]:
     """Return the controls that a command sets, each as the amount that it allows. A freeze or a block allows 0."""
     if isinstance(command, Account):
         is_frozen, blocks = AccountFlag.ACCOUNT_FLAG_FROZEN in command.flags, list(_BLOCKS)
+        controls = {_OVERDRAFT: unsigned(command.overdraft_limit), _FROZEN: 0 if is_frozen else NO_LIMIT}
     else:
-        is_frozen, blocks = command.frozen, [block for block in _BLOCKS if command.HasField(block)]
-    controls = {_OVERDRAFT: unsigned(command.overdraft_limit), _FROZEN: 0 if is_frozen else NO_LIMIT}
-    if isinstance(command, AccountUpdate) and controls[_OVERDRAFT] == OVERDRAFT_UNCHANGED:
-        # Without this value, omitted fields count as resets, because a leader of release 0.4.0 would apply them so.
-        del controls[_OVERDRAFT]
-        if command.HasField("new_overdraft_limit"):
-            controls[_OVERDRAFT] = unsigned(command.new_overdraft_limit)
-        if not command.HasField("frozen"):
-            del controls[_FROZEN]
+        overdraft, blocks = read_stated_overdraft(command), [block for block in _BLOCKS if command.HasField(block)]
+        controls = {} if overdraft is None else {_OVERDRAFT: overdraft}
+        if command.HasField("frozen"):
+            controls[_FROZEN] = 0 if command.frozen else NO_LIMIT
     controls |= {block: 0 if getattr(command, block) else NO_LIMIT for block in blocks}
     for name in _AMOUNTS:
         side, _, field = name.rpartition(".")

@@ -56,8 +56,8 @@ class Chart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The details of the codes that have any, in order. The field is unset if there are none."""
 
     @property
-    def needs_level_12(self) -> bool:
-        """Whether release 0.4.0 cannot read this chart."""
+    def needs_record_23(self) -> bool:
+        """Whether this chart has fields that log record 23 has added."""
         return bool(self.details)
 
     def map_details(self) -> dict[int, CodeDetails]:

@@ -18,8 +18,6 @@ ROLES_BYTES_MAX: Final = 12 << 20
 """The maximum size of the encoded roles, which must fit in one message to a router."""
 GRANTS_PER_CHANGE_MAX: Final = 4000
 """The most grants that one change adds and removes, so that it fits in a log record."""
-LEVEL_10_GRANTS_MAX: Final = 1000
-"""The most grants that format level 10 accepts, because it logs all of them with each change."""
 ALL_LEDGERS: Final = 0
 _OWNER_NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,64}")
 _GRANT_TEXT: Final = re.compile(
@@ -74,9 +72,7 @@ NEEDING_APPROVAL: Final = {
 These are roles of their own, so that code or a release which knows nothing of approvals denies their holders.
 """
 APPROVAL_ROLES: Final = (Role.APPROVE, *NEEDING_APPROVAL.values())
-"""The roles that a process of format level 11 cannot decode."""
-LEVEL_11_ROLES: Final = (Role.MANAGE, Role.UNLOCK, *APPROVAL_ROLES)
-"""The roles that a process of format level 10 cannot decode."""
+"""The roles whose grants need log record 23."""
 PER_LEDGER_ROLES: Final = frozenset(Role) - {Role.ADMIN, Role.UNLOCK, Role.PROPOSE_ADMIN, Role.PROPOSE_UNLOCK}
 """The roles that can be limited to one ledger. The others always apply to the whole cluster."""
 PER_OWNER_ROLES: Final = PER_LEDGER_ROLES - {Role.OPERATE, Role.AUDIT, *APPROVAL_ROLES}
@@ -147,22 +143,9 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return len(self.grants) + len(self.owner_grants)
 
     @property
-    def needs_level_11(self) -> bool:
-        """Whether a replica of format level 10 would reject these roles."""
-        return (
-            self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(*LEVEL_11_ROLES).grant_count < self.grant_count
-        )
-
-    @property
     def has_approvals(self) -> bool:
         """Whether a grant has one of the `APPROVAL_ROLES`."""
         return any(grant.role in APPROVAL_ROLES for grant in self.grants)
-
-    def without_role(self, *roles: Role) -> Roles:
-        """Return a copy without the grants of these roles."""
-        grants = tuple(grant for grant in self.grants if grant.role not in roles)
-        owner_grants = tuple(grant for grant in self.owner_grants if grant.role not in roles)
-        return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
     def select_callers(self, names: Iterable[str]) -> Roles:
         """Return a copy with only the grants of some callers, without reading the other grants."""

@@ -160,11 +160,9 @@ class SetRoles(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set
     roles: Roles
 
 
-def plan_role_changes(before: Roles, after: Roles) -> list[SetRoles] | list[ChangeGrants]:
-    """Return the changes that give a group newer roles, in the oldest format that can hold those roles."""
-    if after.version <= before.version:
-        return list[SetRoles]()
-    return plan_grant_changes(before, after) if after.needs_level_11 else [SetRoles(after)]
+def plan_role_changes(before: Roles, after: Roles) -> list[ChangeGrants]:
+    """Return the changes that give a group the roles `after`, or none unless those roles are newer."""
+    return plan_grant_changes(before, after) if after.version > before.version else []
 
 
 class ApplyProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="apply proposal"):

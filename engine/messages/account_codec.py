@@ -196,7 +196,7 @@ def _encode_update(update: AccountUpdate, settings: _Settings, texts: Texts) -> 
     except TextRefused as error:
         raise UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
     if update.HasField("new_overdraft_limit") and unsigned(update.overdraft_limit) != OVERDRAFT_UNCHANGED:
-        # A router of release 0.4.0 checks only `overdraft_limit` against the bounds of the role `manage`.
+        # A router of release 0.5.0 then checks only `overdraft_limit` against the bounds of the role `manage`.
         message = "new_overdraft_limit requires the value 2^128 - 2 in overdraft_limit: set it, or use only that field"
         raise UnencodableField(Reason.REQUEST_INVALID, "new_overdraft_limit", message)
     overdraft = uint128(read_stated_overdraft(update) or 0)

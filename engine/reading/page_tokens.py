@@ -5,8 +5,9 @@ that its caller may read, and its contents must be validated like any other inpu
 """
 
 import base64
+from contextlib import suppress
 from functools import cache
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 import xxhash
@@ -14,6 +15,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from engine.rpc.faults import CallFailed, Reason, invalid
+from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 
 TOKEN_CHARACTERS_MAX: Final = 1 << 16
@@ -66,7 +68,26 @@ def token_arguments(request: Message) -> tuple[object, ...]:
     filters.CopyFrom(request)
     for field in _list_unbound_fields(request.DESCRIPTOR):
         filters.ClearField(field)
+    if isinstance(request, ListTransfersRequest) and request.page_token:
+        return _find_issued_arguments(request.page_token, cast(ListTransfersRequest, filters))
     return (filters.SerializeToString(deterministic=True),)
+
+
+def _find_issued_arguments(token: str, filters: ListTransfersRequest) -> tuple[object, ...]:
+    """Return the form of a search's filters for which a token was issued, or the given form if there is none.
+
+    Cursors never expire, and clients up to 0.5.0 added a start time or a lowest amount that excludes nothing.
+    """
+    forms = [(filters.SerializeToString(deterministic=True),)]
+    if (filters.flags or filters.caller) and not filters.from_time:
+        filters.from_time = 1
+        forms.append((filters.SerializeToString(deterministic=True),))
+    filters.amount_min.SetInParent()
+    forms.append((filters.SerializeToString(deterministic=True),))
+    with suppress(ValueError):
+        data = base64.urlsafe_b64decode(token[:TOKEN_CHARACTERS_MAX])
+        return next((form for form in forms if data[:8] == _checksum(form, data[8:])), forms[0])
+    return forms[0]
 
 
 @cache
@@ -76,7 +97,7 @@ def _list_unbound_fields(request: Descriptor) -> list[str]:
 
 
 def statement_token_arguments(request: ListEntriesRequest, basis: int) -> tuple[object, ...]:
-    """Return the arguments that a statement's page tokens are tied to. Earlier releases use only the first four."""
+    """Return the arguments that a statement's page tokens are tied to."""
     arguments = bytes(request.account), int(basis), request.from_time, request.to_time
     return (*arguments, "newest first") if request.newest_first else arguments
 

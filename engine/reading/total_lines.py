@@ -101,7 +101,7 @@ def build_totals(
     """
     by_ledger, by_code = defaultdict[int, _Sums](_Sums), defaultdict[tuple[int, int], _Sums](_Sums)
     by_level = defaultdict[tuple[str, bytes], defaultdict[tuple[int, int], _Sums]](lambda: defaultdict(_Sums))
-    response = GetTotalsResponse(knows_lines=True, knows_owners=True, knows_books=True)
+    response = GetTotalsResponse(knows_books=True)
     for line in lines:
         pause()
         by_ledger[line.ledger].add(line)

@@ -8,9 +8,6 @@
 A direct post therefore reaches the group to which a router with the same placement would have sent it, so all attempts
 with one id meet in one log. Split accounts do not change that, because a transfer whose accounts have the same home
 group always runs in that group. The client's side is in `postingengine.sending.routes`.
-
-A client of an earlier release does not know placement keys. It receives the hash without keys, which is right for
-all other ids. A leader rejects a transfer that such a client has misrouted, and the client then uses a router.
 """
 
 from collections.abc import Mapping, Sequence

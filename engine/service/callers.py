@@ -22,7 +22,6 @@ from engine.rpc.faults import (
 from engine.rpc.groups.group_client import (
     CALLER_KEY,
     EPOCH_KEY,
-    FORWARDS_UNFREEZE,
     FROM_SERVER,
     IDS_CLAIMED,
     RESENDS_WAITING,
@@ -60,8 +59,6 @@ class RequestMetadata(NamedTuple):
     """Whether the router has claimed the ids of the request's transfers. See `IDS_CLAIMED`."""
     searches_originals: bool = False
     """Whether the router knows of chain routing. See `SEARCHES_ORIGINALS`."""
-    may_drop_unfreeze: bool = False
-    """Whether a router of release 0.4.0 has sent the request. See `FORWARDS_UNFREEZE`."""
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:
@@ -213,7 +210,6 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         RESENDS_WAITING[0] in headers,
         IDS_CLAIMED[0] in headers,
         SEARCHES_ORIGINALS[0] in headers,
-        EPOCH_KEY in headers and FORWARDS_UNFREEZE[0] not in headers,
     )
 
 

@@ -1,6 +1,6 @@
 """Changes the chart of accounts and the period lock in every group of a running cluster.
 
-1. Every group reports its settings, and whether its upgrade is final.
+1. Every group reports its settings.
 2. The first group logs the new value with the next version. If a concurrent request took that version, step 1 repeats.
 3. The other groups copy the first group's result.
 
@@ -104,8 +104,6 @@ class BookChanges(SettingsCoordinator):
     _needs_books = True
     _days = CalendarState()
     """The first group's business days."""
-    _outdated_group: int | None = None
-    """A group that has reported that it cannot log these settings yet."""
     _used_codes = frozenset[int]()
     """The codes of the accounts of all groups that have responded. Only a change of the chart reads them."""
     _has_all_groups = False
@@ -185,13 +183,7 @@ class BookChanges(SettingsCoordinator):
             copies = await self._read_all_groups()
             if isinstance(first := copies[self._first_group], Fault):
                 raise CallFailed(first)
-            if (wanted := update(newest := _merge(copies))) != newest and self._outdated_group is not None:
-                message = (
-                    f"nothing was changed, because group {self._outdated_group} does not support the chart of accounts "
-                    "and the period lock yet: upgrade its replicas and backup processes, run `posting-engine upgrade "
-                    "--finalize`, and retry"
-                )
-                raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
+            wanted = update(_merge(copies))
             if isinstance(logged := await self._bring_up_to_date(self._first_group, first, wanted), Fault):
                 raise CallFailed(logged)
             if update(logged) is logged:
@@ -216,8 +208,6 @@ class BookChanges(SettingsCoordinator):
         needs_open_books = self._needs_open_books and group == self._first_group
         if isinstance(response := await self._send_change(group, change, needs_open_books=needs_open_books), Fault):
             return response
-        if not (response.books and response.supports_grant_changes):
-            self._outdated_group = group
         self._used_codes = self._used_codes.union(response.used_codes)
         if group == self._first_group:
             self._days = decode_days(response.days)

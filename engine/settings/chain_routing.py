@@ -1,6 +1,6 @@
 """Turns on chain routing in every group of a running cluster. An interrupted change can be repeated.
 
-1. Every group confirms that its upgrade is final, so that a change that cannot finish excludes no router.
+1. Every group confirms that it is available, so that a change that cannot finish excludes no router.
 2. Every group logs ANNOUNCED. It then rejects routers that do not search for originals in all groups.
 3. Every group logs ON. A router that sees this value in any group runs chains on buckets.
 
@@ -11,7 +11,7 @@ import asyncio
 
 from engine.core.settings import ChainRouting
 from engine.core.settings_change import AdvanceChainRouting
-from engine.rpc.faults import CallFailed, Fault, Reason, refused
+from engine.rpc.faults import CallFailed, Fault
 from engine.settings.ledgers import SettingsCoordinator
 
 
@@ -19,17 +19,10 @@ class ChainRoutingChange(SettingsCoordinator):
     """Turns on chain routing on behalf of one caller."""
 
     async def turn_on(self) -> None:
-        """Take every group through all stages. Raises `CallFailed` if a group is unavailable or not upgraded."""
-        for stage in ChainRouting:  # Advancing to OFF logs nothing, and only checks the group's upgrade gate.
+        """Take every group through all stages. Raises `CallFailed` if a group is unavailable."""
+        for stage in ChainRouting:  # Advancing to OFF logs nothing, and only checks that the group responds.
             change = AdvanceChainRouting(stage)
             responses = await asyncio.gather(*(self._send_change(group, change) for group in self._groups))
-            for group, response in zip(self._groups, responses, strict=True):
+            for response in responses:
                 if isinstance(response, Fault):
-                    raise CallFailed(_explain_fault(group, response))
-
-
-def _explain_fault(group: int, fault: Fault) -> Fault:
-    if fault.reason != Reason.REQUEST_INVALID:
-        return fault
-    message = f"group {group} runs a release without chain routing: finish `posting-engine upgrade`, and retry"
-    return refused(Reason.CALL_UNKNOWN, message)
+                    raise CallFailed(response)

@@ -519,7 +519,6 @@ class DayChanges(SettingsCoordinator):
         response.unreachable.extend(
             UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
         )
-        response.supports_limit_exempt = True  # The jobs of release 0.4.0 require it.
         return response
 
 

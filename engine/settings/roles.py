@@ -23,7 +23,6 @@ from engine.core.roles import (
     ALL_LEDGERS,
     GRANTS_MAX,
     GRANTS_PER_CHANGE_MAX,
-    LEVEL_10_GRANTS_MAX,
     NEEDING_APPROVAL,
     PER_LEDGER_ROLES,
     ROLES_BYTES_MAX,
@@ -120,7 +119,7 @@ class RoleChanges(SettingsCoordinator):
             if updated is not current:
                 # The line comes first, because a change whose response is lost can still take effect.
                 self._log_change(updated.policy, added, removed)
-                if await self._change_first_group(change if updated.needs_level_11 else SetRoles(updated)) != updated:
+                if await self._change_first_group(change) != updated:
                     continue
             response = await self._propagate(updated, change.callers if request.only_named_callers else None)
             named = current.select_callers(change.callers)
@@ -147,8 +146,6 @@ class RoleChanges(SettingsCoordinator):
         if (updated.policy, updated.grants, updated.for_owners) == (current.policy, current.grants, current.for_owners):
             return _Plan(change, current, added, removed)
         _require_valid(updated)
-        if change.added.has_approvals or (updated.needs_level_11 and not current.needs_level_11):
-            await self._require_support(needs_approvals=change.added.has_approvals)
         return _Plan(change, updated, added, removed)
 
     def _parse_change(
@@ -216,25 +213,7 @@ class RoleChanges(SettingsCoordinator):
             message = "you cannot approve the end of your own role approve: have another approver do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
-    async def _require_support(self, *, needs_approvals: bool) -> None:
-        """Raise `CallFailed` unless every group can log the roles that need format level 11, or those of approvals.
-
-        A group that refused them could receive no later change of roles either, including a revocation.
-        """
-        for group in self._groups:
-            response = await self._send_change(group, None)
-            if isinstance(response, Fault):
-                raise CallFailed(response)
-            if not (response.supports_approvals if needs_approvals else response.supports_grant_changes):
-                feature = f"the role manage or unlock, or more than {LEVEL_10_GRANTS_MAX} grants"
-                message = (
-                    f"nothing was changed, because group {group} does not support "
-                    f"{'approvals' if needs_approvals else feature} yet: upgrade its replicas and backup processes, "
-                    "run `posting-engine upgrade --finalize`, and retry"
-                )
-                raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
-
-    async def _change_first_group(self, change: SetRoles | ChangeGrants | None) -> Roles:
+    async def _change_first_group(self, change: ChangeGrants | None) -> Roles:
         """Send `change`, if given, to the coordinating group, and return its current roles. Raises `CallFailed`."""
         result = await self._change_group(self._first_group, change)
         if isinstance(result, Fault):

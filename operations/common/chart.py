@@ -13,7 +13,6 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Final, Literal, NamedTuple
 
-import grpc
 import msgspec
 from msgspec.structs import asdict, replace
 
@@ -210,13 +209,11 @@ def load_chart(path: Path | None, folder: Path) -> ChartOfAccounts:
 
 
 def read_cluster_chart(server: Server, timeout_s: float | None = None) -> ChartOfAccounts:
-    """Return the cluster's chart, which is empty for an earlier release. Raises `EngineStopped`."""
+    """Return the cluster's chart. Raises `EngineStopped`."""
     try:
         with server.build_client() as client:
             return ChartOfAccounts.from_settings(client.book_settings(timeout_s=timeout_s))
     except Fault as fault:
-        if fault.code is grpc.StatusCode.UNIMPLEMENTED:
-            return ChartOfAccounts()
         message = f"the cluster's chart of accounts cannot be read: {fault.told.message or fault.code.name}"
         raise EngineStopped(ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED, message) from fault
 

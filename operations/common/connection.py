@@ -42,7 +42,6 @@ from postingengine.finding import STATE_FILTERS_IGNORED, filters_by_state
 from postingengine.ledger_codes import LedgerCache
 from postingengine.sending.link import parse_router_process
 from postingengine.sending.retry import plan_retry_s
-from postingengine.server_release import SERVER_TOO_OLD, is_server_too_old
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
@@ -252,10 +251,7 @@ class Server:
     ) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
         self.verify_cluster()
-        response = self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
-        if is_server_too_old(request, response):
-            raise EngineStopped(ExitCode.REFUSED, SERVER_TOO_OLD.message)
-        return response
+        return self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
 
     def build_client(self, *, verifies_cluster: bool = True, hidden_as_missing: bool = False) -> Client:
         """Return a `Client` for the same server, deadline and credentials. Raises `EngineStopped`.

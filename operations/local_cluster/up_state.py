@@ -146,10 +146,8 @@ class ReloadState(msgspec.Struct, frozen=True):
     """Whether the reload was refused before it changed anything."""
     doing: str = ""
     """A description of what the reload in progress is doing, such as which process is being restarted."""
-    loads_anew: bool = True
-    """Always True. The `upgrade` command of release 0.4.0 requires this field for a rollback."""
-    knows_insecure: bool = False
-    """Whether the supervisor accepts the key `insecure` in cluster.yml. Release 0.4.0 does not."""
+    knows_insecure: bool = True
+    """Always True. The `upgrade` command of release 0.5.0 requires this field for a rollback."""
     running: RunningCluster = RunningCluster()
     """The processes that are running now."""
 
@@ -171,12 +169,6 @@ def clear_halt_marker(logs: Path) -> None:
     """Delete the marker file that stops a rolling restart early, so that reloads run to completion again."""
     with contextlib.suppress(OSError):
         (logs / HALT_FILE).unlink()
-
-
-def knows_insecure(logs: Path, process: int) -> bool:
-    """Return whether the supervisor can reload a cluster.yml that has the key `insecure`."""
-    state = _read_reload_state(logs)
-    return state is not None and state.process == process and state.knows_insecure
 
 
 def read_running_cluster(logs: Path, process: int) -> RunningCluster:

@@ -20,7 +20,6 @@ from engine.reading.home_records import denies_split, is_complete_account
 from engine.reading.large_responses import append_with_yields
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.groups.group_client import FORWARDS_UNFREEZE
 from engine.rpc.groups.near_replicas import reading_from_leaders
 from engine.rpc.read_batches.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
@@ -134,7 +133,8 @@ class ReadHandlers:
         buckets.
         """
         response, caller = api.UpdateAccountsResponse(), caller.with_placement_epoch(self._directory.placement.epoch)
-        caller = caller._replace(metadata=(*caller.metadata, FORWARDS_UNFREEZE))
+        # Without this entry, a replica of 0.5.0 rejects every update of a frozen account that omits `frozen`.
+        caller = caller._replace(metadata=(*caller.metadata, ("forwards-unfreeze", "yes")))
 
         async def update(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault]:
             async def send(updates: Sequence[account_pb2.AccountUpdate]) -> Sequence[account_pb2.AccountResult]:

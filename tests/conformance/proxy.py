@@ -1,4 +1,4 @@
-"""A gRPC proxy that loses the responses to posts after the router has sent them, or imitates an earlier release."""
+"""A gRPC proxy that loses the responses to posts after the router has sent them, or imitates a node."""
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,24 +8,11 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
-from postingengine.v1.event_pb2 import SubscribeResponse
-from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.payment_pb2 import PaymentResult, PostPaymentsResponse
-from postingengine.v1.posting_service_pb2 import CreateAccountsResponse, ListEntriesResponse, UpdateAccountsResponse
-from postingengine.v1.totals_pb2 import GetTotalsResponse
 from tests.support.ports import free_address
 
 POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers", "/PostPayments", "/AnnotateTransfers")
-NEWER_RESPONSE_FIELDS: Final = {
-    "CreateAccounts": (CreateAccountsResponse, ["knows_owners"]),
-    "UpdateAccounts": (UpdateAccountsResponse, ["knows_owners"]),
-    "ListAccounts": (ListAccountsResponse, ["is_filtered_by_state"]),
-    "ListTransfers": (ListTransfersResponse, ["has_only_refusals", "is_audit_search", "is_filtered_by_owner"]),
-    "Subscribe": (SubscribeResponse, ["is_filtered_by_owner"]),
-    "ListEntries": (ListEntriesResponse, ["is_newest_first"]),
-    "GetTotals": (GetTotalsResponse, ["knows_books"]),
-}
-"""The fields of each response, or of each of its results, by which a client recognizes a supported server."""
 CALLS_MAX: Final = 32
 NO_HTTP_PROXY: Final = [("grpc.enable_http_proxy", 0)]
 
@@ -39,8 +26,8 @@ class LossyProxy(grpc.GenericRpcHandler):
         """The number of responses to posts and annotations that the proxy will still lose. It may be infinite."""
         self.item_losses_left = 0
         """The number of responses to PostPayments whose last result the proxy will replace with a transient fault."""
-        self.is_older_release = False
-        """Whether the responses are missing `NEWER_RESPONSE_FIELDS`."""
+        self.ignores_state_filters = False
+        """Whether ListAccounts reports that it has not filtered by status or balance, as a node may."""
         self._channel = grpc.insecure_channel(router, NO_HTTP_PROXY)
         self._server = grpc.server(ThreadPoolExecutor(CALLS_MAX), handlers=[self])
         self._server.add_insecure_port(self.address)
@@ -56,7 +43,7 @@ class LossyProxy(grpc.GenericRpcHandler):
 
     def _forward(self, method: str, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         name = method.rpartition("/")[2]
-        if self.is_older_release and name == "StreamReads":
+        if self.ignores_state_filters and name == "StreamReads":
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "the proxy cannot change the responses in frames of reads")
         call = self._channel.stream_stream(method)(_until_cancelled(requests))
         context.add_callback(call.cancel)
@@ -71,8 +58,10 @@ class LossyProxy(grpc.GenericRpcHandler):
                 if self.item_losses_left and name == "PostPayments":
                     self.item_losses_left -= 1
                     yield _lose_last_result(response)
+                elif self.ignores_state_filters and name == "ListAccounts":
+                    yield _deny_state_filters(response)
                 else:
-                    yield _remove_newer_fields(name, response) if self.is_older_release else response
+                    yield response
         except grpc.RpcError:
             context.set_trailing_metadata(call.trailing_metadata() or ())
             context.abort(call.code(), call.details())
@@ -85,14 +74,9 @@ def _lose_last_result(data: bytes) -> bytes:
     return response.SerializeToString()
 
 
-def _remove_newer_fields(method: str, data: bytes) -> bytes:
-    if method not in NEWER_RESPONSE_FIELDS:
-        return data
-    response_type, fields = NEWER_RESPONSE_FIELDS[method]
-    response = response_type.FromString(data)
-    for message in getattr(response, "results", [response]):
-        for field in fields:
-            message.ClearField(field)
+def _deny_state_filters(data: bytes) -> bytes:
+    response = ListAccountsResponse.FromString(data)
+    response.is_filtered_by_state = False
     return response.SerializeToString()
 
 

@@ -12,7 +12,7 @@ import pytest
 from engine.core.placement import compute_account_slot
 from postingengine import Account, id_of_name, new_id
 from postingengine.testing import Engine
-from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, TURNS_KEY
+from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY
 from tests.conformance.driver import Driver
 from tests.conformance.vectors import KEYED_IDS, PLACEMENTS, PlacementVector
 from tests.support.ports import free_address
@@ -70,7 +70,7 @@ def warm_up(running_driver: Driver) -> None:
 
 @pytest.mark.parametrize("vector", PLACEMENTS, ids=lambda vector: f"hash_{vector.hash_version}")
 def test_generated_ids_hash_to_the_group_of_the_account(running_driver: Driver, vector: PlacementVector) -> None:
-    headers = {CLAIM_ROUTES_KEY: f"cluster 1 {vector.seed} {min(vector.hash_version, 2)} {ENTRIES}", TURNS_KEY: "1"}
+    headers = {CLAIM_ROUTES_KEY: f"cluster 1 {vector.seed} {min(vector.hash_version, 2)} {ENTRIES}"}
     with announce(headers | ({PLACEMENT_KEYS_KEY: "1"} if vector.hash_version == 3 else {})) as (address, streams):
         running_driver.connect(address)
         for account, slot in vector.slots.items():
@@ -86,8 +86,8 @@ def test_generated_ids_hash_to_the_group_of_the_account(running_driver: Driver, 
     [
         None,
         {},
-        {CLAIM_ROUTES_KEY: f"cluster 1 7 99 {ENTRIES}", TURNS_KEY: "1"},
-        {CLAIM_ROUTES_KEY: "cluster 1 7 2 0/9-5000,x/ 1", TURNS_KEY: "1"},
+        {CLAIM_ROUTES_KEY: f"cluster 1 7 99 {ENTRIES}"},
+        {CLAIM_ROUTES_KEY: "cluster 1 7 2 0/9-5000,x/ 1"},
     ],
     ids=["denied", "no_claims", "newer_hash", "malformed"],
 )

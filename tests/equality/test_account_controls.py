@@ -24,7 +24,7 @@ LAYOUT: Final = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1), ("wallet"
 def describe(result: AccountResult) -> str:
     if fault := result.HasField("fault") and fault_from_status(result.fault):
         return f"{fault.field}: {fault.message}"
-    assert result.knows_controls
+    assert result.knows_owners, "clients of release 0.5.0 require this field"
     return Outcome(result.outcome).name + " replayed" * result.replayed
 
 

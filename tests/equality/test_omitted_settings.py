@@ -11,7 +11,6 @@ from postingengine.accounts import OVERDRAFT_UNCHANGED
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
-from router.reading import reads
 from tests.equality.cluster import Layout
 from tests.equality.play import Player, id_of
 from tests.equality.reports import call, run
@@ -80,34 +79,21 @@ def test_a_freeze_that_overtakes_a_rename_is_not_undone(monkeypatch: pytest.Monk
     run(Layout(1), WALLET, test)
 
 
-@pytest.mark.parametrize(
-    ("fields", "field"),
-    [
-        ({}, "frozen"),
-        ({"overdraft_limit": uint128(50)}, "frozen"),
-        ({"overdraft_limit": uint128(OVERDRAFT_UNCHANGED)}, "frozen"),
-        ({"new_overdraft_limit": uint128(70)}, "new_overdraft_limit"),
-    ],
-)
-def test_an_unclear_update_of_a_frozen_account_is_rejected_and_leaves_its_id_unused(fields: Any, field: str) -> None:
+@pytest.mark.parametrize(("fields", "overdraft"), [({}, 50), ({"overdraft_limit": uint128(70)}, 70)])
+def test_an_update_that_omits_frozen_keeps_the_account_frozen(fields: Any, overdraft: int) -> None:
     async def test(player: Player) -> None:
-        assert await send(player, build_update("u", 2, **fields)) == [field]
+        assert await send(player, build_update("u", 2, **fields)) == [UPDATED]
+        assert await read_settings(player) == (True, overdraft)
+
+    run(Layout(1), FROZEN_WALLET, test)
+
+
+def test_an_update_with_two_overdraft_limits_is_rejected_and_leaves_its_id_unused() -> None:
+    async def test(player: Player) -> None:
+        update = build_update("u", 2, overdraft_limit=uint128(50), new_overdraft_limit=uint128(70))
+        assert await send(player, update) == ["new_overdraft_limit"]
         assert await read_settings(player) == (True, 50)
         assert await send(player, build_update("u", 2, frozen=False)) == [UPDATED]
         assert await read_settings(player) == (False, 50)
 
     run(Layout(1), FROZEN_WALLET, test)
-
-
-def test_an_unfreeze_that_an_old_router_has_dropped_is_rejected_even_if_it_also_renames(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def test(player: Player) -> None:
-        with monkeypatch.context() as old_router:
-            old_router.setattr(reads, "FORWARDS_UNFREEZE", ("unrelated", "yes"))
-            assert await send(player, build_update("u", 2, name="Ann")) == ["frozen"]
-            assert await send(player, build_update("keep", 2, name="Ann", frozen=True)) == [UPDATED]
-        assert await send(player, build_update("u", 3, name="Bea")) == [UPDATED]
-        assert await read_settings(player) == (True, 50)
-
-    run(Layout(2), FROZEN_WALLET, test)

@@ -99,8 +99,7 @@ type AdminServiceClient interface {
 	ChangeCalendar(ctx context.Context, in *ChangeCalendarRequest, opts ...grpc.CallOption) (*ChangeCalendarResponse, error)
 	// Reads the chart of accounts and the locked period.
 	ReadBookSettings(ctx context.Context, in *ReadBookSettingsRequest, opts ...grpc.CallOption) (*ReadBookSettingsResponse, error)
-	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
-	// call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe.
 	SetChart(ctx context.Context, in *SetChartRequest, opts ...grpc.CallOption) (*SetChartResponse, error)
 	// Locks all days through a date in every group. Afterwards, a transfer with an effective_at in those days is refused
 	// (PERIOD_LOCKED), even with the LATE flag. A date that is already locked changes nothing.
@@ -475,8 +474,7 @@ type AdminServiceServer interface {
 	ChangeCalendar(context.Context, *ChangeCalendarRequest) (*ChangeCalendarResponse, error)
 	// Reads the chart of accounts and the locked period.
 	ReadBookSettings(context.Context, *ReadBookSettingsRequest) (*ReadBookSettingsResponse, error)
-	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
-	// call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+	// Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe.
 	SetChart(context.Context, *SetChartRequest) (*SetChartResponse, error)
 	// Locks all days through a date in every group. Afterwards, a transfer with an effective_at in those days is refused
 	// (PERIOD_LOCKED), even with the LATE flag. A date that is already locked changes nothing.

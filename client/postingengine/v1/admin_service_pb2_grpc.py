@@ -386,8 +386,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetChart(self, request, context):
-        """Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe. The
-        call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until the cluster's upgrade is final.
+        """Replaces the chart of accounts in every group. If `unreachable` lists a group, retry later; a retry is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -11,7 +11,6 @@ import { clientStatus, Fault, isOutage, type Told, toldBy, toldByError } from ".
 import { PlacementCache } from "./placement.js";
 import type { RequestQueues } from "./request-queues.js";
 import type { Routers } from "./routers.js";
-import { refuseOldServer } from "./server-release.js";
 import { ATTEMPT_MS_MAX, callUnary, headersOf, identity, isConnected, PACKAGE, pathOf, readStreamHeaders } from "./transport.js";
 
 /** A stream that sends nothing for this long is abandoned, because servers report progress every second or two. */
@@ -188,7 +187,6 @@ export class Connection {
       const attempt = { client, token, method, request: message, timeoutMs: Math.min(untilMs - startedMs, attemptMs), signal };
       const reply = await (queues?.send(attempt) ?? callUnary(attempt));
       if (!reply.failure) {
-        refuseOldServer(method, request, reply.response as object);
       }
       const [value, failure]: ReturnType<typeof read> = reply.failure ? [undefined, reply.failure] : read(reply.response as Response, mayBeLogged);
       if (failure === undefined) {
@@ -254,7 +252,6 @@ export class Connection {
           throw new Fault(reply, false, []);
         }
         const response = decode<Response>(`${PACKAGE}${method}Response`, reply);
-        refuseOldServer(method, request, response as object);
         yield response;
       }
     } finally {

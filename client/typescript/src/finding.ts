@@ -189,10 +189,9 @@ export function searchMessage(search: Search): object {
     flags: (flags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
     caller: caller === undefined ? undefined : requireName(caller, "caller", CALLER_BYTES_MAX),
     owners: ownersMessage(owners),
-    // A cursor is bound to its request, in which release 0.4.0 set this time.
-    fromTime: from === undefined && isAuditSearch(search) ? "1" : nanoseconds(from, "from"),
+    fromTime: nanoseconds(from, "from"),
     toTime: nanoseconds(to, "to"),
-    amountMin: halvesOf(amountMin ?? 0n, "amountMin"),
+    amountMin: amountMin === undefined ? undefined : halvesOf(amountMin, "amountMin"),
     amountMax: amountMax === undefined ? undefined : halvesOf(amountMax, "amountMax"),
     withRefusals: refusals ?? false,
     onlyRefusals: onlyRefusals ?? false,
@@ -220,11 +219,6 @@ export function accountSearchMessage(search: AccountSearch): object {
     balanceMax: balanceMax === undefined ? undefined : signedHalvesOf(balanceMax, "balanceMax"),
     consistency: consistencyMessage(stale),
   };
-}
-
-/** Returns whether a search has a filter by flag or caller. */
-function isAuditSearch({ flags = [], caller }: Search): boolean {
-  return flags.length > 0 || caller !== undefined;
 }
 
 /** Returns whether a search has a filter by status or balance. */

@@ -202,16 +202,6 @@ test("a refusal tells what is left, and an update changes only what it names", a
   await assert.rejects(client.updateAccount(account, { frozen: "no" as never }), /true or false/);
 });
 
-test("a server before 0.4.0 is refused", async () => {
-  const created = encode("postingengine.v1.CreateAccountsResponse", { results: [{ outcome: "OUTCOME_ACCOUNT_CREATED" }] });
-  const older = new PostingClient(`127.0.0.1:${await serve("CreateAccounts", (_, answer) => answer!(null, created))}`);
-  try {
-    await assert.rejects(older.createAccount({ id: newId(), ledger: 1, debitBlock: "Case 17" }), { reason: "SERVER_TOO_OLD" });
-  } finally {
-    older.close();
-  }
-});
-
 test("the life of a transfer has every step, and who asked", async () => {
   const [bank, alice] = await accounts();
   const payment = { id: newId(), debit: bank, credit: alice, amount: 9n, ledger: 1 };

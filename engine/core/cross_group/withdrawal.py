@@ -42,9 +42,6 @@ that names none, and runs skip an id that is fenced or bound.
 **After a crash.** A participant's recovery worker learns of the fence from its DECIDE, and withdraws the prepare. A
 chain that is withdrawn everywhere has no outcome until its caller retries.
 
-**Earlier releases.** A leader of 0.4.0 ignores the time of step 4 until all of its peers have started. If the fence is
-far ahead of that group, the drivers withdraw all prepares, and the caller gets a retryable fault.
-
 **Example.** Group 0 prepares a chain at time 100, and a router's DECIDE to group 1 is delayed. A recovery worker has
 group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, so it posts nothing. The router prepares
 again at time 130, and group 1 accepts the DECIDE that names 130.

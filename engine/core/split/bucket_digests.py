@@ -35,8 +35,6 @@ def compute_digests(hashes: npt.NDArray[np.uint64], versions: npt.NDArray[np.uin
 
 
 def find_differing_sections(digests_of_groups: Collection[bytes]) -> bytes:
-    """Return the sections in which the groups differ, one per byte. Empty digests, from an earlier release, differ."""
-    if not all(digests_of_groups):
-        return bytes(range(SECTIONS))
+    """Return the sections in which the groups differ, one per byte."""
     digests = np.frombuffer(b"".join(digests_of_groups), np.uint64).reshape(-1, SECTIONS)
     return np.flatnonzero((digests != digests[0]).any(axis=0)).astype(np.uint8).tobytes()

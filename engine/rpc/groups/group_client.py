@@ -1011,19 +1011,14 @@ LIMITED_CALLER: Final = ("limited-caller", "yes")
 """Marks an event stream that a router opens for a caller who may not read all accounts."""
 SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
 """The metadata entry by which a router states that it knows of chain routing (`router.cross_group.original_search`)."""
-FORWARDS_UNFREEZE: Final = ("forwards-unfreeze", "yes")
-"""The metadata entry by which a router states that it keeps `frozen` if it is false, unlike a router of 0.4.0."""
 ROW_CALLERS_KEY: Final = "postingengine-row-callers"
-"""The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces.
-
-A leader of an earlier release ignores it, and records the request's caller for every transfer.
-"""
+"""The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces."""
 ROW_CALLERS_MAX: Final = 128
 MERGED_CALLS: Final = ("merged-calls", "yes")
 """The gRPC metadata entry that marks a post in which a router has merged the transfers of several small calls.
 
 The group treats the post as live traffic, and does not wait for undecided cross-group transactions. A transfer that
-would have to wait is returned with the flag IN_DOUBT and no outcome. Earlier releases ignore the entry.
+would have to wait is returned with the flag IN_DOUBT and no outcome.
 """
 BULK_CALLS: Final = ("bulk-calls", "yes")
 """The gRPC metadata entry that accompanies `MERGED_CALLS` if the merged calls are bulk traffic, not live traffic."""
@@ -1031,13 +1026,13 @@ RESENDS_WAITING: Final = ("resends-waiting", "yes")
 """The gRPC metadata entry by which a router asks a group to keep a batch in order behind an underfunded bucket.
 
 The group then returns the later transfers that depend on the underfunded one with the flag IN_DOUBT and no outcome, and
-the router sends them again. Earlier releases ignore the entry.
+the router sends them again.
 """
 TENTATIVE_POST: Final = ("tentative", "yes")
 """The gRPC metadata entry by which a router asks a group to refuse none of a post's transfers.
 
 The group responds at once. A transfer that it would refuse, and any later one that depends on it, has the flag IN_DOUBT
-and no outcome. Earlier releases ignore the entry, and so does a group that still has a replica of such a release.
+and no outcome.
 """
 SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as

@@ -9,9 +9,6 @@ peer's greeting differs. Little-endian frames follow:
   metadata (msgpack) and the request message.
 - In a response: kind (u8, `ResponseKind`), then the response message or a serialized `google.rpc.Status`.
 
-After its greeting, a replica sends an unsolicited response to call 0. Its single byte is the number of `METHODS` that
-the replica supports. Callers of 0.4.0 wait for it. This release ignores it, because 0.4.0 supports all methods.
-
 The messages are byte for byte those of gRPC, which serves the same methods to all other callers. A gRPC stream is not
 used instead because it would still cost half as much as a gRPC call.
 """
@@ -45,7 +42,7 @@ RETIRED_METHOD: Final = "Retired"
 METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, RETIRED_METHOD, RETIRED_METHOD, READ_FRAME)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 ANNOUNCEMENT_CALL: Final = 0
-"""The call number reserved for the replica's announcement of how many methods it supports."""
+"""The call number of an unsolicited response that a replica of 0.5.0 sends after its greeting. Callers ignore it."""
 CANCEL: Final = 255
 """The method number that cancels a call because its caller no longer waits for the response."""
 FRAME_BYTES_MAX: Final = 4 << 20

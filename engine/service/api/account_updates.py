@@ -18,8 +18,7 @@ complete rows, which replicas of every release apply alike, and a crash leaves n
 **Example.** A rename of version 4 reads that the account is not frozen. A freeze overtakes it and creates version 5.
 The rename is refused with ACCOUNT_VERSION_DIFFERS, and does not unfreeze the account.
 
-The same read rejects two updates that would not do what their sender wants: an overdraft limit that limits nothing, and
-an update of a frozen account that may have been an unfreeze before a client or router of release 0.4.0 encoded it.
+The same read rejects an overdraft limit that would limit nothing.
 """
 
 from collections import defaultdict
@@ -40,29 +39,12 @@ from engine.service.api.post_requests import fault_item_index, index_faults_by_i
 from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 from engine.storage.reading.transfer_lookup import look_up_ids
-from postingengine.accounts import OVERDRAFT_UNCHANGED
-from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.types_pb2 import Consistency
 
 UNREACHED_VERSION: Final = (1 << 32) - 1
 """The expected version in the row of an update that cannot be completed. This format is replicated: never change it."""
 _BALANCE_LIMITS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-_FIELDS_WITHOUT_EFFECT: Final = frozenset(
-    ("id", "account", "ledger", "expected_version", "reference", "code", "by_owner")
-)
-_UNCLEAR_FREEZE: Final = invalid(
-    Reason.REQUEST_INVALID,
-    "the account is frozen, and the update omits `frozen`, as the clients and stubs of release 0.4.0 do to unfreeze "
-    "it: set `frozen` to true or false with a client or stub of a later release",
-    field="frozen",
-)
-_FREEZE_THROUGH_OLD_ROUTER: Final = invalid(
-    Reason.REQUEST_INVALID,
-    "the account is frozen, and the update came through a router of release 0.4.0, which drops `frozen` if it is "
-    "false: set `frozen` to true to keep the freeze, or send the update through an upgraded router",
-    field="frozen",
-)
 _UNENFORCED_OVERDRAFT: Final = invalid(
     Reason.REQUEST_INVALID,
     "overdraft_limit would limit nothing, because the account has no balance limit: add one in the same update",
@@ -80,16 +62,12 @@ class _Settings(NamedTuple):
 
 async def post_updates(
     updates: Sequence[AccountUpdate],
-    may_drop_unfreeze: bool,
     replica: Replica,
     commands: AccountCommands,
     caller: Caller,
     deadline_s: float,
 ) -> BatchResponse:
-    """Complete and post the commands that encode `updates`, inside a `WriteScope`. Raises `CallFailed`.
-
-    `may_drop_unfreeze` is that of the call's `RequestMetadata`.
-    """
+    """Complete and post the commands that encode `updates`, inside a `WriteScope`. Raises `CallFailed`."""
     if not any(map(_depends_on_account, updates)):
         return await post_commands(replica, commands, caller, deadline_s)
     faults = index_faults_by_item(find_item_faults(commands.rows, commands.faults))
@@ -100,7 +78,7 @@ async def post_updates(
         for index, (item, row, (account, stored)) in enumerate(zip(items, unpack(rows.tobytes()), states, strict=True)):
             update = updates[item]
             # An update that overtook an update without an outcome would be refused permanently.
-            intent_fault = None if stored else _check_intent(update, account, may_drop_unfreeze)
+            intent_fault = None if stored else _check_intent(update, account)
             if fault := fault_by_account.get(update.account) or intent_fault:
                 round_faults.append(with_item_index(fault, index))
             rows[index] = as_words(pack(_complete_row(update, row, account, stored)))[0]
@@ -148,18 +126,10 @@ def _read_states(replica: Replica, rows: Words) -> list[tuple[_Settings, Event |
     return [(settings.get(index, _Settings()), stored.get(index)) for index in range(len(rows))]
 
 
-def _check_intent(update: AccountUpdate, account: _Settings, may_drop_unfreeze: bool) -> Fault | None:
+def _check_intent(update: AccountUpdate, account: _Settings) -> Fault | None:
     """Return the fault of a new update that could take effect, but not as its sender intends."""
     if update.expected_version != account.version or update.closed or account.flags & AccountFlag.CLOSED:
         return None
-    if account.flags & AccountFlag.FROZEN and not update.HasField("frozen"):
-        if may_drop_unfreeze:
-            return _FREEZE_THROUGH_OLD_ROUTER
-        stated_fields = {field.name for field, _ in update.ListFields()}
-        if unsigned(update.overdraft_limit) == OVERDRAFT_UNCHANGED:
-            stated_fields.remove("overdraft_limit")
-        if "overdraft_limit" in stated_fields or stated_fields <= _FIELDS_WITHOUT_EFFECT:
-            return _UNCLEAR_FREEZE
     has_limit = account.flags & _BALANCE_LIMITS or update.add_balance_limit
     return None if has_limit or read_stated_overdraft(update) in (None, 0, account.overdraft) else _UNENFORCED_OVERDRAFT
 

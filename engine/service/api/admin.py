@@ -15,7 +15,7 @@ from engine.config import (
     settings_differences,
 )
 from engine.core.format_pin import is_pin
-from engine.core.roles import APPROVAL_ROLES, Roles, encode_roles
+from engine.core.roles import Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.process.capacities import build_capacity_messages
@@ -192,14 +192,10 @@ The same timeout then applies to learning the new leader's name.
 
 
 def _add_roles(description: DescribeClusterResponse, request: DescribeClusterRequest, roles: Roles) -> None:
-    """Add the roles that a router is missing.
-
-    A router of 0.4.0 gets them without the roles of approvals. It would otherwise keep its old roles, and so let a
-    caller post alone whose grant now needs approval.
-    """
+    """Add the roles that a router is missing."""
     description.roles_summary = encode_roles(Roles(roles.version, roles.policy))
     if not request.HasField("known_roles_version") or request.known_roles_version < roles.version:
-        description.roles = encode_roles(roles if request.knows_approvals else roles.without_role(*APPROVAL_ROLES))
+        description.roles = encode_roles(roles)
 
 
 class AdminServicer:

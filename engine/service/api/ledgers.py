@@ -121,8 +121,6 @@ async def change_ledgers(
         used_codes=await asyncio.to_thread(list_used_codes, ledger_state) if request.reads_used_codes else (),
         begun=first_record_ns,
         has_limits=has_limits,
-        supports_limit_exempt=True,
-        supports_pinned_accounts=True,
         supports_grant_changes=True,
         supports_approvals=True,
     )
@@ -133,7 +131,7 @@ def _choose_version(change: SettingsChange) -> int:
     match change:
         case SetCalendar(calendar) if calendar.earlier:
             return PAYMENT_RULES
-        case SetChart(chart) if chart.needs_level_12:
+        case SetChart(chart) if chart.needs_record_23:
             return PAYMENT_RULES
         case ChangeGrants(added=added) | SetRoles(added) if added.has_approvals:
             return PAYMENT_RULES
@@ -154,10 +152,7 @@ def _require_locked_days_kept(replica: Replica, change: SetCalendar) -> None:
     is_first_group = replica.identity.group == min(slot_range.group for slot_range in settings.slots)
     kept = keep_locked_days(settings.days.calendar, change.calendar, settings.books.lock.through.day)
     if is_first_group and change.calendar.version > settings.days.calendar.version and kept != change.calendar:
-        message = (
-            "the calendar was not changed, because it would move the ends of locked days: repeat the request, and "
-            "upgrade the routers if that fails again"
-        )
+        message = "the calendar was not changed, because it would move the ends of locked days: repeat the request"
         raise CallFailed(overloaded(message))
 
 

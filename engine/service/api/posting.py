@@ -271,7 +271,7 @@ class PostingServicer:
         require_count(len(request.updates), "updates")
         deadline = deadline_s(context, self._post_timeout_s)
         zones = await resolve_zone_numbers(self._replica, request.updates, caller_identity(context), deadline)
-        send = partial(post_updates, request.updates, parse_request_metadata(context).may_drop_unfreeze)
+        send = partial(post_updates, request.updates)
         commands = encode_updates(request.updates, zones)
         results, indexes = await self._post_accounts(send, commands, request.attempt, context)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)

@@ -143,7 +143,7 @@ class AccountSumReader:
         def add_up(views: Views) -> SumAccountsResponse:
             by_code = request.query.by_code or request.query.by_level or bool(wanted.metadata_key)
             lines, buckets = summer.add_up(views, by_code=by_code)
-            response = SumAccountsResponse(knows_owners=True, knows_books=True)
+            response = SumAccountsResponse()
             for key, (count, opening, closing, debit_balance) in lines.items():
                 response.lines.append(_encode_sums(selection, key, count, opening, closing))
                 response.lines[-1].debit_balance = str(debit_balance)

@@ -57,7 +57,6 @@ from engine.rpc.faults import (
     Reason,
     after_unknown,
     invalid,
-    refused,
 )
 from engine.service.in_doubt.controls import find_stopped_transactions
 from engine.service.pipeline.transfers import Transfers, words_of_results
@@ -68,7 +67,6 @@ from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
-from engine.upgrade_gate.levels import describe_too_old
 from postingengine.amounts import uint128
 from postingengine.v1.types_pb2 import Consistency
 
@@ -236,8 +234,6 @@ async def read_buckets(
             return response
 
         return await replica.read(Consistency(), deadline_s, list_page)
-    if not request.copies_blocks:  # Routers before 0.2.2 omit this field, and would not copy blocks to buckets.
-        raise CallFailed(refused(Reason.CALL_UNKNOWN, describe_too_old("the router or replica that sent this request")))
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     require_count(len(ids), "ids")
 
@@ -298,7 +294,7 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         if request.only_debts:
             return _build_response(replica, BucketPage(states[mask_debts(states)], 0))
         response = _build_response(replica, BucketPage(states, 0))
-        response.supports_recall, response.is_busy = True, is_busy
+        response.is_busy = is_busy
         response.undecided = b"".join(
             min(amount, UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
             for amount in _sum_undecided(replica, replica.machine.ledger_state.locate_accounts(ids))

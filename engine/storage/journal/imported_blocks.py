@@ -261,7 +261,7 @@ class ImportedJournal:
         """Return the first block of the journal."""
         rows = apply_settings(LedgerState(self._group), self._settings, time_ns).rows
         chart = self._settings.books.chart
-        version = PAYMENT_RULES if chart.needs_level_12 else BOOKS_RULES if chart.codes else FORMAT_VERSION
+        version = PAYMENT_RULES if chart.needs_record_23 else BOOKS_RULES if chart.codes else FORMAT_VERSION
         return self._encode(RecordKind.SETTINGS, b"", rows, time_ns, encode_settings(self._settings), version)
 
     def encode_texts(self, payload: bytes, time_ns: int) -> bytes:

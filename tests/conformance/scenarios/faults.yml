@@ -38,18 +38,9 @@
     - connect: {servers: [$router]}
     - {annotate: *won, expect: {outcome: APPLIED, replayed: true, version: 2}}
 
-- name: a client refuses a server before 0.4.0
+- name: a client refuses a list of accounts that a node could not filter
   steps:
-    - proxy: {is_older_release: true}
+    - proxy: {ignores_state_filters: true}
     - connect: {servers: [$proxy]}
-    - {create_account: {id: $new, balance_max: 1.00}, expect: &ignored {error: "~", message: ~a release before 0.4.0}}
-    - {update_account: {account: $shop, debit_block: Court order}, expect: *ignored}
-    - {search: {account: $shop, flags: [FORCE]}, expect: *ignored}
-    - {search: {account: $shop, caller: client/shop}, expect: *ignored}
-    - {search: {account: $shop, owners: [cards]}, expect: *ignored}
-    - {events: {owners: [cards], count: 1}, expect: *ignored}
     - {find_accounts: {overdrawn: true}, expect: {error: "~", message: ~connect to a router}}
-    - {search: {account: $shop, only_refusals: true}, expect: *ignored}
-    - {statement: {account: $shop, newest_first: true}, expect: *ignored}
-    - {totals: {name: $new, by_code: true}, expect: *ignored}
     - {copies: 12, together: [{statement: {account: $shop}, expect: {entries: []}}]}

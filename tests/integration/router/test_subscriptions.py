@@ -19,8 +19,7 @@ from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.groups.group_client import create_group_client
-from engine.service.subscriptions import publisher
-from postingengine import AsyncClient, Fault, Unavailable, events
+from postingengine import AsyncClient, Unavailable, events
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
 from router.group_events import GroupEventStream, compute_placeholder_time
@@ -298,14 +297,7 @@ async def test_event_stream_ignores_a_different_cluster_at_the_same_address(tmp_
         await client.close()
 
 
-async def test_client_never_takes_events_of_an_earlier_release_for_entries(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def parse_without_entries(request: SubscribeRequest, group: int) -> Any:
-        request.entries = False
-        return parse(request, group)
-
-    parse = publisher._parse_request
+async def test_client_receives_an_entry_from_each_group(cluster: Running) -> None:
     (payer,), (payee,) = cluster.accounts(0, 1), cluster.accounts(1, 1)
     await cluster.node.make_accounts(payer, payee)
     await cluster.post(cluster.pay(payer, payee))
@@ -313,7 +305,3 @@ async def test_client_never_takes_events_of_an_earlier_release_for_entries(
         async with aclosing(client.events(0, entries=True)) as stream:
             entries = [await anext(stream) for _ in range(2)]
         assert {event.group: event.entry.account for event in entries} == {0: payer, 1: payee}
-
-        monkeypatch.setattr(publisher, "_parse_request", parse_without_entries)
-        with pytest.raises(Fault, match=r"a release before 0\.4\.0"):
-            await anext(client.events(0, entries=True))

@@ -7,10 +7,9 @@ import pytest
 
 from postingengine import Flag, Kind, Outcome, Transfer
 from postingengine.amounts import uint128
-from postingengine.finding import transfers_request
 from postingengine.messages import stored_transfer, transfer_of
 from postingengine.statements import ChainState, ReservationState, StoredTransfer
-from postingengine.v1 import finding_pb2, transfer_pb2
+from postingengine.v1 import transfer_pb2
 
 A, B, C, D, E = (bytes([number]) * 16 for number in range(1, 6))
 BARE = Transfer(A, B, 5, 1, id=C)
@@ -66,8 +65,3 @@ def test_a_decoded_stored_transfer_has_the_attributes_of_a_constructed_one(field
     expected = StoredTransfer(BARE, 5, Outcome.POSTED, 9, 2, 8, 0, ChainState.NONE, state, None, **attributes)
     decoded = stored_transfer(message)
     assert (decoded, vars(decoded)) == (expected, vars(expected))
-
-
-def test_search_request_encoding_stays_compatible_with_cursors_of_older_clients():
-    earlier = finding_pb2.ListTransfersRequest(account=A, amount_min={}, page_size=1000)
-    assert transfers_request({"account": A}, 0).SerializeToString() == earlier.SerializeToString()

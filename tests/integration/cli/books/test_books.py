@@ -14,7 +14,6 @@ from typing import NamedTuple
 import pytest
 import pytest_asyncio
 
-from engine.service.api import ledgers
 from engine.storage.sums import account_selection
 from postingengine import Account, AsyncClient, Basis, ChartCode, Fault, Flag, Outcome
 from tests.support.apps.console_server import console
@@ -136,19 +135,6 @@ async def test_shown_chart_can_be_set_again_without_a_change(lender: Lender) -> 
 async def test_invalid_chart_is_rejected(lender: Lender, chart: list[ChartCode], problem: str) -> None:
     with pytest.raises(Fault, match=problem):
         await lender.client.set_chart(chart)
-
-
-async def test_changes_wait_for_the_upgrade_of_every_group(lender: Lender, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = await lender.client.book_settings()
-    # A leader of 0.4.0 responds like this while it does not know the release of a replica.
-    build = ledgers.ChangeLedgersResponse
-    monkeypatch.setattr(
-        ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_grant_changes": False})
-    )
-    for change in (lender.client.set_chart([ChartCode(1)]), lender.client.lock_period("2025-11-30")):
-        with pytest.raises(Fault, match="nothing was changed, because group"):
-            await change
-    assert await lender.client.book_settings() == before
 
 
 async def test_lock_refuses_late_transfers_until_it_is_lifted_and_the_history_shows_both(lender: Lender) -> None:

@@ -13,10 +13,8 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
 from engine.exit_codes import ExitCode
-from engine.rpc.faults import Reason, refused
 from engine.settings.books import BookChanges
 from engine.settings.days import DayChanges
-from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import Account, AsyncClient, Basis, FinancialStatements, Transfer, new_id
 from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
 
@@ -201,13 +199,3 @@ async def test_chart_that_was_planned_before_a_lock_is_refused(bank: Bank, monke
     monkeypatch.setattr(BookChanges, "_bring_up_to_date", lock_first)
     assert (await bank.set_chart(CHART.replace('"income"', '"liability"'))).exit_code
     assert (await bank.read(period="2025")).income == 10_070
-
-
-async def test_new_formats_wait_for_the_end_of_the_upgrade(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    await bank.client.lock_period("2025-12-31")
-    before = await bank.client.book_settings(), await bank.client.days()
-    monkeypatch.setattr(UpgradeGate, "find_fault", lambda _, feature, __: refused(Reason.CALL_UNKNOWN, f"no {feature}"))
-    assert "no account numbers" in str((await bank.set_chart(CHART + "707000 = {}")).exception)
-    assert "no a change of the calendar" in str((await bank.run("day", "calendar", "--zone=Asia/Tokyo")).exception)
-    assert (await bank.client.book_settings(), await bank.client.days()) == before
-    await bank.cluster.command("day", "calendar", "--holidays=2026-12-25")

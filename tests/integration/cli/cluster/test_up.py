@@ -741,7 +741,7 @@ def test_repair_probe_detects_a_restored_replica_certificate(tmp_path: Path) -> 
 
 def test_reload_state_has_the_field_that_a_rollback_requires(tmp_path: Path) -> None:
     Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).init_reload_state()
-    assert json.loads((tmp_path / sole.RELOADED_FILE).read_text())["loads_anew"] is True
+    assert json.loads((tmp_path / sole.RELOADED_FILE).read_text())["knows_insecure"] is True
 
 
 @pytest.mark.long

@@ -1,7 +1,6 @@
 """Tests velocity limits through the command line and the Python client."""
 
 import json
-from contextlib import closing
 from dataclasses import replace
 from decimal import Decimal
 from itertools import islice
@@ -25,7 +24,6 @@ from postingengine import (
 )
 from postingengine.ids import NO_ID
 from postingengine.testing import Engine
-from tests.conformance.proxy import LossyProxy
 
 ACCOUNTS = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 
@@ -152,14 +150,6 @@ def test_changing_velocity_limits_preserves_the_frozen_flag_and_overdraft(postin
         client.update_account(client.account(card).changed(debit_limits=Limits(5)))
         state = client.account(card)
     assert (state.flags, state.overdraft_limit, state.debit_limits) == (flags, 9, Limits(5))
-
-
-def test_commands_refuse_a_server_before_0_4_0(posting_engine: Engine) -> None:
-    card = new_id()
-    with closing(LossyProxy(posting_engine.address)) as proxy:
-        proxy.is_older_release = True
-        for command in (f"accounts create {card} --ledger EUR --day-max 5", f"statement {card} --newest"):
-            assert "a release before 0.4.0" in refusal(proxy, command)
 
 
 def test_retried_account_update_is_replayed_and_a_name_mismatch_is_reported(posting_engine: Engine) -> None:

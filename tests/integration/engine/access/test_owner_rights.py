@@ -15,7 +15,6 @@ from engine.core.outcomes import Outcome
 from engine.core.roles import Policy, Role, decode_roles
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.rpc.tls.certificates import client_name, router_name
-from engine.service.api import ledgers
 from postingengine import AsyncClient, Client, NotAllowed
 from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.v1 import admin_service_pb2 as admin
@@ -314,20 +313,12 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
 
 
 @pytest.mark.long
-async def test_the_role_manage_needs_the_support_of_every_group_and_survives_a_restart(tmp_path, monkeypatch):
+async def test_the_role_manage_survives_a_restart(tmp_path):
     config = secured(two_groups(tmp_path), tmp_path)
     credentials, grant = shown_by(config, client_name("shop")).credentials, admin.OwnerGrant(role="manage", owner="a")
     change = admin.ChangeRolesRequest(grant=[admin.RoleGrant(role="admin")], grant_for_owners=[grant])
     async with running(config, credentials) as cluster:
         (account,) = cluster.accounts(1)
-        with monkeypatch.context() as patches:
-            # A leader responds like this while it does not know the release of a replica.
-            build = ledgers.ChangeLedgersResponse
-            patches.setattr(
-                ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_grant_changes": False})
-            )
-            assert await describe(cluster.node.admin.ChangeRoles(change)) == "CALL_UNKNOWN"
-            assert not (await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest(grant=change.grant))).owner_grants
         await cluster.node.make_accounts(account, owner="a")
         await cluster.node.admin.ChangeRoles(change)
     async with running(config, credentials) as cluster:

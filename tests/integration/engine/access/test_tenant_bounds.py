@@ -6,7 +6,6 @@ import pytest
 import pytest_asyncio
 
 from engine.access import managed_accounts
-from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import (
     NO_LIMIT,
     Account,
@@ -191,9 +190,12 @@ async def test_a_tenants_redaction_neither_removes_nor_prevents_the_banks_marks(
 
 
 async def test_a_pair_from_before_the_upgrade_can_be_changed_by_its_caller(bank, north, south, monkeypatch):
+    async def keep_plain(_sealer, changes, *_):
+        return list(changes)
+
     payment = await post_between(bank)
     with monkeypatch.context() as patches:
-        patches.setattr(UpgradeGate, "allows", lambda _gate, _level: False)
+        patches.setattr("engine.service.annotations.sealer.AnnotationSealer.seal", keep_plain)
         await north.annotate(payment, {"dispute": "open"})
     with pytest.raises(NotAllowed):
         await south.annotate(payment, {"dispute": "rejected"})

@@ -11,8 +11,7 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.core.format_pin import PIN_PREFIX
 from engine.core.formats.log_record import NEWEST_VERSION, PREVIOUS_VERSION, read_parts
-from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, ReadBucketsRequest, StepRequest, StepResponse
-from engine.rpc.faults import CallFailed
+from engine.peer.v1.peer_service_pb2 import PART_KIND_STEPS, StepRequest, StepResponse
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP
 from engine.upgrade_gate import log_gate
@@ -109,18 +108,6 @@ async def test_backup_before_the_previous_release_is_refused_and_holds_back_no_f
             with pytest.raises(grpc.aio.AioRpcError, match="this backup process is too old"):
                 await call()
         assert await read_usable_level(node) == FORMAT_LEVEL
-
-
-async def test_bucket_read_of_a_router_before_the_previous_release_is_refused(tmp_path: Path) -> None:
-    async with running_node(cluster(tmp_path)) as node:
-        client, request = GroupClient(0, [node.address]), ReadBucketsRequest(cluster_id=CLUSTER_ID, ids=b"a" * 16)
-        try:
-            with pytest.raises(CallFailed, match="too old for a rolling upgrade"):
-                await client.call(
-                    "/engine.peer.v1.PeerService/ReadBuckets", request.SerializeToString(), time.monotonic() + 30
-                )
-        finally:
-            await client.close()
 
 
 async def test_leader_deletes_only_a_pin_below_the_previous_release(tmp_path: Path) -> None:

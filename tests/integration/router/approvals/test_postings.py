@@ -3,9 +3,7 @@
 import asyncio
 import json
 import logging
-import time
 from decimal import Decimal
-from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
@@ -13,8 +11,6 @@ import pytest_asyncio
 from engine.core.proposals import PENDING_PER_PROPOSER_MAX
 from engine.process.logs import JsonFormatter
 from engine.rpc.faults import CallFailed, outcome_unknown
-from engine.upgrade_gate.levels import PREVIOUS_LEVEL
-from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import (
     AMOUNT_ALL,
     Account,
@@ -185,7 +181,7 @@ async def test_accounts_are_created_and_changed_through_proposals(bank):
     assert (await approve(bank, await bank.maker.propose(account))).outcomes == ("ACCOUNT_CREATED",)
     update = AccountUpdate(account.id, "EUR", 1, overdraft_limit=Decimal(50), debit_block="court order")
     proposal = await bank.maker.propose(update)
-    assert (proposal.items[0]["new_overdraft_limit"], proposal.items[0]["debit_block"]) == ("50.00", "court order")
+    assert (proposal.items[0]["overdraft_limit"], proposal.items[0]["debit_block"]) == ("50.00", "court order")
     assert (await approve(bank, proposal)).outcomes == ("ACCOUNT_UPDATED",)
     state = await bank.operator.account(account.id)
     assert (state.overdraft_limit, state.debit_block) == (5000, "court order")
@@ -236,18 +232,6 @@ async def test_a_proposal_reports_which_items_were_stored_before(bank):
     await bank.operator.post_transfer(posted := pay(bank))
     ended = await approve(bank, await bank.maker.propose([pay(bank), posted], independent=True))
     assert (ended.outcomes, ended.replayed_items) == (("POSTED", "POSTED"), (1,))
-
-
-async def test_a_proposal_is_refused_while_a_replica_runs_the_previous_release(bank, monkeypatch):
-    gate = UpgradeGate(0, Mock(read_peer_levels=lambda: {"b": PREVIOUS_LEVEL}), time.monotonic)
-    find_fault, id, transfer = UpgradeGate.find_fault, new_id(), pay(bank)
-    with monkeypatch.context() as patch:
-        patch.setattr(UpgradeGate, "find_fault", lambda _, feature, level: find_fault(gate, feature, level))
-        fault = await fail(bank.maker.propose(transfer, id=id))
-        assert "does not support proposals: finish `posting-engine upgrade`" in fault.message
-        assert not fault.outcome_unknown
-        assert isinstance(await fail(bank.maker.proposal(id)), NotFound)
-    assert (await approve(bank, await bank.maker.propose(transfer, id=id))).state is ProposalState.DONE
 
 
 async def test_an_id_names_one_command_also_after_the_end(bank):

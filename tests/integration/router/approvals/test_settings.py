@@ -40,9 +40,9 @@ async def describe_to_router(bank, group, **fields):
         return await AdminServiceStub(channel).DescribeCluster(admin.DescribeClusterRequest(**fields))
 
 
-async def list_roles(bank, caller, *, knows_approvals=True):
+async def list_roles(bank, caller):
     """Return a caller's roles, which must be the same in both groups."""
-    descriptions = [await describe_to_router(bank, group, knows_approvals=knows_approvals) for group in (0, 1)]
+    descriptions = [await describe_to_router(bank, group) for group in (0, 1)]
     (roles,) = {decode_roles(description.roles) for description in descriptions}
     return {str(item.role) for item in roles.select_callers([name_caller(caller)]).grants}
 
@@ -116,13 +116,6 @@ async def test_no_change_can_lock_everybody_out(bank):
     with pytest.raises(Fault, match="the end of your own role approve"):
         await bank.checker.approve(proposal.id, proposal.digest)
     assert (await bank.checker.proposal(proposal.id)).state is ProposalState.OPEN
-
-
-async def test_a_router_of_the_previous_release_gets_roles_that_deny_a_proposer(bank):
-    await bank.change_roles(grant=[grant("shop", "post:needs-approval")])
-    assert await list_roles(bank, "shop") == {"read", "post:needs-approval"}
-    assert await list_roles(bank, "shop", knows_approvals=False) == {"read"}
-    assert await list_roles(bank, "checker", knows_approvals=False) == {"read"}
 
 
 async def test_an_approved_unlock_runs_once(bank):

@@ -10,9 +10,8 @@ import pytest_asyncio
 
 from engine.rpc.faults import fault_from_rpc_error
 from engine.rpc.groups.group_client import CALLER_KEY
-from engine.service.reading.list_batches import ListBatchReader
 from engine.storage.views.queries import journal_scan
-from postingengine import AsyncClient, Fault, Flag, InvalidItem
+from postingengine import AsyncClient, Flag, InvalidItem
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse, TransferEvent
@@ -105,6 +104,22 @@ async def test_a_search_of_one_account_names_the_callers_of_transfers_that_anoth
             check_result(cluster, await search(cluster, account=account, **fields), account=account, **fields)
 
 
+@pytest.mark.parametrize("added", [{"from_time": 1}, {"from_time": 1, "amount_min": {}}, {"amount_min": {}}], ids=str)
+async def test_a_cursor_of_an_earlier_client_resumes_without_the_filters_that_the_client_added(cluster, added):
+    fields = {"caller": "client/desk"} if "from_time" in added else {"account": cluster.ids[0]}
+
+    async def list_ids(**more):
+        page = await cluster.node.posting.ListTransfers(ListTransfersRequest(**fields, **more), timeout=CALL_S)
+        return [stored.transfer.id for stored in page.transfers], page.next_page_token
+
+    first, token = await list_ids(page_size=2, **added)
+    second, token = await list_ids(page_size=2, page_token=token)
+    rest, _ = await list_ids(page_token=token)
+    assert rest and first + second + rest == (await list_ids())[0]
+    with pytest.raises(grpc.aio.AioRpcError, match="issued for a different request"):
+        await list_ids(page_token=token, amount_min={"low": 2})
+
+
 async def test_a_scan_resumes_after_pages_that_reached_their_limit(cluster, monkeypatch):
     monkeypatch.setattr(journal_scan, "SCANNED_ROWS_MAX", 1)
     monkeypatch.setattr(journal_scan, "CHUNK_ROWS_MAX", 16)
@@ -120,21 +135,6 @@ async def test_an_invalid_filter_is_rejected(cluster, fields):
         await search(cluster, **fields)
     assert error.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert fault_from_rpc_error(error.value).field in fields
-
-
-async def test_client_reports_servers_that_ignore_the_filters(cluster, monkeypatch):
-    parse = ListBatchReader._parse
-
-    def parse_as_earlier_release(reader, request, snapshot_ns):
-        if reader._replica.identity.group == 1:
-            request.ClearField("flags")
-        return parse(reader, request, snapshot_ns)
-
-    monkeypatch.setattr(ListBatchReader, "_parse", parse_as_earlier_release)
-    monkeypatch.setattr("router.reading.search.is_audit_search", lambda _: False)
-    async with AsyncClient(cluster.node.address) as client:
-        with pytest.raises(Fault, match="runs a release before"):
-            await anext(client.find_transfers(flags=Flag.FORCE))
 
 
 async def test_a_transfer_that_a_recovery_worker_decided_belongs_to_its_original_caller():

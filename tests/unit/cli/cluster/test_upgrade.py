@@ -99,7 +99,7 @@ def test_cluster_file_that_omits_a_voter_is_rejected(tmp_path: Path, voters: str
     described = group({"voters": voters, "version": "0"}, *[{"version": "0"}] * 3, SILENT)
     described.cluster_id = config.cluster_id
     with serving({"DescribeCluster": described}) as address, hold_supervisor_lock(tmp_path / "logs", address):
-        write_reload_state(tmp_path / "logs", ReloadState(os.getpid(), begun_ns=0, loads_anew=True))
+        write_reload_state(tmp_path / "logs", ReloadState(os.getpid(), begun_ns=0))
         (tmp_path / "logs" / PROCESSES_FILE).write_text(json.dumps({"router": address}))
         words = ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
         checked = CliRunner().invoke(posting_engine, words, standalone_mode=False).exception

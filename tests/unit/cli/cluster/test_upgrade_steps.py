@@ -1,4 +1,4 @@
-"""Tests the steps that `upgrade --check` demands of a cluster.yml of the previous release."""
+"""Tests the steps that `upgrade --check` demands of a cluster.yml."""
 
 from pathlib import Path
 
@@ -14,26 +14,19 @@ PREFERRED = SecurityConfig(plain=PlainTextMode.PREFERRED)
 
 
 @pytest.mark.parametrize(
-    ("keys", "policy", "is_under_old_up", "steps"),
+    ("keys", "policy", "steps"),
     [
-        ({}, Policy.OFF, False, ["`insecure: true`"]),
-        ({"insecure": True}, Policy.OFF, False, []),
-        ({}, Policy.OFF, True, ["`security: {plain: preferred}`"]),
-        (
-            {"insecure": True},
-            Policy.OFF,
-            True,
-            ["cannot reload a file with `insecure`", "`security: {plain: preferred}`"],
-        ),
-        ({"security": PREFERRED}, Policy.OFF, True, []),
-        ({"security": PREFERRED}, Policy.ENFORCED, False, ["remove `plain`"]),
-        ({"insecure": True}, Policy.ENFORCED, False, ["`insecure: despite-roles`"]),
-        ({"security": SecurityConfig()}, Policy.ENFORCED, True, []),
+        ({}, Policy.OFF, ["`insecure: true`"]),
+        ({"insecure": True}, Policy.OFF, []),
+        ({"security": PREFERRED}, Policy.OFF, []),
+        ({"security": PREFERRED}, Policy.ENFORCED, ["remove `plain`"]),
+        ({"insecure": True}, Policy.ENFORCED, ["`insecure: despite-roles`"]),
+        ({"security": SecurityConfig()}, Policy.ENFORCED, []),
     ],
 )
 def test_check_names_the_steps_that_the_running_processes_can_take(
-    tmp_path: Path, keys: dict[str, object], policy: Policy, is_under_old_up: bool, steps: list[str]
+    tmp_path: Path, keys: dict[str, object], policy: Policy, steps: list[str]
 ) -> None:
     config = replace(cluster(tmp_path), routers=(RouterConfig(grpc="0.0.0.0:7000"),), **keys)
-    found_steps = find_required_steps(config, policy, is_under_old_up=is_under_old_up)
+    found_steps = find_required_steps(config, policy)
     assert all(step in text for step, text in zip(steps, found_steps, strict=True))

@@ -15,7 +15,6 @@ from postingengine.sending.leader_links import LEADERS_PAUSE_FIRST_S, LeaderLink
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
 from postingengine.sending.routes import REMEMBERED_IDS_MIN, RecentPosts, Routes
 from postingengine.transfers import Flag, Kind, pack
-from postingengine.wire import TURNS_KEY
 
 SLOTS = (SlotRange(0, 0, 1023), SlotRange(2, 1024, 2047), SlotRange(0, 2048, 4095))
 ADDRESSES = {0: ["a:1", "[::1]:2"], 2: []}
@@ -146,9 +145,3 @@ def test_with_unique_ids_only_an_id_of_the_accounts_group_goes_to_the_leader() -
         ids = routes.generate_id(accounts[group]), routes.generate_id(accounts[other_group]), accounts[group]
         rows = [pack(Kind.POST, transfer_id, accounts[group], accounts[group], 1, 1) for transfer_id in ids]
         assert list(map(routes.group_of, rows)) == [group, None, group]
-
-
-def test_routes_of_a_release_before_0_4_0_are_ignored() -> None:
-    headers = dict(build_routes_metadata(cluster_settings(), ADDRESSES, claims_ids=True))
-    del headers[TURNS_KEY]
-    assert Routes.from_headers(headers) is None

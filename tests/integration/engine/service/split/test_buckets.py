@@ -46,9 +46,7 @@ async def make(groups: Groups, group: int, *rows: bytes) -> list[tuple[int, int]
 
 
 async def read(groups: Groups, group: int, *ids: bytes, **options: Any) -> tuple[list[Any], ReadBucketsResponse]:
-    answer = await call(
-        groups, group, "ReadBuckets", ReadBucketsRequest(ids=b"".join(ids), **{"copies_blocks": True} | options)
-    )
+    answer = await call(groups, group, "ReadBuckets", ReadBucketsRequest(ids=b"".join(ids), **options))
     response = ReadBucketsResponse.FromString(answer)
     return list(view_bucket_states(response.buckets)), response
 

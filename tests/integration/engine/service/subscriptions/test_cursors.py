@@ -602,17 +602,13 @@ def test_subscriber_retries_outages_at_every_step_after_its_first_response(
     assert not server.script
 
 
-async def test_cursor_gets_its_binding_only_after_the_upgrade_is_final(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cursor_without_a_binding_adopts_the_binding_of_its_next_consumer(tmp_path: Path) -> None:
     async def follow(binding: str) -> None:
         async with aclosing(client.event_batches(subscription="books", binding=binding)) as batches:
             await anext(batches)
 
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
-        with monkeypatch.context() as upgrading:
-            upgrading.setattr("engine.upgrade_gate.log_gate.UpgradeGate.allows", lambda *_: False)
-            await follow("first:filter")
+        await follow("")
         await follow("second:filter")
         with pytest.raises(Fault, match="belongs to another target") as refusal:
             await follow("first:filter")

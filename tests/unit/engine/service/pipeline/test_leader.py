@@ -1,4 +1,5 @@
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator
 
 import numpy as np
@@ -6,7 +7,7 @@ import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.formats.log_record import IN_ORDER, PREVIOUS_VERSION, TENTATIVE
+from engine.core.formats.log_record import IN_ORDER, NEWEST_VERSION, PREVIOUS_VERSION, TENTATIVE
 from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.pacing.turns import INTERVAL_S_MIN, SLOW_COMMITS_MIN
@@ -542,6 +543,28 @@ async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_t
     assert [caller.is_tentative for caller in record.callers] == [False, True]
     for task in tasks:
         task.cancel()
+
+
+async def test_write_that_needs_the_newest_version_waits_for_the_gate_and_then_keeps_that_version() -> None:
+    bench = Bench()
+    kind = dataclasses.replace(TRANSFERS, needs_newest_version=lambda _: True)
+    find_fault = bench.pipeline._find_gate_fault
+    bench.pipeline.queues[kind] = bench.pipeline.queues[TRANSFERS]
+    admit = bench.pipeline.admit
+
+    def admit_as_new_kind(write) -> None:
+        write.kind = kind
+        admit(write)
+
+    bench.pipeline.admit = admit_as_new_kind
+    with pytest.raises(CallFailed, match="these transfers"):
+        await bench.post(rows(1), ME)
+    faults = iter([None])  # The gate closes again after the admission.
+    bench.pipeline._find_gate_fault = lambda feature: next(faults, find_fault(feature))
+    task = bench.post(rows(1), ME)
+    await bench.settle()
+    assert bench.log.commit_next()[1].version == NEWEST_VERSION
+    task.cancel()
 
 
 async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its_own() -> None:

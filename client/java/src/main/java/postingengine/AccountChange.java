@@ -2,7 +2,6 @@ package postingengine;
 
 import java.math.BigDecimal;
 import java.util.Map;
-import java.util.Objects;
 import java.util.UUID;
 import postingengine.v1.AccountFlag;
 import postingengine.v1.AccountUpdate;
@@ -14,7 +13,6 @@ import postingengine.v1.AccountUpdate;
 public final class AccountChange {
   final UUID id;
   private final AccountUpdate.Builder fields = AccountUpdate.newBuilder();
-  private Boolean frozen;
   private BigDecimal overdraftLimit;
   private BigDecimal balanceMax;
   private VelocityLimits debitLimits;
@@ -70,7 +68,7 @@ public final class AccountChange {
 
   /** Freezes or unfreezes the account. */
   public AccountChange frozen(boolean isFrozen) {
-    frozen = isFrozen;
+    fields.setFrozen(isFrozen);
     return this;
   }
 
@@ -138,10 +136,12 @@ public final class AccountChange {
     return this;
   }
 
-  /** Repeats the overdraft limit and the frozen flag unless they change, because an engine of release 0.4.0 resets them. */
   AccountUpdate encode(AccountState state, Ledger ledger) {
     Account account = state.account();
     AccountUpdate.Builder update = fields.clone();
+    if (overdraftLimit != null) {
+      update.setOverdraftLimit(ledger.encode("overdraft_limit", overdraftLimit));
+    }
     if (balanceMax != null) {
       update.setBalanceMax(ledger.encode("balance_max", balanceMax));
     }
@@ -155,8 +155,6 @@ public final class AccountChange {
         .setAccount(Fields.id("account", account.id()))
         .setLedger(ledger.number())
         .setExpectedVersion((int) state.version())
-        .setOverdraftLimit(ledger.encode("overdraft_limit", Objects.requireNonNullElse(overdraftLimit, account.overdraftLimit())))
-        .setFrozen(Objects.requireNonNullElse(frozen, account.flags().contains(AccountFlag.ACCOUNT_FLAG_FROZEN)))
         .setClosed(update.getClosed() || update.getRedact() && account.flags().contains(AccountFlag.ACCOUNT_FLAG_CLOSED))
         .build();
   }

@@ -25,7 +25,6 @@ record Attempt(Routers routers, int router, String token, Deadline deadline, int
       R response = shared != null && shared.isQueued
           ? decode(method, shared.await())
           : ClientCalls.blockingUnaryCall(channel(), method, options(), request);
-      ServerRelease.requireSupported(request, response);
       return response;
     } catch (StatusRuntimeException error) {
       throw Fault.ofCall(error.getStatus(), error.getTrailers());

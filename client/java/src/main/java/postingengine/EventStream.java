@@ -202,7 +202,6 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   }
 
   private void deliver(SubscribeResponse response) throws Fault {
-    ServerRelease.requireSupported(request.build(), response);
     if (request.getEntries() && 8 * response.getSides().size() != response.getPositions().size()) {
       throw Fault.ofMalformedResponse("has incomplete entries");
     }

@@ -198,10 +198,6 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runn
     } else if (query.amountMin != null || query.amountMax != null) {
       throw Fields.invalid("ledger", "is required in a search by amount, because it gives the decimal places", null);
     }
-    boolean isAuditSearch = request.getFlagsCount() > 0 || !request.getCaller().isEmpty();
-    if (isAuditSearch && request.getFromTime() == 0) {
-      request.setFromTime(1); // A cursor is bound to its request, in which release 0.4.0 set this time.
-    }
     request.setConsistency(consistency.encode());
     return token -> {
       Deadline deadline = calls.newDeadline();
