@@ -270,8 +270,7 @@ def require_router_version(address: str, target: ClusterTarget, installed: str) 
     with Server(address, target.deadline, target.credentials()) as router:
         while (running_version := router.call(router.admin.DescribeCluster, request).router_version) != installed:
             if time.monotonic() > deadline_s:
-                version = f"version {running_version}" if running_version else "an older version"
-                raise _build_version_error(f"the router at {address} runs {version}", installed)
+                raise _build_version_error(f"the router at {address} runs version {running_version}", installed)
             time.sleep(POLL_INTERVAL_S)
 
 

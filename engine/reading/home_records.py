@@ -75,7 +75,7 @@ def has_passed(time_ns: int) -> bool:
 
 
 def denies_split(response: api.ListEntriesResponse | api.GetBalanceAtResponse | ListTransfersResponse) -> bool:
-    """Return whether a group reports that the account is not split. A replica of an earlier release reports nothing."""
+    """Return whether a group reports that the account is not split."""
     return response.HasField("is_split") and not response.is_split
 
 

@@ -6,8 +6,7 @@ group can compute from its journal:
 1. A transfer that moved money has an entry in both statements, and that entry holds the balance.
 2. Any other transfer, such as a reservation, gets the balances at its booking time.
 
-Both are past balances (GetBalanceAt). Only a split account, or a group of an earlier release, needs the statement
-itself.
+Both are past balances (GetBalanceAt). Only a split account needs the statement itself.
 
 A group whose time is far from the coordinator's books the transfer at another time. Its entry is then found by id among
 the newest entries of the statement. A transfer without an entry gets a fault, because its time there is unknown.

@@ -49,7 +49,7 @@ NOTE_BACKUP: Final = "/postingengine.v1.AdminService/NoteBackup"
 REPORT_TIMEOUT_S: Final = 1.0
 """Timeout for reporting a completed backup to a replica.
 
-Replicas that are unavailable or run an older version simply miss the report.
+Replicas that are unavailable simply miss the report.
 """
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
 PAGE_TIMEOUT_S: Final = 5.0

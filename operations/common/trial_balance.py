@@ -37,8 +37,6 @@ def find_closed_accounts_with_money(groups: Sequence[GroupAudit]) -> set[bytes]:
 
     No single group can notice this, because each has only its own bucket.
     """
-    if not all(group.lists_buckets for group in groups):
-        return set()
     buckets = [bucket for group in groups for ledger in group.trial_balances for bucket in ledger.buckets]
     balances, reserving = Counter[bytes](), {bucket.account for bucket in buckets if bucket.has_reservations}
     for bucket in buckets:

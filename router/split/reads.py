@@ -9,7 +9,7 @@ The buckets must be read at one point in time, or a sum could miss money or coun
 Requests that do not depend on each other must be sent together, because every further step waits for the slowest group
 again. `tests/equality/test_read_round_trips.py` counts the steps.
 
-A group cannot serve the snapshot if it runs an earlier release, if its clock is far behind, or if the account was
+A group cannot serve the snapshot if its clock is far behind, or if the account was
 updated since. The read then tries a later time, and also accepts the same values from all groups twice in a row.
 """
 
@@ -654,9 +654,8 @@ async def _read_snapshot[T, K](
     read concurrently and compared with `before`, so that a quiet account does not wait for a slow clock. That check
     never delays or fails a snapshot read that succeeds, because the cause may be a slow group instead of a slow clock.
 
-    A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
-    account is split. Groups whose times are apart have no common snapshot, so their current values are returned with
-    the mark `is_unordered`. Raises `CallFailed`.
+    Groups whose times are apart have no common snapshot, so their current values are returned with the
+    mark `is_unordered`. Raises `CallFailed`.
     """
     fault, slow_after_s = _KEEPS_CHANGING, CLOCK_WAIT_THRESHOLD_S + account_count * READ_S_PER_ACCOUNT_MAX
     for _ in range(SNAPSHOT_ATTEMPTS_MAX):

@@ -728,6 +728,5 @@ def test_payroll_of_the_previous_release_continues_and_pays_nobody_twice(
             (0, 6, 0),
         ]
         assert {balance.posted for balance in client.balances(PEOPLE)} == {100}
-        assert [found.transfer.credit for found in client.find_transfers(metadata={"run": f"payroll-{day}"})] == [
-            PEOPLE[-1].bytes
-        ]
+        marked = client.find_transfers(metadata={"run": f"payroll-{day}"})
+        assert sorted(found.transfer.credit for found in marked) == sorted(person.bytes for person in PEOPLE)

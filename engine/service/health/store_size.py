@@ -71,7 +71,7 @@ def _mapped_bytes() -> int:
 def is_store_limit(shortage: str) -> bool:
     """Return whether a replica's reported `shortage` is about the store's size limit and not about its disk.
 
-    The text is all that replicas report, including those of older versions during an upgrade.
+    The text is all that replicas report.
     """
     return "`store_map_bytes_max`" in shortage
 

@@ -76,12 +76,11 @@ def test_upgrade_precheck_reports_each_obstacle_with_its_reason(
     assert ["callers wait" in one for one in notes] == [True] * (len(described.groups[0].replicas) < 3)
 
 
-@pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, but this"), ("", "runs an older version")])
-def test_router_running_the_wrong_version_is_reported(tmp_path: Path, runs: str, said: str) -> None:
+def test_router_running_the_wrong_version_is_reported(tmp_path: Path) -> None:
     target = ClusterTarget(None, tmp_path, 0.3, None, None, None, None)
-    with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
-        require_router_version(address, target._replace(deadline=60), runs)
-        with pytest.raises(EngineStopped, match=said):
+    with serving({"DescribeCluster": DescribeClusterResponse(router_version="1.2")}) as address:
+        require_router_version(address, target._replace(deadline=60), "1.2")
+        with pytest.raises(EngineStopped, match=r"runs version 1\.2, but this"):
             require_router_version(address, target, "1.3")
 
 

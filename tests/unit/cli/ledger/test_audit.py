@@ -77,15 +77,14 @@ def test_unenforced_overdrafts_are_listed_without_failing_the_audit() -> None:
         (AuditedBucket(account=b"a" * 16, balance=int128(30)), ExitCode.OK),
         (AuditedBucket(account=b"a" * 16, balance=int128(130)), ExitCode.CHECK_FAILED),
         (AuditedBucket(account=b"a" * 16, balance=int128(30), has_reservations=True), ExitCode.CHECK_FAILED),
-        (None, ExitCode.OK),
     ],
-    ids=["empty", "balance", "reservation", "earlier release"],
+    ids=["empty", "balance", "reservation"],
 )
 def test_audit_fails_if_a_closed_split_account_still_holds_money(
-    other_bucket: AuditedBucket | None, expected_code: ExitCode
+    other_bucket: AuditedBucket, expected_code: ExitCode
 ) -> None:
     response = AuditResponse()
     for number, bucket in enumerate((AuditedBucket(account=b"a" * 16, closed=True, balance=int128(-30)), other_bucket)):
-        group = response.groups.add(read_at={"group": number}, balanced=True, lists_buckets=bucket is not None)
-        group.trial_balances.add(ledger=1, buckets=[bucket] if bucket else [])
+        group = response.groups.add(read_at={"group": number}, balanced=True)
+        group.trial_balances.add(ledger=1, buckets=[bucket])
     assert run("audit", {"Audit": response, "DescribeCluster": described(leader(0), leader(1))})[1] == expected_code
