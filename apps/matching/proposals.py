@@ -17,17 +17,20 @@ def propose_mapping(header: HeaderRow) -> Proposal:
     proposal = Proposal.for_header("columns", header)
     proposal.add_date("date")
     if not proposal.find(Role.AMOUNT) and proposal.find(Role.MONEY_IN) and proposal.find(Role.MONEY_OUT):
-        title = proposal.add("credit", proposal.find(Role.MONEY_IN))
-        proposal.add("debit", proposal.find(Role.MONEY_OUT))
+        title = proposal.add_money("credit", proposal.find(Role.MONEY_IN))
+        proposal.add_money("debit", proposal.find(Role.MONEY_OUT))
     else:
         title = _add_amount(proposal, header)
     if is_minor_title(title):
         proposal.add_line("minor_units = true")
-    if gross := proposal.find(Role.GROSS):
+    gross, fees = proposal.find(Role.GROSS), proposal.find(Role.FEE)
+    if len(gross or fees) > 1:
+        proposal.add_money("gross" if gross else "fees", gross or fees)
+    elif gross:
         proposal.add_line(
             f"gross = {quote_toml(gross[0])}  # if the ledger books fees separately", gross, is_certain=False
         )
-    elif fees := proposal.find(Role.FEE):
+    elif fees:
         advice = "; write `gross` for `net` if they are not yet deducted" * proposal.has_field("net")
         proposal.add_line(f"fees = {quote_toml(fees[0])}  # positive if charged{advice}", fees, is_certain=False)
     proposal.add_list("references", proposal.find(Role.REFERENCE) + proposal.find(Role.ID))
@@ -46,13 +49,13 @@ def propose_mapping(header: HeaderRow) -> Proposal:
 def _add_amount(proposal: Proposal, header: HeaderRow) -> str:
     """Map the only column of amounts and its side, and return its title."""
     amounts, fees = proposal.find(Role.AMOUNT), proposal.find(Role.FEE)
-    is_gross = (
-        bool(amounts and fees)
-        and not proposal.find(Role.GROSS)
-        and _count_balanced_rows(header, amounts[0], fees[0]) > _count_balanced_rows(header, amounts[0])
-    )
-    field = "gross" if is_gross else "net"
-    title = proposal.add_amount(field, field)
+    gross_titles = [
+        title
+        for title in (amounts if fees and not proposal.find(Role.GROSS) else ())
+        if _count_balanced_rows(header, title, fees[0]) > _count_balanced_rows(header, title)
+    ]
+    is_gross = bool(gross_titles)
+    title = proposal.add_money("gross", gross_titles) if is_gross else proposal.add_amount("net", "net")
     proposal.add_side(title)
     has_direction = proposal.has_field("side") or not proposal.is_unsigned(title)
     if not (has_direction or _count_balanced_rows(header, title) or is_gross or _has_known_balance(proposal)):

@@ -50,6 +50,7 @@ SIGN_ROWS_MIN: Final = 8
 _DECIMALS: Final = re.compile(r"[.,](?:[0-9]{2,}|[1-9])")
 _THOUSANDS: Final = re.compile(r"(?:\bin |[(\[]|[^\d\s]['’]|\s['’])[$€£]?['’]?000s?\b")
 _UNIT_WORDS: Final = known.MINOR_TITLE_WORDS | known.MULTIPLE_TITLE_WORDS
+_AMOUNT_ENDINGS: Final = tuple(known.AMOUNT_TITLE_WORDS)
 _CODE: Final = re.compile(r"\S*[0-9]\S*|[A-Z]{1,3}")
 _DETAILS: Final = re.compile(r"[0-9]|(?: .+){2}")
 _FIGURES: Final = (CellKind.DATE, CellKind.DECIMAL)
@@ -347,13 +348,20 @@ class _ColumnCheck:
         """Return whether a column of currencies belongs to other amounts than the booked ones."""
         table = self._table
         words = {other: set(split_words(self._get_name(other))) for other in self._profiles}
-        originals = [other for other in words if words[other] & known.ORIGINAL_TITLE_WORDS]
+        originals = [other for other in words if known.is_original_title(self._get_name(other))]
+        amount_titles = {other for other, profile in self._profiles.items() if profile.has_amounts}
+        if title in originals:
+            if any(known.is_original_title(amount.name) for amount in table.amount_titles):
+                return False
+            # If only `Billing amount` stands beside `Amount`, either of them can be in the original currency.
+            rivals = (other for other in amount_titles if words[other].isdisjoint(known.FEE_TITLE_WORDS))
+            has_rival = any(word.endswith(_AMOUNT_ENDINGS) for other in rivals for word in words[other])
+            return not has_rival or any(word.endswith(_AMOUNT_ENDINGS) for other in originals for word in words[other])
         is_stated = table.states_currency or any(find_title_currency(amount.name) for amount in table.amount_titles)
-        if title in originals or not is_stated or title == table.currency_title:
-            return title in originals
+        if not is_stated or title == table.currency_title:
+            return False
         # `Local currency` belongs to `Local amount`, unless that is the booked amount.
         own_words = words[title] - {"currency", "ccy", "code"}
-        amount_titles = {other for other, profile in self._profiles.items() if profile.has_amounts}
         has_partner = any(words[other] == own_words | {"amount"} for other in amount_titles)
         is_booked = any(own_words.issubset(split_words(amount.name)) for amount in table.amount_titles)
         return (has_partner and not is_booked) or (bool(originals) and amount_titles.issuperset(originals))
@@ -473,7 +481,8 @@ class _ColumnCheck:
         is_balanced = any(evidence.confirms_all_rows for evidence in balances)
         if doubt.subject is _Subject.CURRENCY:
             # One balance that adds up the rows of several currencies shows that their amounts have been converted.
-            is_overruled = table.states_currency and title != table.currency_title and not table.account_titles
+            is_secondary = table.states_currency or known.is_original_title(self._get_name(title))
+            is_overruled = is_secondary and title != table.currency_title and not table.account_titles
             if is_balanced and is_overruled and len(doubt.values) < len(tallies):
                 return []
             return [value for value in doubt.values if not table.read_currencies or tallies[value].foreign_rows]

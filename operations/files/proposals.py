@@ -15,10 +15,11 @@ from operations.files.cell_kinds import CellKind, classify_cell
 from operations.files.csv_tables import SIGN_BY_SIDE, HeaderRow, quote_toml
 from operations.files.currencies import is_currency
 from operations.files.dates import is_epoch_time
-from operations.files.vocabulary import MINOR_TITLE_WORDS, find_sign, split_words
+from operations.files.vocabulary import FEE_TITLE_WORDS, MINOR_TITLE_WORDS, find_sign, is_original_title, split_words
 
 PLACEHOLDER: Final = "?"
 _BALANCE_COLUMNS_MAX: Final = 12
+_CHOICES_MAX: Final = 6
 _IGNORED_WORDS: Final = MINOR_TITLE_WORDS | {"in", "utc", "units"}
 
 
@@ -76,6 +77,25 @@ def _simplify_title(title: str) -> str:
 
 
 _ROLE_BY_TITLE: Final = {_simplify_title(title): role for role in Role for title in role.value.split(", ")}
+_DATE_ROLES: Final = (Role.BOOKING_DATE, Role.DATE, Role.VALUE_DATE)
+_MONEY_ROLES: Final = (Role.AMOUNT, Role.MONEY_IN, Role.MONEY_OUT, Role.GROSS, Role.FEE, Role.BALANCE)
+
+
+def _find_role(title: str, cells: Sequence[str]) -> Role | None:
+    """Return the role that a title names, unless the column's filled cells contradict it.
+
+    For example, `Valuta` is the value date in German, but the currency in Swedish and Dutch.
+    """
+    role = _ROLE_BY_TITLE.get(_simplify_title(title))
+    if cells and role in _DATE_ROLES + _MONEY_ROLES and all(is_currency(cell) for cell in cells):
+        return Role.CURRENCY
+    if cells and role in _MONEY_ROLES and all(_is_date(cell) and not cell.isdecimal() for cell in cells):
+        return None
+    return role
+
+
+def _is_date(cell: str) -> bool:
+    return classify_cell(cell) is CellKind.DATE or is_epoch_time(cell)
 
 
 def choose_header(candidates: Iterable[HeaderRow]) -> HeaderRow | None:
@@ -97,12 +117,19 @@ def is_minor_title(title: str) -> bool:
     return not MINOR_TITLE_WORDS.isdisjoint(split_words(title))
 
 
+def _is_secondary_amount(title: str) -> bool:
+    """Return whether a title names a fee, a rate or an original amount. `Amount (after fees)` names none of them."""
+    words = split_words(title.partition("(")[0])
+    return is_original_title(title) or not (FEE_TITLE_WORDS | {"rate", "kurs"}).isdisjoint(words)
+
+
 class Proposal:
     """The lines of one table of a mapping."""
 
     def __init__(self, section: str, samples: Mapping[str, Sequence[str]]) -> None:
         """Start the table `section`, given the first cells of each column by title."""
         self._samples = {title: list(filter(None, cells)) for title, cells in samples.items() if title}
+        self._roles = {title: _find_role(title, cells) for title, cells in self._samples.items()}
         self.lines, self._used = [f"[{section}]"], set[str]()
         self.is_certain = True
         """Whether the file leaves no choice for any field."""
@@ -119,7 +146,7 @@ class Proposal:
 
     def find(self, *roles: Role) -> list[str]:
         """Return the unused titles of the first role that has any."""
-        role_by_title = {title: _ROLE_BY_TITLE.get(_simplify_title(title)) for title in self.list_unused()}
+        role_by_title = {title: self._roles[title] for title in self.list_unused()}
         first_role = next((role for role in roles if role in role_by_title.values()), None)
         return [title for title, role in role_by_title.items() if role and role is first_role]
 
@@ -134,6 +161,17 @@ class Proposal:
         comment += f"{',' if comment else '  #'} or {', '.join(map(quote_toml, others[:5]))}" if others else ""
         self.add_line(f"{field} = {quote_toml(first)}{comment}", [first], is_certain=not comment)
         return first
+
+    def add_money(self, field: str, titles: Sequence[str], guesses: Sequence[str] = ()) -> str:
+        """Map a column of money as `add` does, but leave a choice open, because a wrong column still gives numbers."""
+        if len(choices := titles or guesses) <= 1:
+            return self.add(field, titles, guesses)
+        return self._add_choice(field, choices)
+
+    def _add_choice(self, field: str, titles: Sequence[str]) -> str:
+        choices = " or ".join(map(quote_toml, titles[:_CHOICES_MAX]))
+        self.add_line(f'{field} = "{PLACEHOLDER}"  # the title of its column, such as {choices}', is_certain=False)
+        return PLACEHOLDER
 
     def add_optional(self, field: str, *roles: Role) -> None:
         """Map a field if exactly one column has its role."""
@@ -153,16 +191,28 @@ class Proposal:
 
     def add_date(self, field: str) -> None:
         """Map the booking date, which a file's only column of dates gives under any title."""
-        dates = self._select(lambda cell: classify_cell(cell) is CellKind.DATE or is_epoch_time(cell))
-        titled = (self.find(role) for role in (Role.BOOKING_DATE, Role.DATE, Role.VALUE_DATE))
+        dates = self._select(_is_date)
+        titled = [self.find(role) for role in _DATE_ROLES]
+        if dates:  # A title counts only if its column has a date, unless no date has a known form.
+            titled = [[title for title in titles if any(map(_is_date, self._samples[title]))] for titles in titled]
         titles = next(filter(None, ([title for title in titles if title in dates] or titles for titles in titled)), [])
         self.add(field, titles or [title for title in dates if not self._samples[title][0].isdecimal()], dates)
 
     def add_amount(self, field: str, minor_field: str) -> str:
-        """Map the amount and return its title. A running balance identifies that column under any title."""
-        titles = self.find(Role.AMOUNT) or list(dict.fromkeys(self._find_balanced_amounts()))
-        guesses = [title for title in self.list_numbers() if title not in self.find(Role.BALANCE)]
-        return self.add(minor_field if is_minor_title(next(iter(titles or guesses), "")) else field, titles, guesses)
+        """Map the amount and return its title, or `PLACEHOLDER` if neither a title nor a running balance shows it.
+
+        A fee or an original amount is never proposed. The latter equals the booked amount until a payment is foreign.
+        """
+        numbers = [title for title in self.list_numbers() if self._roles[title] in (None, *_MONEY_ROLES[:-1])]
+        guesses = [title for title in numbers if not _is_secondary_amount(title)]
+        titled, balanced = self.find(Role.AMOUNT), [*dict.fromkeys(self._find_balanced_amounts())]
+        balanced = [title for title in balanced if not is_original_title(title)]
+        titles = [title for title in titled if title in balanced] or titled + balanced
+        if not titles and numbers and len(guesses) != 1:
+            return self._add_choice(field, guesses + [title for title in numbers if title not in guesses])
+        choices = titles or guesses
+        is_minor = bool(choices) and all(map(is_minor_title, choices))
+        return self.add_money(minor_field if is_minor else field, titles, guesses)
 
     def add_side(self, amount_title: str) -> None:
         """Map the only column that names both sides, if the amounts have no signs."""

@@ -142,10 +142,22 @@ denomination dollar dollars pound pounds sterling franc francs shilling shilling
 """)
 """The words of titles and values that speak of the currency or the unit of amounts."""
 VERSION_TITLE_WORDS: Final = _parse_words("version ver revision rev")
-ORIGINAL_TITLE_WORDS: Final = _parse_words(
-    "original orig foreign fx instructed presentment fremdwährung originalwährung ursprungswährung origine originale"
+_ORIGINAL_WORDS: Final = _parse_words("""
+original orig foreign fx instructed presentment origine originale originaria originario origen origem ursprung
+ursprünglich ursprüngliche ursprünglicher fremd fremdwährung oorspronkelijk oorspronkelijke origineel originele vreemde
+ursprunglig ursprungligt utländsk utländskt opprinnelig oprindelig oprindeligt oryginalna původní alkuperäinen
+""")
+"""The words that mark a currency or an amount as that of a purchase abroad, and not the booked one."""
+AMOUNT_TITLE_WORDS: Final = _parse_words(
+    "amount amt betrag umsatz montant importe monto importo valor montante bedrag kwota belopp beløb beløp částka"
 )
-"""The words that mark a currency as that of a purchase abroad, and not that of the booked amount."""
+FEE_TITLE_WORDS: Final = _parse_words(
+    "fee fees commission tax vat gebühr gebühren entgelt frais comisión commissione kosten avgift gebyr"
+)
+_COMPOUND_ENDINGS: Final = AMOUNT_TITLE_WORDS | MEASURE_WORDS | {"valuta"}
+_ORIGINAL_COMPOUNDS: Final = frozenset(
+    f"{word}{joint}{ending}" for word in _ORIGINAL_WORDS for joint in ("", "s") for ending in _COMPOUND_ENDINGS
+)
 BALANCE_TITLE_WORDS: Final = _parse_words("balance bal saldo solde kontostand zůstatek guthaben")
 
 _MONEY_WORDS: Final = _parse_words("""
@@ -198,6 +210,11 @@ full part time permanent payment transfer direct deposit gehalt lohn salaire üb
 march april may june july august september october november december faster payments
 """)
 """The values that name a kind of pay that is made by transfer. Pay in cash or by cheque would be made twice."""
+
+
+def is_original_title(title: str) -> bool:
+    """Return whether a title speaks of a payment before its conversion, as `Orig amount` and `Ursprungswährung` do."""
+    return any(word in _ORIGINAL_WORDS or word in _ORIGINAL_COMPOUNDS for word in split_words(title))
 
 
 def mentions_status(text: str, kind: RowKind) -> bool:

@@ -43,14 +43,16 @@ class _LayoutBuilder:
         if not self._is_mapped(field):
             guesses = self.proposal.list_unused() if field in ("id", "entry") else []
             titles = self._find(field, *roles)
-            is_minor = bool(titles) and roles[0] in (Role.MONEY_OUT, Role.MONEY_IN) and is_minor_title(titles[0])
-            self.proposal.add(f"{field}_minor" if is_minor else field, titles, guesses)
+            if roles[0] in (Role.MONEY_OUT, Role.MONEY_IN):
+                self.proposal.add_money(f"{field}_minor" if titles and is_minor_title(titles[0]) else field, titles)
+            else:
+                self.proposal.add(field, titles, guesses)
 
     def add_balance(self) -> None:
         if not self._is_mapped("balance"):
             titles, guesses = self.proposal.find(Role.BALANCE), self.proposal.list_numbers()
             is_minor = is_minor_title(next(iter(titles or guesses), ""))
-            self.proposal.add("balance_minor" if is_minor else "balance", titles, guesses)
+            self.proposal.add_money("balance_minor" if is_minor else "balance", titles, guesses)
 
     def add_payment(self, path: Path) -> None:
         proposal, is_entry = self.proposal, self._layout.kind is FileKind.ENTRIES

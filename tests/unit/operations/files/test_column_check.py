@@ -416,6 +416,65 @@ def test_proposal_follows_the_running_balance(tmp_path: Path) -> None:
     assert "'ICA' under 'Selite'" in refuse(statement_files.read, tmp_path, text.replace("210,00", "250,00"))
 
 
+@pytest.mark.parametrize(
+    "titles",
+    [
+        "Original currency;Original amount;Payment currency;Payment amount",
+        "Ursprungswährung;Ursprungsbetrag;Zahlungswährung;Zahlungsbetrag",
+        "Oorspronkelijke valuta;Oorspronkelijk bedrag;Valuta;Geboekt bedrag",
+        "Waluta A;Kwota A;Waluta B;Kwota B",
+    ],
+)
+@pytest.mark.parametrize("rule", ["", 'currency = "EUR"', 'currency = "{}"'])
+def test_original_amount_is_neither_proposed_nor_read_as_the_booked_one(tmp_path: Path, titles: str, rule: str) -> None:
+    _, original, currency, booked = titles.split(";")
+    text = f"date;{titles}\n2026-11-23;EUR;560.00;EUR;560.00\n2026-11-24;EUR;-60.00;EUR;-60.00\n"
+    proposed = find_line(refuse(statement_files.read, tmp_path, text), "net")
+    assert proposed.startswith('net = "?"' if "Kwota" in titles else f'net = "{booked}"')
+    text += "2026-12-15;USD;-117.00;EUR;-100.00\n"
+    assert "is in USD" in refuse(read_statement, tmp_path, text, f'net = "{original}"\n{rule.format(currency)}')
+    if "Kwota" not in titles:
+        assert read_statement(tmp_path, text, f"{proposed}\n{rule.format(currency)}") == [56000, -6000, -10000]
+
+
+def test_original_currency_may_belong_to_the_amount_if_only_a_billing_amount_stands_beside_it(tmp_path: Path) -> None:
+    text = build_file("Original currency;Billing amount", ["EUR;-5.00", "USD;-100.00"], ["-5.00", "-117.00"])
+    assert "is in USD" in refuse(read_statement, tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    ("titles", "proposed"),
+    [
+        ("Source fee amount;Source amount (after fees);Target amount (after fees)", "?"),
+        ("Source fee amount;Source amount (after fees);Exchange rate", "Source amount (after fees)"),
+        ("Source fee amount;Original amount;Exchange rate", "?"),
+        ("Amount;Net;Tax", "?"),
+        ("Kulu;Määrä;Muu", "?"),
+    ],
+)
+def test_one_of_several_amounts_is_proposed_only_with_evidence(tmp_path: Path, titles: str, proposed: str) -> None:
+    text = f"date;{titles}\n2026-11-23;0.41;100.00;117.00\n2026-11-24;0.52;60.00;70.20\n"
+    assert find_line(refuse(statement_files.read, tmp_path, text), "net").startswith(f'net = "{proposed}"')
+    assert find_line(refuse(read_history, tmp_path, text), "amount =").startswith(f'amount = "{proposed}"')
+
+
+def test_running_balance_chooses_among_several_amounts(tmp_path: Path) -> None:
+    text = "Date;Amount;Net;Balance\n2026-11-23;11.00;10.00;10.00\n2026-11-24;-3.00;-4.00;6.00\n"
+    assert [line.amount for line in statement_files.read(tmp_path, text)[0].lines] == [1000, -400]
+
+
+@pytest.mark.parametrize(
+    ("titles", "cells"),
+    [("Bokföringsdag;Valuta", "2026-12-18;EUR"), ("Valuta;Munt", "2026-12-18;EUR"), ("Päivä;Time", "2026-12-18;12:30")],
+)
+def test_date_column_is_judged_by_its_values(tmp_path: Path, titles: str, cells: str) -> None:
+    text = f"{titles};Belopp\n{cells};-2,50\n"
+    (statement,) = statement_files.read(tmp_path, text)
+    assert [(str(line.day), line.amount) for line in statement.lines] == [("2026-12-18", -250)]
+    if "EUR" in text:
+        assert "SEK" in refuse(statement_files.read, tmp_path, text.replace("EUR", "SEK"))
+
+
 def test_column_that_marks_pending_rows_counts_as_a_status(tmp_path: Path) -> None:
     text = "Datum;Betrag;Info\n2026-12-16;-2,50;Umsatz gebucht\n2026-12-17;-1,00;Umsatz vorgemerkt\n"
     assert "no status column" not in str(statement_files.read(tmp_path, text)[0].skipped_checks)
