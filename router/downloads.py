@@ -10,12 +10,17 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, Final
 
+from engine.host.trust import create_outgoing_context
+
 DOCUMENT_BYTES_MAX: Final = 1 << 20
+USER_AGENT: Final = "posting-engine"
+"""Replaces urllib's name, which the firewalls of many providers block."""
 
 
 def download(url: str, deadline_s: float) -> bytes:
     """Return the document at a URL. `deadline_s` is monotonic time. Raises OSError, HTTPException or ValueError."""
     opener = urllib.request.build_opener(_ReturnEveryStatus, _DeadlineHandler(deadline_s))
+    opener.addheaders = [("User-Agent", USER_AGENT), ("Accept", "application/json, */*")]
     with opener.open(url, timeout=_compute_timeout_s(deadline_s)) as response:
         if response.status != HTTPStatus.OK:
             raise ValueError(f"{url} responded with the status {response.status}")
@@ -44,7 +49,7 @@ class _DeadlineHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
     """Opens connections whose responses end at a deadline. urllib's own timeout starts again with every byte."""
 
     def __init__(self, deadline_s: float) -> None:
-        super().__init__()
+        super().__init__(context=create_outgoing_context())
         self._deadline_s = deadline_s
 
     def do_open(self, http_class: Any, req: urllib.request.Request, **http_conn_args: Any) -> HTTPResponse:

@@ -28,6 +28,8 @@ REFRESH_INTERVAL_S: Final = 60.0
 """The interval at which the provider's keys are fetched, and so the time for which a withdrawn key stays valid."""
 FETCH_INTERVAL_S_MIN: Final = 5.0
 """The shortest time between two fetches, because any stranger can send a token with an unknown key."""
+UNVERIFIED_TOKENS_MAX: Final = 4096
+"""The number of tokens without a key whose first arrival is remembered."""
 FETCH_TIMEOUT_S: Final = 10.0
 """The time for both documents together. No other fetch starts meanwhile, so a withdrawn key stays valid."""
 
@@ -49,7 +51,7 @@ class KeySource(Protocol):
     def reload(self) -> None:
         """Look for changed keys without blocking. Call it every few seconds. Raises ValueError."""
 
-    def search_missing_key(self) -> bool:
+    def search_missing_key(self, token: str, /) -> bool:
         """Look for a key that a token needs, and return whether it may still arrive."""
 
 
@@ -77,7 +79,7 @@ class KeyFile:
         if had_keys and not self.keys:
             logger.warning("every token is refused, because %s", problem or f"{self._path} lists no key")
 
-    def search_missing_key(self) -> bool:
+    def search_missing_key(self, _token: str) -> bool:
         """Return False, because only an operator adds keys to the file."""
         return False
 
@@ -105,7 +107,7 @@ class KeyFile:
             ) from error
         self.keys, self._contents = _parse_keys(entries), data
         if entries and not self.keys:
-            return f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}"
+            return f"{self._path} has no public key: add a signing key for one of {', '.join(sorted(ALGORITHMS))}"
         return ""
 
 
@@ -122,23 +124,36 @@ class ProviderKeys:
         self._entries: list[dict[str, Any]] | None = None
         self._problem = ""
         """Why the last fetch failed, or nothing if it succeeded."""
+        self._fetch_count, self._is_fetch_wanted = 0, False
+        self._earlier_fetches_by_token = dict[int, int]()
+        """The number of fetches that had started before a token first arrived, by the token's hash."""
         self._start_fetch()
 
     def reload(self) -> None:
         """Start a fetch if one is due."""
-        self._fetch_if_older_than(FETCH_INTERVAL_S_MIN if self._problem else REFRESH_INTERVAL_S)
+        self._fetch_if_older_than(
+            FETCH_INTERVAL_S_MIN if self._problem or self._is_fetch_wanted else REFRESH_INTERVAL_S
+        )
 
-    def search_missing_key(self) -> bool:
-        """Start a fetch unless the keys are fresh, and return whether the provider's current keys are unknown."""
+    def search_missing_key(self, token: str) -> bool:
+        """Start a fetch unless the keys are fresh, and return whether the provider may have the token's key.
+
+        Only a fetch that started after the token first arrived shows that it has not, because the provider can publish
+        a key just after a fetch. The token counts instead of its key id, which a provider may omit or reuse.
+        """
+        if len(self._earlier_fetches_by_token) >= UNVERIFIED_TOKENS_MAX:
+            self._earlier_fetches_by_token.clear()
+        earlier_fetches = self._earlier_fetches_by_token.setdefault(hash(token), self._fetch_count)
+        self._is_fetch_wanted |= earlier_fetches == self._fetch_count
         self._fetch_if_older_than(FETCH_INTERVAL_S_MIN)
-        return self._thread.is_alive() or bool(self._problem)
+        return self._thread.is_alive() or bool(self._problem) or earlier_fetches == self._fetch_count
 
     def _fetch_if_older_than(self, age_s: float) -> None:
         if not self._thread.is_alive() and time.monotonic() - self._fetched_at_s >= age_s:
             self._start_fetch()
 
     def _start_fetch(self) -> None:
-        self._fetched_at_s = time.monotonic()
+        self._fetched_at_s, self._fetch_count, self._is_fetch_wanted = time.monotonic(), self._fetch_count + 1, False
         self._thread = threading.Thread(target=self._fetch, name="token-keys", daemon=True)
         self._thread.start()
 
@@ -160,8 +175,10 @@ class ProviderKeys:
     def _read_entries(self) -> list[dict[str, Any]]:
         deadline_s = time.monotonic() + FETCH_TIMEOUT_S
         discovery = msgspec.json.decode(download(self._discovery_url, deadline_s), type=_Discovery)
-        if discovery.issuer != self._issuer:  # OpenID Connect Discovery 1.0, section 4.3, requires this check.
-            raise ValueError(f"it describes the issuer {discovery.issuer!r}, but `token_issuer` is {self._issuer!r}")
+        issuers = [issuer for issuer in (discovery.issuer, discovery.access_token_issuer) if issuer]
+        if self._issuer not in issuers:  # OpenID Connect Discovery 1.0, section 4.3, requires this check.
+            names = " and ".join(map(repr, issuers))
+            raise ValueError(f"it describes the issuer {names}, but `token_issuer` is {self._issuer!r}")
         if not is_protected_url(discovery.jwks_uri):
             raise ValueError(f"its jwks_uri {discovery.jwks_uri!r} does not use HTTPS")
         return msgspec.json.decode(download(discovery.jwks_uri, deadline_s), type=_KeySet).keys
@@ -172,6 +189,8 @@ class _Discovery(msgspec.Struct):
 
     issuer: str
     jwks_uri: str
+    access_token_issuer: str | None = None
+    """The `iss` of access tokens at AD FS, whose `issuer` applies only to ID tokens."""
 
 
 class _KeySet(msgspec.Struct):
@@ -185,8 +204,13 @@ def _parse_keys(entries: list[dict[str, Any]]) -> list[SigningKey]:
 
 
 def _parse_entry(entry: dict[str, Any]) -> list[SigningKey]:
-    """Return a JWKS entry's key once per algorithm, or nothing if the key is invalid or of an unsupported type."""
+    """Return a JWKS entry's key once per algorithm, or nothing unless it is a supported key for signatures.
+
+    RFC 7517, sections 4.2 and 4.3, defines the two fields that state a key's purpose.
+    """
     try:
+        if entry.get("use") not in (None, "sig") or {"sign", "verify"}.isdisjoint(entry.get("key_ops") or ["verify"]):
+            return []
         key = jwt.PyJWK.from_dict(entry)
         names = RSA_ALGORITHMS if key.key_type == "RSA" and "alg" not in entry else (key.algorithm_name,)
         return [SigningKey(key.key_id, jwt.Key.load(key.key, name), name) for name in names if name in ALGORITHMS]

@@ -77,7 +77,7 @@ class TokenVerifier:
         except jwt.PyJWTError as error:
             # A fetch can also end between the verification and this check, and bring the missing key.
             if isinstance(error, jwt.InvalidSignatureError) and (
-                self._source.search_missing_key() or self._keys is not self._source.keys
+                self._source.search_missing_key(token) or self._keys is not self._source.keys
             ):
                 raise CallFailed(_KEYS_PENDING) from error
             reason = next(

@@ -21,6 +21,7 @@ from nats.js.errors import NoStreamResponseError, NotFoundError, ServiceUnavaila
 from apps.relay.broker import BrokerSink
 from apps.relay.runner import SinkUnavailable, print_relay_status
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.trust import create_outgoing_context
 from engine.redaction import redact_address
 from operations.common.envelope import CONTENT_TYPE, format_event_id
 from operations.common.extras import import_extra
@@ -51,6 +52,8 @@ class NatsSink(BrokerSink[str]):
         self._has_warned_no_stream = False
         """Whether the operator has been warned that no stream captures the subject."""
         self._options: dict[str, Any] = {**NO_RECONNECT_OPTIONS, "name": "posting-engine relay"}
+        if "tls://" in servers:  # A context makes the library require TLS, as this scheme does.
+            self._options["tls"] = create_outgoing_context()
         self._redacted_servers, self._credentials = redact_address(servers), credentials
         if credentials:
             import_extra("nkeys", "nats")

@@ -15,12 +15,12 @@ from typing import Final
 
 import urllib3
 from standardwebhooks import Webhook
-from standardwebhooks.webhooks import EmptyWebhookSecretError
 
 from apps.relay.runner import EventRejected, Sink, SinkUnavailable, print_relay_status
 from apps.relay.state import RelayStateFile, build_dead_letter
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from engine.host.trust import create_outgoing_context
 from engine.redaction import HIDDEN, redact_address
 from operations.common.cursor_binding import CursorBinding
 from operations.common.envelope import CONTENT_TYPE, format_event_id, hide_envelope_texts
@@ -36,6 +36,8 @@ RESPONSE_BODY_BYTES_MAX: Final = 4096
 A longer or slower body makes the relay close the connection.
 """
 SECRET_BYTES: Final = 32
+SECRET_BYTES_MIN: Final = 24
+"""The shortest signing secret that Standard Webhooks allows."""
 SECRET_WRITE_TIMEOUT_S: Final = 1.0
 HTTP_GONE: Final = 410
 """The HTTP status with which a receiver tells the relay to stop sending events."""
@@ -63,18 +65,14 @@ class WebhookEndpoint:
         if parsed_url.scheme not in ("http", "https") or not parsed_url.host or parsed_url.auth:
             message = "a webhook URL must start with https: or http:, name a host and contain no user name"
             raise EngineStopped(ExitCode.USAGE, f"{redact_address(url)!r} cannot be used: {message}")
-        try:
-            self._signer = Webhook(secret)
-        except (EmptyWebhookSecretError, ValueError) as error:
-            message = (
-                "the secret must be whsec_ followed by base64: remove the secret file to have a new secret generated"
-            )
-            raise EngineStopped(ExitCode.USAGE, message) from error
+        self._signer = Webhook(_decode_secret(secret))
         self._url, self._request_uri = url, parsed_url.request_uri
         self.target = f"webhook {parsed_url.url}"
         self.name = redact_address(url)
         """The URL without its secrets, for messages and the state file."""
-        self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=RESPONSE_TIMEOUT_S))
+        self._pool = urllib3.PoolManager(
+            retries=False, timeout=urllib3.Timeout(total=RESPONSE_TIMEOUT_S), ssl_context=create_outgoing_context()
+        )
 
     def send(self, id: str, body: bytes) -> None:
         """Send one signed event, and return after the receiver has accepted it.
@@ -126,6 +124,19 @@ class WebhookEndpoint:
     def close(self) -> None:
         """Close the pooled connections."""
         self._pool.clear()
+
+
+def _decode_secret(secret: str) -> bytes:
+    """Return the key in a signing secret, as the receiver's library decodes it. Raises `EngineStopped`."""
+    advice = "remove the secret file to have a new secret generated, and give that secret to the receiver"
+    try:
+        key = base64.b64decode(f"{secret.removeprefix('whsec_')}==")
+    except ValueError as error:
+        raise EngineStopped(ExitCode.USAGE, f"the secret must be whsec_ followed by base64: {advice}") from error
+    if len(key) < SECRET_BYTES_MIN:
+        problem = f"the secret must be whsec_ followed by base64 of at least {SECRET_BYTES_MIN} bytes; got {len(key)}"
+        raise EngineStopped(ExitCode.USAGE, f"{problem}: {advice}")
+    return key
 
 
 def parse_retry_after(retry_after: str, now: datetime) -> float:

@@ -63,7 +63,7 @@ def test_nats_errors_name_the_server_without_its_secret(template: str, unused: s
 @pytest.mark.parametrize("template", ["http://{1}/?token={0}", "http://{1}/{0}", "http://me:{0}@{1}", "ftp://{0}@{1}"])
 def test_webhook_errors_name_the_receiver_without_its_secret(template: str, unused: str) -> None:
     with pytest.raises((SinkUnavailable, EngineStopped)) as error:
-        webhook.WebhookEndpoint(template.format(SECRET, unused), "whsec_c2VjcmV0").send("id", b"{}")
+        webhook.WebhookEndpoint(template.format(SECRET, unused), f"whsec_{'c2VjcmV0' * 4}").send("id", b"{}")
     assert unused in str(error.value)
     assert SECRET not in str(error.value)
 

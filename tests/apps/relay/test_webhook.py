@@ -244,7 +244,7 @@ def test_http_200_with_a_truncated_body_counts_as_delivered() -> None:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
         url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
-        webhook.WebhookEndpoint(url, "whsec_c2VjcmV0").send("one", b"{}")
+        webhook.WebhookEndpoint(url, f"whsec_{'c2VjcmV0' * 4}").send("one", b"{}")
         thread.join()
 
 
@@ -270,7 +270,7 @@ def test_endless_response_body_is_abandoned_after_the_drain_timeout(monkeypatch:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
         url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
-        webhook.WebhookEndpoint(url, "whsec_c2VjcmV0").send("one", b"{}")
+        webhook.WebhookEndpoint(url, f"whsec_{'c2VjcmV0' * 4}").send("one", b"{}")
         thread.join()
     assert len(written) < webhook.RESPONSE_BODY_BYTES_MAX
 
@@ -486,3 +486,9 @@ def test_one_shot_relay_gives_up_at_its_deadline_without_skipping_a_rejected_eve
     receiver.answer = lambda _: 204
     hook.once()
     assert amounts(receiver.taken) == [1]
+
+
+def test_a_secret_needs_the_24_bytes_that_standard_webhooks_requires() -> None:
+    webhook.WebhookEndpoint("https://bank.example", f"whsec_{'A' * 32}").close()
+    with pytest.raises(EngineStopped, match="at least 24 bytes; got 23"):
+        webhook.WebhookEndpoint("https://bank.example", f"whsec_{'A' * 31}=")

@@ -11,6 +11,7 @@ from pathlib import Path
 import jwt
 import msgspec
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from engine.config import SecurityConfig
 from engine.rpc.faults import UNAUTHENTICATED, UNAVAILABLE, CallFailed
@@ -25,6 +26,7 @@ from tests.support.apps.console_server import console
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import CLUSTER_ID, write_cluster
 from tests.support.ports import free_address
+from tests.support.security.private_authority import create_server_context
 from tests.support.security.secure_cluster import DAYS, TOKEN_ISSUER, Shown, secured, shop
 from tests.support.security.tokens import OURS, THEIRS, token
 
@@ -52,7 +54,7 @@ class Provider(HTTPServer):
 class ProviderHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.requests += 1
-        document = self.server.documents[self.path]
+        document = 403 if "urllib" in self.headers["user-agent"] else self.server.documents[self.path]
         self.send_response({int: document, str: 302}.get(type(document), 200))
         self.send_header("Location", document if isinstance(document, str) else "")
         self.end_headers()
@@ -99,6 +101,13 @@ def status_of(tokens, header):
     return "OK"
 
 
+def final_status_of(keys, tokens, header, monkeypatch):
+    """Return the status of a token that is repeated after a fetch."""
+    assert status_of(tokens, header) == UNAVAILABLE
+    refresh(keys, monkeypatch)
+    return status_of(tokens, header)
+
+
 @pytest.fixture(autouse=True)
 def no_fetch_is_due(monkeypatch):
     monkeypatch.setattr(token_keys, "REFRESH_INTERVAL_S", 3600)
@@ -111,12 +120,12 @@ def test_a_withdrawn_key_refuses_even_a_cached_token(provider, monkeypatch, rema
     assert tokens.verify(OLD_TOKEN).name == "pay.example"
     provider.documents["/keys"] = key_set(**remaining)
     refresh(keys, monkeypatch)
-    assert status_of(tokens, OLD_TOKEN) == UNAUTHENTICATED
+    assert final_status_of(keys, tokens, OLD_TOKEN, monkeypatch) == UNAUTHENTICATED
 
 
 def test_tokens_with_unknown_keys_cannot_flood_the_provider(provider):
     _, tokens = connect(provider)
-    assert {status_of(tokens, NEW_TOKEN) for _ in range(20)} == {UNAUTHENTICATED}
+    assert {status_of(tokens, NEW_TOKEN) for _ in range(20)} == {UNAVAILABLE}
     finish_fetches()
     assert provider.requests == 2
 
@@ -145,7 +154,7 @@ def test_the_last_keys_stay_valid_while_the_provider_fails(provider, monkeypatch
     provider.documents[path] = healthy
     refresh(restarted_keys, monkeypatch)
     assert status_of(restarted, OLD_TOKEN) == "OK"
-    assert status_of(restarted, NEW_TOKEN) == UNAUTHENTICATED
+    assert final_status_of(restarted_keys, restarted, NEW_TOKEN, monkeypatch) == UNAUTHENTICATED
 
 
 @pytest.mark.parametrize("start", [b"HTTP/1.0 200 OK\r\nPadding: ", b"HTTP/1.0 200 OK\r\n\r\n"], ids=["header", "body"])
@@ -165,7 +174,59 @@ def test_a_response_that_trickles_does_not_prevent_the_next_fetch(provider, monk
     assert "timed out" in caplog.text
     provider.documents["/keys"] = key_set(two=THEIRS)
     refresh(keys, monkeypatch)
-    assert (status_of(tokens, OLD_TOKEN), status_of(tokens, NEW_TOKEN)) == (UNAUTHENTICATED, "OK")
+    assert status_of(tokens, NEW_TOKEN) == "OK"
+    assert final_status_of(keys, tokens, OLD_TOKEN, monkeypatch) == UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("key_id", ["two", "one", None], ids=["new id", "reused id", "no id"])
+def test_a_key_that_appears_just_after_a_fetch_is_served_although_a_stale_token_was_refused(
+    provider, monkeypatch, key_id
+):
+    keys, tokens = connect(provider)
+    stale_token = f"Bearer {token(ec.generate_private_key(ec.SECP256R1()), key_id)}"
+    assert final_status_of(keys, tokens, stale_token, monkeypatch) == UNAUTHENTICATED
+    provider.documents["/keys"] = key_set(**{key_id or "two": THEIRS})
+    assert status_of(tokens, new_token := f"Bearer {token(THEIRS, key_id)}") == UNAVAILABLE
+    assert status_of(tokens, stale_token) == UNAUTHENTICATED
+    monkeypatch.setattr(token_keys, "FETCH_INTERVAL_S_MIN", 0)
+    keys.reload()
+    finish_fetches()
+    assert status_of(tokens, new_token) == "OK"
+
+
+@pytest.mark.parametrize(
+    ("purpose", "is_served"),
+    [({"use": "enc"}, False), ({"key_ops": ["wrapKey"]}, False), ({"use": "sig", "key_ops": ["verify"]}, True)],
+    ids=str,
+)
+def test_only_a_key_for_signatures_verifies_tokens(provider, purpose, is_served):
+    provider.documents["/keys"]["keys"][0].update(purpose)
+    assert (status_of(connect(provider)[1], OLD_TOKEN) == "OK") is is_served
+
+
+def test_access_tokens_may_have_another_issuer_than_id_tokens(provider):
+    id_issuer = "https://idp.example/adfs"
+    provider.documents[DISCOVERY_PATH].update(issuer=id_issuer, access_token_issuer=TOKEN_ISSUER)
+    _, tokens = connect(provider)
+    assert status_of(tokens, OLD_TOKEN) == "OK"
+    assert status_of(tokens, f"Bearer {token(iss=id_issuer)}") == UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_a_private_authority_without_key_usage_counts_if_it_is_named(tmp_path, monkeypatch, caplog, is_trusted):
+    context, authority = create_server_context(tmp_path)
+    monkeypatch.setenv("no_proxy", "*")
+    if is_trusted:
+        monkeypatch.setenv("SSL_CERT_FILE", str(authority))
+    with Provider() as provider:
+        provider.socket = context.wrap_socket(provider.socket, server_side=True)
+        provider.url = provider.url.replace("http:", "https:")
+        provider.documents[DISCOVERY_PATH]["jwks_uri"] = f"{provider.url}/keys"
+        threading.Thread(target=provider.serve_forever, args=(0.01,), daemon=True).start()
+        keys, _ = connect(provider)
+        provider.shutdown()
+    assert bool(keys.keys) is is_trusted
+    assert ("certificate verify failed" in caplog.text) is not is_trusted
 
 
 @pytest.mark.parametrize("url", ["http://idp.example/config", "idp.example", "https:", "", "http://127.0.0.1.example"])
