@@ -1,5 +1,6 @@
 """Entry point of `posting-engine`: loads the requested command and turns failures into a message and an exit code."""
 
+import errno
 import importlib
 import os
 import signal
@@ -138,6 +139,8 @@ WINDOWS_COMMANDS: Final = frozenset(
     }
 )
 """The commands that only call a cluster. The others serve requests or lock files, which needs Unix."""
+DISK_ERRNOS: Final = frozenset({errno.EIO, errno.ESTALE})
+"""The errors of a failing disk or network folder. A failed read does not name its file."""
 GRPC_ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
 """Environment setting that hides gRPC's message for each failed TLS handshake.
 
@@ -274,6 +277,12 @@ def _run_command() -> int:
             raise
         advice = "run the command as the owner of that path, or correct the permissions of the path and its folders"
         return _report_failure([f"access to {str(error.filename)!r} is denied: {advice}"], ExitCode.FAILED)
+    except OSError as error:
+        if error.filename is None and error.errno not in DISK_ERRNOS:
+            raise
+        subject = "a file" if error.filename is None else repr(str(error.filename))
+        advice = "check the path and its disk, or use another copy"
+        return _report_failure([f"{subject} cannot be used ({error.strerror}): {advice}"], ExitCode.FAILED)
     return ExitCode.OK
 
 

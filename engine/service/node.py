@@ -311,7 +311,8 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_by
     """Open and recover the store, log how the recovery went, and check the store against cluster.yml."""
     loop = asyncio.get_running_loop()
     source = group_config(replica_identity.config, replica_identity.group).splits
-    limits = _store_limits(replica_identity, map_bytes, open_cold_storage(replica_identity.config))
+    cold_storage = open_cold_storage(replica_identity.config, outlasts_outages=False)
+    limits = _store_limits(replica_identity, map_bytes, cold_storage)
     machine, recovery = await loop.run_in_executor(
         None, open_state_machine, folder, replica_identity.group, limits, source
     )

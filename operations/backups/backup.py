@@ -18,6 +18,7 @@ from engine.storage.archive.manifest import (
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import scrub_archive
 from engine.storage.archive.writer import ArchiveWriter, mark_secure, open_archive
+from engine.storage.bucket_retries import limit_retries
 from operations.backups.journal_copy import BackupResult, JournalCopier
 from operations.backups.rotation import choose_archive, fall_back_to_previous_archive, remove_expired_archives
 from operations.backups.source import BackupSource
@@ -106,9 +107,10 @@ def _copy_into(
                 copies_cold=not options.refers_to_cold,
             )
             try:
-                if options.follow:
-                    return await _copy_continuously(copier, writer, source.describe, report)
-                return await copier.copy(writer)
+                with limit_retries():  # After Ctrl-C, the event loop waits for its threads.
+                    if options.follow:
+                        return await _copy_continuously(copier, writer, source.describe, report)
+                    return await copier.copy(writer)
             finally:
                 await copier.close()
 

@@ -14,6 +14,10 @@ class MatchingError(Exception):
 
 def list_details(error: BaseException | None) -> list[str]:
     """Return the indented detail lines of an error, or of the first of its causes that has any."""
-    while error is not None and not (isinstance(error, MatchingError) and error.details):
+    seen = set[int]()  # An error can be its own cause.
+    while error is not None and id(error) not in seen:
+        if isinstance(error, MatchingError) and error.details:
+            return [f"  {line}" for line in error.details]
+        seen.add(id(error))
         error = error.__cause__
-    return [f"  {line}" for line in error.details] if isinstance(error, MatchingError) else []
+    return []

@@ -27,6 +27,7 @@ from engine.storage.archive.keys import read_keys
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import ArchivedJournalReader
+from engine.storage.bucket_retries import limit_retries
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -144,6 +145,10 @@ class ArchiveFollower:
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
+        with limit_retries(ARCHIVE_POLL_INTERVAL_S):  # The next poll retries, after the stall has been reported.
+            await self._poll()
+
+    async def _poll(self) -> None:
         group, machine = self._replica.identity.group, self._replica.machine
         archive, journal = self._archive, ArchivedJournalReader(self._archive, group, machine.applied_index)
         while True:

@@ -1,13 +1,13 @@
 """Names the objects of an archive in an S3-compatible bucket, and reads and writes them like files.
 
 A missing object raises `FileNotFoundError`. Any other failure raises `BucketFailed`, so that an outage of the bucket is
-never reported as a damaged or missing archive.
+never reported as a damaged or missing archive. Requests are repeated during an outage (`bucket_retries.py`).
 """
 
 import io
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Final, Literal
 from urllib.parse import parse_qsl, urlencode
@@ -15,8 +15,10 @@ from urllib.parse import parse_qsl, urlencode
 from engine.config import ColdHistoryConfig, list_cold_history_problems
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.redaction import redact_address
+from engine.storage.bucket_retries import BucketRetries
 from engine.storage.buckets import (
     ENDPOINT_VARIABLE,
+    BucketUnsuitable,
     RangePastEnd,
     connect_bucket,
     find_error_code,
@@ -25,10 +27,8 @@ from engine.storage.buckets import (
 
 if TYPE_CHECKING:
     from obstore import PutMode
-    from obstore.store import S3Store
 
 READ_AHEAD_BYTES: Final = 4 << 20
-RETRY_TIMEOUT_MS: Final = 10_000
 _VARIABLES_BY_OPTION: Final = {
     "endpoint": (ENDPOINT_VARIABLE, "AWS_ENDPOINT_URL"),
     "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
@@ -39,6 +39,9 @@ _ADVICE_BY_CODE: Final = {
     "InvalidAccessKeyId": "correct AWS_ACCESS_KEY_ID",
     "SignatureDoesNotMatch": "correct AWS_SECRET_ACCESS_KEY",
     "ExpiredToken": "renew AWS_SESSION_TOKEN",
+    "InvalidToken": "correct AWS_SESSION_TOKEN",
+    "RequestTimeTooSkewed": "correct this machine's clock",
+    "InvalidObjectState": "restore the object from its archival storage class, such as Glacier",
     "AuthorizationHeaderMalformed": "correct the region",
     "NoSuchBucket": "create the bucket, or correct its name",
 }
@@ -48,12 +51,22 @@ class BucketFailed(EngineStopped):
     """A request to an archive's bucket has failed. A write may have taken effect nevertheless."""
 
 
+class _Connection:
+    """The client that the paths of one archive share, and what it has learned about the server."""
+
+    def __init__(self, config: ColdHistoryConfig) -> None:
+        self.client, self.retries = connect_bucket(config, "archive"), BucketRetries(config.location)
+        self.omits_etag_quotes = False
+        """Whether If-Match must have no quotes, as for some Ceph gateways."""
+
+
 class BucketPath:
     """An object or a prefix in a bucket. Its methods block, and resemble those of `pathlib.Path`."""
 
-    def __init__(self, config: ColdHistoryConfig, client: S3Store, query: str, key: PurePosixPath) -> None:
+    def __init__(self, config: ColdHistoryConfig, connection: _Connection, query: str, key: PurePosixPath) -> None:
         """Call `parse_bucket_url` instead. `key` starts at `config.location`, and `query` is only shown."""
-        self._config, self._client, self._query, self._key = config, client, query, key
+        self._config, self._connection, self._query, self._key = config, connection, query, key
+        self._client = connection.client
         self._cached_offset, self._cached_bytes = 0, b""
 
     def __str__(self) -> str:
@@ -71,7 +84,7 @@ class BucketPath:
 
     def __truediv__(self, name: str) -> BucketPath:
         """Return the path of an entry below this prefix."""
-        return BucketPath(self._config, self._client, self._query, self._key / name)
+        return BucketPath(self._config, self._connection, self._query, self._key / name)
 
     @property
     def name(self) -> str:
@@ -81,7 +94,7 @@ class BucketPath:
     def resolve(self) -> BucketPath:
         """Return this path with a URL that states every option, so that it does not depend on the environment."""
         query = urlencode({option: getattr(self._config, option) for option in _VARIABLES_BY_OPTION}, safe=":/[]")
-        return BucketPath(self._config, self._client, query, self._key)
+        return BucketPath(self._config, self._connection, query, self._key)
 
     def has_object(self) -> bool:
         """Return whether this object exists."""
@@ -97,10 +110,13 @@ class BucketPath:
 
     def read_version(self) -> tuple[bytes, str]:
         """Return the whole object and its ETag."""
-        with self._request():
+
+        def get() -> tuple[bytes, str]:
             result = self._client.get(str(self._key))
             etag = result.meta["e_tag"] or ""
             return bytes(result.bytes()), etag
+
+        return self._send(get)
 
     def read_range(self, offset: int, size: int) -> bytes:
         """Return as much of a byte range as the object has. This instance keeps the following bytes for later calls."""
@@ -117,24 +133,47 @@ class BucketPath:
         self._put(data, "overwrite")
 
     def write_version(self, data: bytes, etag: str | None) -> str:
-        """Replace the version `etag` of the object, or create the object if `etag` is None. Returns the new ETag."""
-        return self._put(data, "create" if etag is None else {"e_tag": etag})
+        """Replace the version `etag` of the object, or create the object if `etag` is None. Returns the new ETag.
+
+        After a refusal, the object shows the cause. It has these bytes if the response to an earlier attempt was lost.
+        If it still has the version `etag`, the server has misread the condition.
+        """
+        for omits_quotes in (self._connection.omits_etag_quotes, not self._connection.omits_etag_quotes):
+            mode: PutMode = "create" if etag is None else {"e_tag": etag.strip('"') if omits_quotes else etag}
+            with suppress(FileExistsError, FileNotFoundError):
+                new_etag = self._put(data, mode)
+                if etag is not None:
+                    self._connection.omits_etag_quotes = omits_quotes
+                return new_etag
+            try:
+                stored_data, stored_etag = self.read_version()
+            except FileNotFoundError as error:
+                if etag is None:
+                    continue
+                message = f"{self} was deleted during the backup: check who may delete objects, and try again"
+                raise BucketFailed(ExitCode.DATA_MISSING, message) from error
+            if stored_data == data:
+                return stored_etag
+            if etag is None or stored_etag.strip('"') != etag.strip('"'):
+                message = f"another backup has changed {self}: wait for it to finish, or name another prefix"
+                raise BucketFailed(ExitCode.FOLDER_IN_USE, message)
+        header = "If-None-Match" if etag is None else "If-Match"
+        message = f"{self} cannot be written, because the server refuses the condition {header} although it holds"
+        raise BucketFailed(ExitCode.CONFIG_INVALID, f"{message}: use a server that supports conditional writes")
 
     def delete(self) -> None:
         """Delete the object if it exists."""
-        with suppress(FileNotFoundError), self._request():
-            self._client.delete(str(self._key))
+        with suppress(FileNotFoundError):
+            self._send(lambda: self._client.delete(str(self._key)))
 
     def list_objects(self) -> dict[str, int]:
         """Return the size of each object below this prefix, by its relative name."""
-        with self._request():
-            objects = self._client.list(self._prefix).collect()
+        objects = self._send(lambda: self._client.list(self._prefix).collect())
         return {str(PurePosixPath(entry["path"]).relative_to(self._key)): entry["size"] for entry in objects}
 
     def list_folders(self) -> list[BucketPath]:
         """Return the prefixes directly below this prefix."""
-        with self._request():
-            prefixes = self._client.list_with_delimiter(self._prefix)["common_prefixes"]
+        prefixes = self._send(lambda: self._client.list_with_delimiter(self._prefix))["common_prefixes"]
         return [self / PurePosixPath(prefix).name for prefix in prefixes]
 
     @property
@@ -142,24 +181,22 @@ class BucketPath:
         return str(self._key) if self._key.parts else None
 
     def _fetch_range(self, offset: int, size: int) -> bytes:
-        with suppress(RangePastEnd), self._request():
-            return bytes(self._client.get_range(str(self._key), start=offset, length=size))
+        with suppress(RangePastEnd):
+            return bytes(self._send(lambda: self._client.get_range(str(self._key), start=offset, length=size)))
         return b""
 
     def _put(self, data: bytes, mode: PutMode) -> str:
-        with self._request():  # One request leaves no unfinished upload after a crash.
-            return self._client.put(str(self._key), data, mode=mode, use_multipart=False)["e_tag"] or ""
+        # One request leaves no unfinished upload after a crash.
+        return self._send(lambda: self._client.put(str(self._key), data, mode=mode, use_multipart=False))["e_tag"] or ""
 
-    @contextmanager
-    def _request(self) -> Iterator[None]:
+    def _send[T](self, request: Callable[[], T]) -> T:
+        """Run a request with retries. Raises `BucketFailed`, or an `OSError` that describes the object."""
         try:
-            with translate_bucket_errors():
-                yield
-        except FileNotFoundError, RangePastEnd:
+            return self._connection.retries.run(translate_bucket_errors()(request))
+        except FileNotFoundError, FileExistsError, RangePastEnd:
             raise
-        except FileExistsError as error:
-            message = f"another backup has changed {self}: wait for it to finish, or name another prefix"
-            raise BucketFailed(ExitCode.FOLDER_IN_USE, message) from error
+        except BucketUnsuitable as error:
+            raise BucketFailed(ExitCode.CONFIG_INVALID, f"{self} cannot be used, because {error}") from error
         except OSError as error:
             if advice := _ADVICE_BY_CODE.get(code := find_error_code(error.__cause__)):
                 raise BucketFailed(ExitCode.CONFIG_INVALID, f"{self} gives the error {code}: {advice}") from error
@@ -198,8 +235,8 @@ def parse_bucket_url(url: str) -> BucketPath:
             options.setdefault(option, value)
     if not problem and "endpoint" not in options:
         problem = f"it needs the server's URL: set {ENDPOINT_VARIABLE}, or add ?endpoint=URL"
-    config = ColdHistoryConfig(location.rstrip("/"), options.get("endpoint"), read_timeout_ms=RETRY_TIMEOUT_MS)
+    config = ColdHistoryConfig(location.rstrip("/"), options.get("endpoint"))
     config = config.__replace__(region=options.get("region", config.region))
     if problem := problem or next(list_cold_history_problems(config), ""):
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"the archive {redact_address(url)} is invalid: {problem}")
-    return BucketPath(config, connect_bucket(config, "archive"), query, PurePosixPath())
+    return BucketPath(config, _Connection(config), query, PurePosixPath())

@@ -91,7 +91,8 @@ class BucketTarget:
         if self._etag is not None:
             return decode_manifest(self._manifest_data, self._root / MANIFEST_FILE)
         advice = "name an unused prefix, or add --keep if earlier backups had that option"
-        require(not self._sizes, ExitCode.REFUSED, f"{self._root} holds other objects, and no archive: {advice}")
+        is_empty = not any(self._sizes.values())  # A provider's console creates a folder as an object without bytes.
+        require(is_empty, ExitCode.REFUSED, f"{self._root} holds other objects, and no archive: {advice}")
         return None
 
     def measure_file(self, group: int, name: str) -> int:
@@ -115,7 +116,11 @@ class BucketTarget:
         """Replace the manifest, and delete the block files of interrupted backups. Raises `BucketFailed`."""
         if (data := encode_manifest(manifest)) == self._manifest_data:
             return
-        self._manifest_data, self._etag = data, (self._root / MANIFEST_FILE).write_version(data, self._etag)
+        old_data, path = self._manifest_data, self._root / MANIFEST_FILE
+        self._manifest_data, self._etag = data, path.write_version(data, self._etag)
+        # Another backup can have stored an equal manifest without new blocks, and then begun the unlisted files.
+        if self._sizes and old_data and _list_parts(decode_manifest(old_data, path)) == _list_parts(manifest):
+            self._sizes = {}
         if unlisted := {name for name in self._sizes if name.partition("/")[2].startswith("blocks-")}:
             for group in manifest.groups:
                 unlisted -= {f"{name_group_folder(group.group)}/{part.name}" for part in group.parts}
@@ -132,3 +137,7 @@ class BucketTarget:
 
     def close(self) -> None:
         """Do nothing, because a bucket has no lock."""
+
+
+def _list_parts(manifest: ArchiveManifest) -> list[tuple[BlockFile, ...]]:
+    return [group.parts for group in manifest.groups]

@@ -140,7 +140,7 @@ def fetch_cold_spans(
     """
     if group.cold is None or group.cold.log_index <= after_log_index:
         return
-    storage = ColdStorage(read_cold_location(archive))
+    storage = ColdStorage(read_cold_location(archive), outlasts_outages=True)
     advice = f"restore the object from a copy, or name the location of the copy in {archive / COLD_LOCATION_FILE}"
     for name, size, end in map(msgspec.structs.astuple, read_prefix(archive, group).objects):
         if end.log_index <= after_log_index:

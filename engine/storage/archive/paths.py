@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.config import S3_SCHEME
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import is_dir, is_file
 from engine.storage.archive.bucket_paths import BucketPath, parse_bucket_url
 from engine.storage.files import sync_folder, sync_parent, write_durably
@@ -23,6 +24,20 @@ def parse_archive_path(text: str) -> ArchivePath:
 def has_file(path: ArchivePath) -> bool:
     """Return whether a file exists. Raises `OSError` or `BucketFailed` if that cannot be determined."""
     return is_file(path) if isinstance(path, Path) else path.has_object()
+
+
+def read_file(path: ArchivePath) -> bytes:
+    """Return a file's contents. Raises `FileNotFoundError` or `EngineStopped`.
+
+    A failed read is not reported as damage, because callers replace a damaged file or continue without it.
+    """
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        advice = "check its permissions and its disk, or use another copy of the archive"
+        raise EngineStopped(ExitCode.FAILED, f"{path} cannot be read ({error.strerror}): {advice}") from error
 
 
 def store_file(path: ArchivePath, data: bytes) -> None:

@@ -9,7 +9,6 @@ from typing import Final, TypeAlias
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.storage.archive.block_files import read_file_span
-from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import fetch_cold_spans, read_prefix
 from engine.storage.archive.keys import require_keys
@@ -79,7 +78,8 @@ def _read_files(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None
                         return
                     previous_head, previous_ns = head_after_block(span.last_header), span.timestamps_ns.item(-1)
         except EngineStopped as error:
-            raise add_restore_hint(error, previous_ns) from error
+            add_restore_hint(error, previous_ns)
+            raise
     expected_head = JournalHead(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
     require(
         previous_head == expected_head,
@@ -135,18 +135,14 @@ def _read_span(path: ArchivePath, offset: int, part: BlockFile, previous_head: J
         raise _build_damaged_error(path, previous_head, reason) from error
 
 
-def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped:
+def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> None:
     """Extend an error about a damaged archive with the latest time that can still be restored.
 
     That time is just before the last intact journal block.
     """
-    if not last_intact_ns or isinstance(error, BucketFailed):
-        return error
-    return EngineStopped(
-        error.code,
-        f"{error}, or restore only the intact part with `restore --at {format_timestamp(last_intact_ns - NS_PER_US)}` "
-        "or earlier",
-    )
+    if last_intact_ns and error.code is ExitCode.DATA_DAMAGED:
+        time = format_timestamp(last_intact_ns - NS_PER_US)
+        error.args = (f"{error}, or restore only the intact part with `restore --at {time}` or earlier",)
 
 
 def _build_damaged_error(location: object, previous_head: JournalHead, reason: str) -> EngineStopped:
@@ -229,7 +225,8 @@ def read_spans_after(archive: ArchivePath, group: ArchivedGroup, last_header: Bl
                 last_header = span.last_header
                 yield span
     except EngineStopped as error:
-        raise add_restore_hint(error, last_header.timestamp_ns) from error
+        add_restore_hint(error, last_header.timestamp_ns)
+        raise
 
 
 def stop_at_index(spans: Iterable[BlockSpan], log_index: int) -> Iterator[BlockSpan]:

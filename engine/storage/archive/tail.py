@@ -27,7 +27,7 @@ from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder, read_manifest
-from engine.storage.archive.paths import ArchivePath, delete_file, has_file, store_file
+from engine.storage.archive.paths import ArchivePath, delete_file, has_file, read_file, store_file
 
 TAIL_FILE: Final = "tail"
 _DIGEST_BYTES: Final = 32
@@ -107,7 +107,7 @@ def _read_tail_file(archive: ArchivePath, group: ArchivedGroup) -> tuple[TailRec
     path = group_folder(archive, group.group) / TAIL_FILE
     if not has_file(path):
         return None
-    data = path.read_bytes()
+    data = read_file(path)
     try:
         if blake3(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
             raise ValueError("the file's digest does not match its contents")

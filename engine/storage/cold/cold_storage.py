@@ -5,13 +5,15 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextvars import copy_context
 from functools import partial
 from typing import Final
 
 from blake3 import blake3
 
-from engine.config import ClusterConfig, ColdHistoryConfig
+from engine.config import S3_SCHEME, ClusterConfig, ColdHistoryConfig
 from engine.host import threads
+from engine.storage.bucket_retries import RETRY_S_MAX
 from engine.storage.buckets import OBJECT_TIMEOUT_S
 from engine.storage.cold.object_stores import MissingOrForbidden, ObjectStore, open_object_store
 from engine.storage.cold.records import Chunk
@@ -32,9 +34,17 @@ class ColdStorageFailed(Exception):
 class ColdStorage:
     """One process's connection to cold storage. Its methods block, and any thread may call them."""
 
-    def __init__(self, config: ColdHistoryConfig, objects: ObjectStore | None = None) -> None:
-        """Set up access to `objects`, by default the store that `config` names. Raises `EngineStopped`."""
-        self.config, self._objects = config, objects or open_object_store(config)
+    def __init__(
+        self, config: ColdHistoryConfig, objects: ObjectStore | None = None, *, outlasts_outages: bool = False
+    ) -> None:
+        """Set up access to `objects`, by default the store that `config` names. Raises `EngineStopped`.
+
+        A command passes `outlasts_outages`, so that its requests to a bucket are repeated for minutes.
+        """
+        self.config, self._objects = config, objects or open_object_store(config, outlasts_outages=outlasts_outages)
+        is_retried = outlasts_outages and config.location.startswith(S3_SCHEME)
+        self._retry_s = RETRY_S_MAX + OBJECT_TIMEOUT_S if is_retried else 0.0
+        """The time that the store's retries add to every deadline."""
         self._lock, self._request_slots = threading.Lock(), threading.Semaphore(REQUESTS_MAX)
         self._cache = OrderedDict[bytes, bytes]()
         self._is_unresponsive = False
@@ -103,7 +113,7 @@ class ColdStorage:
                 self._request_slots.release()
 
         if self._request_slots.acquire(blocking=False):
-            threads.create_thread("cold", run, gives_way=True).start()
+            threads.create_thread("cold", partial(copy_context().run, run), gives_way=True).start()
         else:
             future.set_exception(
                 OSError(f"{REQUESTS_MAX} earlier requests to cold storage are still waiting for a response")
@@ -112,7 +122,7 @@ class ColdStorage:
 
     def _wait[T](self, future: Future[T], name: str, deadline_s: float) -> T:
         try:
-            return future.result(max(0.0, deadline_s - time.monotonic()))
+            return future.result(max(0.0, deadline_s + self._retry_s - time.monotonic()))
         except OSError as error:  # This includes the timeout.
             self.failures += 1
             self._is_unresponsive |= not future.done()
@@ -158,6 +168,7 @@ class ColdStorage:
         return data
 
 
-def open_cold_storage(config: ClusterConfig) -> ColdStorage | None:
+def open_cold_storage(config: ClusterConfig, *, outlasts_outages: bool = True) -> ColdStorage | None:
     """Return a cluster's cold storage, or None if it has none. Raises `EngineStopped`."""
-    return ColdStorage(config.cold_history) if isinstance(config.cold_history, ColdHistoryConfig) else None
+    section = config.cold_history
+    return ColdStorage(section, outlasts_outages=outlasts_outages) if isinstance(section, ColdHistoryConfig) else None

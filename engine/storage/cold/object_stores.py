@@ -2,6 +2,7 @@
 
 import logging
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -9,10 +10,14 @@ from typing import Final, Protocol
 from engine.config import S3_SCHEME, ColdHistoryConfig
 from engine.exit_codes import EngineStopped
 from engine.host.paths import is_dir
+from engine.storage.bucket_retries import BucketRetries
 from engine.storage.buckets import ENDPOINT_VARIABLE, RangePastEnd, connect_bucket, translate_bucket_errors
 from engine.storage.files import sync_folder, write_durably
 
 LOG: Final = logging.getLogger(__name__)
+
+QUICK_RETRIES_MAX: Final = 2
+"""The retries of a replica's request. Its callers have short deadlines, and retry by themselves."""
 
 
 class ObjectStore(Protocol):
@@ -57,9 +62,10 @@ class FolderStore:
 class BucketStore:
     """Keeps objects in an S3-compatible bucket."""
 
-    def __init__(self, config: ColdHistoryConfig) -> None:
+    def __init__(self, config: ColdHistoryConfig, *, outlasts_outages: bool = False) -> None:
         """Set up the client without connecting. Raises `EngineStopped` if the environment has no valid credentials."""
-        self._bucket = connect_bucket(config, "cold_history")
+        self._bucket = connect_bucket(config, "cold_history", 0 if outlasts_outages else QUICK_RETRIES_MAX)
+        self._retries = BucketRetries(config.location) if outlasts_outages else None
         if os.environ.get(ENDPOINT_VARIABLE, config.endpoint) != config.endpoint:
             LOG.warning("%s is ignored, because `cold_history` has the endpoint %s", ENDPOINT_VARIABLE, config.endpoint)
         self._readable_names: dict[tuple[Path, str], str] = {}
@@ -67,8 +73,7 @@ class BucketStore:
 
     def write(self, name: str, data: bytes) -> None:
         """Store an object with one request, so that a crash leaves no unfinished upload."""
-        with translate_bucket_errors():
-            self._bucket.put(name, data, use_multipart=False)
+        self._send(lambda: self._bucket.put(name, data, use_multipart=False))
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         """Return as much of a byte range as an object has."""
@@ -85,9 +90,13 @@ class BucketStore:
         return data
 
     def _read_range(self, name: str, offset: int, size: int) -> bytes:
-        with suppress(RangePastEnd), translate_bucket_errors():
-            return bytes(self._bucket.get_range(name, start=offset, length=size))
+        with suppress(RangePastEnd):
+            return bytes(self._send(lambda: self._bucket.get_range(name, start=offset, length=size)))
         return b""
+
+    def _send[T](self, request: Callable[[], T]) -> T:
+        translated = translate_bucket_errors()(request)
+        return translated() if self._retries is None else self._retries.run(translated)
 
     def _is_readable(self, name: str) -> bool:
         with suppress(PermissionError, FileNotFoundError):
@@ -99,6 +108,8 @@ class MissingOrForbidden(FileNotFoundError):
     """Raised if a bucket denies access to an object that is probably missing."""
 
 
-def open_object_store(config: ColdHistoryConfig) -> ObjectStore:
+def open_object_store(config: ColdHistoryConfig, *, outlasts_outages: bool = False) -> ObjectStore:
     """Return the store that cluster.yml names. Raises `EngineStopped`."""
-    return BucketStore(config) if config.location.startswith(S3_SCHEME) else FolderStore(Path(config.location))
+    if config.location.startswith(S3_SCHEME):
+        return BucketStore(config, outlasts_outages=outlasts_outages)
+    return FolderStore(Path(config.location))

@@ -9,6 +9,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from tests.support.ports import LOOPBACK
 
 BUCKET = "ledger"
+DROPPED = (0, "")
+"""The failure that closes the connection without a response."""
 
 
 def compute_etag(data):
@@ -16,8 +18,15 @@ def compute_etag(data):
 
 
 class MemoryBucket(ThreadingHTTPServer):
-    def __init__(self):
+    def __init__(self, context=None):
         super().__init__((LOOPBACK, 0), _Handler)
+        if context:
+            self.socket = context.wrap_socket(self.socket, server_side=True)
+        self.endpoint = f"{'https' if context else 'http'}://{LOOPBACK}:{self.server_port}"
+        self.fail_before = self.fail_after = lambda request: None
+        """Return a status and an error code, or `DROPPED`, to fail a request before or after it takes effect."""
+        self.format_condition = lambda etag: etag
+        """Returns the If-Match header that the server expects for an ETag."""
         self.objects = {}
         self.uploaded_bytes = 0
         self.writes_left = None
@@ -25,12 +34,12 @@ class MemoryBucket(ThreadingHTTPServer):
         self.applies_failed_write = False
 
     def build_url(self, prefix):
-        return f"s3://{BUCKET}/{prefix}?endpoint=http://{LOOPBACK}:{self.server_port}"
+        return f"s3://{BUCKET}/{prefix}?endpoint={self.endpoint}"
 
 
 @contextmanager
-def memory_bucket():
-    with MemoryBucket() as server:
+def memory_bucket(context=None):
+    with MemoryBucket(context) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield server
@@ -50,7 +59,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_PUT(self):
         data, old = self.rfile.read(int(self.headers["content-length"])), self.server.objects.get(self.key)
         expected = self.headers["if-match"]
-        if (self.headers["if-none-match"] and old is not None) or (expected and expected != compute_etag(old or b"")):
+        has_changed = expected and expected != self.server.format_condition(compute_etag(old or b""))
+        if failure := self.server.fail_before(self):
+            self._refuse(*failure)
+        elif (self.headers["if-none-match"] and old is not None) or has_changed:
             self._refuse(412, "PreconditionFailed")
         else:
             self.server.uploaded_bytes += len(data)
@@ -66,11 +78,14 @@ class _Handler(BaseHTTPRequestHandler):
         has_failed = server.writes_left is not None and server.writes_left < 0
         if not has_failed or (server.applies_failed_write and server.writes_left == -1):
             apply()
-        self._refuse(403, "AccessDenied") if has_failed else self._respond(200, b"", {"etag": etag})
+        failure = (403, "AccessDenied") if has_failed else server.fail_after(self)
+        self._refuse(*failure) if failure else self._respond(200, b"", {"etag": etag})
 
     def do_GET(self):
         if (self.server.writes_left or 0) < 0:
             self._refuse(403, "AccessDenied")
+        elif failure := self.server.fail_before(self):
+            self._refuse(*failure)
         elif not self.key:
             self._list(parse_qs(urlsplit(self.path).query))
         elif (data := self.server.objects.get(self.key)) is None:
@@ -97,6 +112,9 @@ class _Handler(BaseHTTPRequestHandler):
         self._respond(200, f"<ListBucketResult>{body}</ListBucketResult>".encode(), {})
 
     def _refuse(self, status, code):
+        if (status, code) == DROPPED:
+            self.close_connection = True
+            return
         self._respond(status, f"<Error><Code>{code}</Code></Error>".encode(), {})
 
     def _respond(self, status, body, headers):

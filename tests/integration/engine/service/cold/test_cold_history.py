@@ -97,7 +97,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> ColdSite:
         site.readers[replica.identity.group] = statements
         return mover.build_history_mover(replica, statements)
 
-    monkeypatch.setattr(cold_storage, "open_object_store", lambda _: site.objects)
+    monkeypatch.setattr(cold_storage, "open_object_store", lambda _, **__: site.objects)
     monkeypatch.setattr(node_module, "build_history_mover", build_mover)
     monkeypatch.setattr(mover, "POLL_INTERVAL_S", 0.02)
     return site

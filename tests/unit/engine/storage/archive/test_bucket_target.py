@@ -1,12 +1,16 @@
 """Tests that an archive in a bucket stays whole under failed requests and concurrent backups."""
 
+import asyncio
 import os
+import threading
 from contextlib import suppress
 from itertools import count
 
 import pytest
 
+from engine.config import ColdHistoryConfig
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage import bucket_retries
 from engine.storage.archive import bucket_target
 from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.manifest import is_archive, is_secure, list_archives, newest_archive, read_manifest
@@ -14,9 +18,11 @@ from engine.storage.archive.paths import parse_archive_path
 from engine.storage.archive.reader import ArchivedJournalReader, read_blocks
 from engine.storage.archive.tail import read_tail
 from engine.storage.archive.writer import open_archive
+from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.journal.block_span import scan_blocks
 from operations.backups.rotation import choose_archive, remove_expired_archives
-from tests.support.servers.memory_bucket import memory_bucket
+from tests.support.security.private_authority import create_server_context
+from tests.support.servers.memory_bucket import DROPPED, memory_bucket
 from tests.support.servers.s3_server import CREDENTIALS
 from tests.support.storage.archives import CLUSTER, back_up
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
@@ -43,6 +49,8 @@ def bucket(monkeypatch):
         monkeypatch.delenv(variable)
     for variable, value in CREDENTIALS.items():
         monkeypatch.setenv(variable, value)
+    monkeypatch.setattr(bucket_retries, "PAUSE_S_MIN", 0.001)
+    monkeypatch.setattr(bucket_retries, "PAUSE_S_MAX", 0.001)
     with memory_bucket() as server:
         yield server
 
@@ -149,6 +157,106 @@ def test_backup_does_not_shorten_a_file_that_another_has_extended_since_the_mani
         with pytest.raises(BucketFailed):
             slow.commit()
     assert read_all(archive) == blocks[:4]
+
+
+@pytest.mark.parametrize("has_quotes", [True, False])
+@pytest.mark.parametrize(
+    ("stage", "failure"),
+    [
+        ("fail_before", (503, "SlowDown")),
+        ("fail_before", (409, "ConditionalRequestConflict")),
+        ("fail_before", (400, "RequestTimeout")),
+        ("fail_after", (500, "InternalError")),
+        ("fail_after", DROPPED),
+    ],
+    ids=str,
+)
+def test_backup_succeeds_although_most_requests_fail(bucket, archive, blocks, stage, failure, has_quotes):
+    numbers = count(1)
+    setattr(bucket, stage, lambda _: next(numbers) % 5 and failure)
+    bucket.format_condition = lambda etag: etag if has_quotes else etag.strip('"')
+    for end in (1, 2, len(blocks)):
+        extend(archive, blocks[:end])
+    assert read_all(archive) == blocks
+
+
+def test_outage_is_reported_while_it_lasts_and_ends_as_unreachable(bucket, archive, monkeypatch, caplog):
+    monkeypatch.setattr(bucket_retries, "FIRST_REPORT_S", 0)
+    monkeypatch.setattr(bucket_retries, "FIRST_CONTACT_S_MAX", 0)
+    failures = [(503, "SlowDown")] * 30
+    bucket.fail_before = lambda _: failures and failures.pop()
+    assert not is_archive(archive)
+    assert "SlowDown" in caplog.text and "retrying" in caplog.text
+    bucket.fail_before = lambda _: (503, "SlowDown")
+    with bucket_retries.limit_retries(0.01), pytest.raises(BucketFailed, match="SlowDown") as failure:
+        is_archive(archive)
+    assert failure.value.code is ExitCode.UNREACHABLE
+
+
+def test_server_that_has_never_responded_is_given_up_early(bucket, archive, monkeypatch):
+    monkeypatch.setattr(bucket_retries, "FIRST_CONTACT_S_MAX", 0)
+    failures = [DROPPED] * 2
+    bucket.fail_before = lambda _: failures and failures.pop()
+    with pytest.raises(BucketFailed, match="check the server and its URL"):
+        is_archive(archive)
+
+
+async def test_retries_end_with_the_task_that_waits_for_them(bucket, archive):
+    has_failed = threading.Event()
+    bucket.fail_before = lambda _: has_failed.set() or (503, "SlowDown")
+    with bucket_retries.limit_retries():
+        request = asyncio.ensure_future(asyncio.to_thread(is_archive, archive))
+        await asyncio.to_thread(has_failed.wait, 60)
+    with pytest.raises(BucketFailed):
+        await asyncio.wait_for(request, 60)
+
+
+@pytest.mark.parametrize("is_admitted", [True, False])
+def test_server_without_conditional_writes_is_named_as_the_cause(bucket, archive, blocks, is_admitted):
+    bucket.format_condition = lambda _: "none"
+    bucket.fail_before = lambda request: is_admitted and request.headers["if-match"] and (501, "NotImplemented")
+    with pytest.raises(BucketFailed, match="If-Match") as failure:
+        extend(archive, blocks)
+    assert failure.value.code is ExitCode.CONFIG_INVALID
+
+
+def test_backup_that_finds_its_manifest_stored_by_another_keeps_that_backups_files(bucket, archive, blocks):
+    manifest = extend(archive, blocks[:2]).__replace__(cluster_id="1" * 32)
+    bucket.objects[unlisted := "archive/group-0/blocks-000002-other"] = b"1"
+    slow, fast = bucket_target.BucketTarget(archive), bucket_target.BucketTarget(archive)
+    for target in (slow, fast):
+        target.read_manifest()
+    fast.write_manifest(manifest)
+    slow.write_manifest(manifest)
+    assert unlisted in bucket.objects
+
+
+def test_folders_that_a_console_has_created_count_as_empty(bucket, archive, blocks):
+    bucket.objects = dict.fromkeys(("archive/", "archive/group-0/"), b"")
+    extend(archive, blocks)
+    assert read_all(archive) == blocks
+
+
+def test_private_authority_is_trusted_only_if_it_is_named(bucket, blocks, tmp_path, monkeypatch):
+    context, authority = create_server_context(tmp_path)
+    with memory_bucket(context) as server:
+        with pytest.raises(BucketFailed, match=r"certificate .*UnknownIssuer.*AWS_CA_BUNDLE"):
+            is_archive(parse_archive_path(server.build_url("archive")))
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(authority))
+        assert extend(parse_archive_path(server.build_url("archive")), blocks[:1]).groups
+        authority.write_text("no certificate")
+        for path in (authority, tmp_path / "missing"):
+            monkeypatch.setenv("AWS_CA_BUNDLE", str(path))
+            with pytest.raises(EngineStopped, match="AWS_CA_BUNDLE names"):
+                parse_archive_path(server.build_url("archive"))
+
+
+def test_command_outlasts_the_throttling_of_cold_storage_and_a_replica_does_not(bucket):
+    config, failures = ColdHistoryConfig("s3://ledger", bucket.endpoint, read_timeout_ms=1), [(503, "SlowDown")] * 30
+    bucket.objects["object"], bucket.fail_before = b"data", lambda _: failures and failures.pop()
+    with pytest.raises(ColdStorageFailed, match="SlowDown"):
+        ColdStorage(config).read_object("object", 4)
+    assert ColdStorage(config, outlasts_outages=True).read_object("object", 4) == b"data"
 
 
 def test_tail_and_the_mark_of_tls_are_stored(archive, blocks):
