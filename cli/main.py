@@ -272,18 +272,19 @@ def _run_command() -> int:
         return ExitCode.FAILED
     except EngineStopped as error:
         return _report_failure([str(error), *list_details(error)], error.code)
-    except PermissionError as error:
-        if error.filename is None:
-            raise
-        advice = "run the command as the owner of that path, or correct the permissions of the path and its folders"
-        return _report_failure([f"access to {str(error.filename)!r} is denied: {advice}"], ExitCode.FAILED)
     except OSError as error:
         if error.filename is None and error.errno not in DISK_ERRNOS:
             raise
-        subject = "a file" if error.filename is None else repr(str(error.filename))
-        advice = "check the path and its disk, or use another copy"
-        return _report_failure([f"{subject} cannot be used ({error.strerror}): {advice}"], ExitCode.FAILED)
+        return _report_failure([_explain_file_error(error)], ExitCode.FAILED)
     return ExitCode.OK
+
+
+def _explain_file_error(error: OSError) -> str:
+    subject = "a file" if error.filename is None else repr(str(error.filename))
+    if isinstance(error, PermissionError):
+        advice = "run the command as the owner of that path, or correct the permissions of the path and its folders"
+        return f"access to {subject} is denied: {advice}"
+    return f"{subject} cannot be used ({error.strerror}): check the path and its disk, or use another copy"
 
 
 def _report_failure(lines: list[str], code: ExitCode) -> ExitCode:

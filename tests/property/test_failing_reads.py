@@ -230,7 +230,7 @@ def test_command_reports_each_failed_read_of_an_archive(cluster, bucket, tmp_pat
         if fault is None:
             assert code == ExitCode.OK, errors
         elif code == ExitCode.OK:
-            is_harmless = fault == "failed stat" or (name.endswith(".yml") and fault.startswith("flipped"))
+            is_harmless = fault == "failed stat" or (name.endswith(".yml") and fault in ("flipped", "flipped start"))
             if is_needed(command, name, fault) and not is_harmless:
                 problems.append(f"{name}, {fault}: no failure")
         else:

@@ -472,5 +472,8 @@ def translate_archive_errors(folder: ArchivePath) -> Iterator[None]:
                 f"no space is left for {folder}: free some, then start again; earlier backups in the archive are intact"
             )
             raise EngineStopped(ExitCode.DISK_FULL, message) from error
+        if error.errno == errno.EIO:
+            message = f"{error.filename or folder} cannot be used ({error.strerror}): check its disk, then start again"
+            raise EngineStopped(ExitCode.FAILED, message) from error
         message = f"{folder} cannot be written ({error.strerror or error}): make the folder writable, then start again"
         raise EngineStopped(ExitCode.FAILED, message) from error
