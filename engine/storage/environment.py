@@ -68,6 +68,13 @@ def open_environment(
             lock=not readonly,
             readahead=reads_ahead,
         )
+        # A read beyond the end of a truncated file would raise SIGBUS. An intact file may omit its last free pages.
+        if data_file_bytes(folder) < (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]:
+            try:
+                check_pages(folder)
+            except BaseException:
+                environment.close()
+                raise
         if not readonly:  # LMDB syncs the file's contents, but not the new file's directory entry.
             sync_folder(folder)
             sync_folder(folder.parent)

@@ -338,7 +338,8 @@ def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[View
     except EngineStopped as error:
         if error.code is not ExitCode.DATA_DAMAGED:
             raise
-        LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, error.__cause__)
+        cause = error.__cause__ or "its pages fail their check"
+        LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, cause)
     delete_views(folder)
     return _open_and_validate(folder, journal, map_bytes_max)
 
