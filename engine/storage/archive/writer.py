@@ -472,8 +472,8 @@ def translate_archive_errors(folder: ArchivePath) -> Iterator[None]:
                 f"no space is left for {folder}: free some, then start again; earlier backups in the archive are intact"
             )
             raise EngineStopped(ExitCode.DISK_FULL, message) from error
-        if error.errno == errno.EIO:
-            message = f"{error.filename or folder} cannot be used ({error.strerror}): check its disk, then start again"
-            raise EngineStopped(ExitCode.FAILED, message) from error
+        if error.errno == errno.EIO:  # A restore also reads the archive within this block, and that disk can fail too.
+            message = f"{error.filename or 'a file'} cannot be used ({error.strerror}) while {folder} is written"
+            raise EngineStopped(ExitCode.FAILED, f"{message}: check the disks, then start again") from error
         message = f"{folder} cannot be written ({error.strerror or error}): make the folder writable, then start again"
         raise EngineStopped(ExitCode.FAILED, message) from error
