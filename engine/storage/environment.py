@@ -68,17 +68,26 @@ def open_environment(
             lock=not readonly,
             readahead=reads_ahead,
         )
-        # A read beyond the end of a truncated file would raise SIGBUS. An intact file may omit its last free pages.
-        if data_file_bytes(folder) < (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]:
-            try:
-                check_pages(folder)
-            except BaseException:
-                environment.close()
-                raise
+        try:
+            _check_file_length(environment, folder, readonly=readonly)
+        except BaseException:
+            environment.close()
+            raise
         if not readonly:  # LMDB syncs the file's contents, but not the new file's directory entry.
             sync_folder(folder)
             sync_folder(folder.parent)
         return environment
+
+
+def _check_file_length(environment: lmdb.Environment, folder: Path, *, readonly: bool) -> None:
+    """Keep a truncated data file from raising SIGBUS when LMDB reads it. Raises `EngineStopped(DATA_DAMAGED)`.
+
+    A short file is not refused outright, because an intact file may omit its last free pages.
+    """
+    if data_file_bytes(folder) < (used_bytes := (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]):
+        check_pages(folder)
+        if not readonly:  # The check skips the end of a large value. Its checksum fails if that end becomes zeros.
+            os.truncate(folder / DATA_FILE, used_bytes)
 
 
 def address_space_bytes_max() -> int | None:

@@ -82,11 +82,20 @@ def test_missing_folder_raises_data_missing_with_its_path(tmp_path: Path) -> Non
 @pytest.mark.parametrize("readonly", [False, True])
 def test_truncated_data_file_is_reported_before_lmdb_reads_it(tmp_path: Path, readonly: bool) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment, environment.begin(write=True) as transaction:
-        transaction.put(b"key", bytes(400_000))
+        for number in range(2000):
+            transaction.put(str(number).encode(), bytes(200))
     os.truncate(tmp_path / "data.mdb", 200_000)
     with pytest.raises(EngineStopped, match="is damaged") as stopped:
         open_environment(tmp_path, map_bytes_max=1 << 24, readonly=readonly)
     assert stopped.value.code == ExitCode.DATA_DAMAGED
+
+
+def test_end_of_a_large_value_in_a_truncated_file_reads_as_zeros(tmp_path: Path) -> None:
+    with open_environment(tmp_path, map_bytes_max=1 << 24) as environment, environment.begin(write=True) as transaction:
+        transaction.put(b"key", b"1" * 400_000)
+    os.truncate(tmp_path / "data.mdb", 200_000)
+    with open_environment(tmp_path, map_bytes_max=1 << 24) as environment, environment.begin() as transaction:
+        assert transaction.get(b"key", b"").endswith(bytes(200_000))
 
 
 def test_full_lmdb_map_raises_map_full_and_rolls_back_the_transaction(tmp_path: Path) -> None:
