@@ -6,16 +6,20 @@ from shlex import quote
 import click
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import Reason
 from operations.common.annotations import explain_refusal
-from operations.common.connection import Server
+from operations.common.connection import Server, is_permission_denied, underlying_fault
 from operations.common.output import json_option, print_json, print_table
 from operations.common.values import format_timestamp, id_text
+from operations.erasure.chain_legs import find_payment_copies
+from operations.erasure.redactions import redact_transfers
 from operations.options.common import ID, with_server
 from operations.options.texts import build_pairs_option, format_metadata
 from postingengine import AnnotationChange, InvalidItem, annotations
 from postingengine.annotations import VERSION_MAX, decode_annotation_result, encode_annotation_changes
 from postingengine.ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotationRevision
+from postingengine.v1.posting_service_pb2 import GetChainRequest
 
 _id_option = click.option(
     "--id", "change_id", type=ID, help="Idempotency key of this change, for retries. Defaults to a new id."
@@ -70,13 +74,31 @@ def redact(
     """Remove a transfer's texts from all reads, permanently.
 
     The description, metadata and annotations disappear from lookups, statements, searches and events. The reference
-    stays, and those texts are erased. Commits, releases and reversals have their own texts, so
-    redact them separately.
+    stays, and those texts are erased. The id of a payment or of a chain's first leg also covers the other legs,
+    commits, releases and refunds that repeat its texts.
 
     Example: `posting-engine transfers redact name:sale-1`
     """
     change = AnnotationChange(transfer, expected_version=expected_version, redact=True, id=change_id or new_id_bytes())
+    # The copies go first, because they can be recognized only while the transfer has its texts.
+    if copies := _find_copies(server, transfer, expected_version):
+        redact_transfers(server, reversed(copies))
     _submit(server, change, as_json=as_json)
+    if copies and not as_json:
+        click.echo(f"Also redacted: {len(copies)} of the payment's other legs, which repeated its texts.")
+
+
+def _find_copies(server: Server, transfer: bytes, expected_version: int | None) -> list[bytes]:
+    """Return the transfers that a redaction must cover too. It reports an unknown transfer or another version."""
+    try:
+        chain = server.call(server.posting.GetChain, GetChainRequest(id=transfer)).legs
+        is_covered = chain[0].transfer.id == transfer and expected_version in (None, chain[0].annotations_version)
+        return find_payment_copies(server, chain) if is_covered else []
+    except EngineStopped as error:
+        fault = underlying_fault(error)
+        if is_permission_denied(error) or (fault is not None and fault.reason == Reason.TRANSFER_NOT_FOUND):
+            return []
+        raise
 
 
 def _submit(server: Server, change: AnnotationChange, *, as_json: bool) -> None:

@@ -1,7 +1,6 @@
 """The command `erase`, which redacts a customer's closed accounts and every transfer that touches them."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from itertools import batched
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,21 +15,20 @@ from operations.common.connection import Server, read_pages
 from operations.common.output import json_option, print_json, print_table
 from operations.common.target import ClusterTarget
 from operations.common.values import id_text
-from operations.erasure.chain_legs import divide_other_legs, read_chains
+from operations.erasure.chain_legs import find_other_legs
 from operations.erasure.confirmation import wait_for_destroyed_keys
+from operations.erasure.other_copies import OtherCopy, list_other_copies
+from operations.erasure.redactions import redact_transfers
 from operations.history_import.work_folder import delete_batches, list_batches
 from operations.options.common import ID, server_options
 from postingengine import AccountFlag, AccountState, Client, Fault
-from postingengine.annotations import CHANGES_MAX
-from postingengine.ids import new_id_bytes
-from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 PAGE_TRANSFERS: Final = 4000
-CALLS_IN_FLIGHT: Final = 3
 LISTED_LEGS_MAX: Final = 10
 _ROWS: Final = {
     "accounts": "accounts",
@@ -52,7 +50,7 @@ class _Transfers:
         self._server = server
         self.ids, self.accounts, self.to_redact = set[bytes](), set[bytes](), dict[bytes, None]()
         self.chained_ids = list[bytes]()
-        """The legs of chains that have a description or metadata."""
+        """The legs of chains that have a description or metadata, or may have had them."""
 
     def add(self, transfers: Iterable[StoredTransfer]) -> int:
         """Add stored transfers, and return how many of the new ones must be redacted."""
@@ -64,7 +62,7 @@ class _Transfers:
             self.accounts.update((transfer.debit_account, transfer.credit_account))
             if transfer.description or transfer.metadata or self._has_annotations(stored):
                 self.to_redact[transfer.id] = None
-            if stored.chain_state and (transfer.description or transfer.metadata):
+            if stored.chain_state and (transfer.description or transfer.metadata or stored.redacted):
                 self.chained_ids.append(transfer.id)
         return len(self.to_redact) - count
 
@@ -83,8 +81,11 @@ class _Report(NamedTuple):
 
     counts: dict[str, int | None]
     only_hidden: dict[str, int | None]
+    hash_count: int | None
+    """The number of redacted transfers whose rows keep a hash of their texts."""
     kept_legs: list[bytes]
     """The legs that carry the customer's money between other accounts, and have texts of their own."""
+    other_copies: list[OtherCopy]
 
 
 @click.command()
@@ -99,8 +100,8 @@ def erase(target: ClusterTarget, accounts: tuple[bytes, ...], dry_run: bool, no_
     This redacts the customer's closed accounts, every posted or refused transfer that touches them, the other legs of
     their payments that repeat those texts, and the bank statement lines that `match` links to those transfers. It then
     waits until the replicas have destroyed the keys. Without --server, it also deletes the working copies that
-    `import history` has left in the cluster's folder. Ids, references and amounts stay. After an interruption, run the
-    command again.
+    `import history` has left in the cluster's folder. Ids, references and amounts stay. The command names the archives
+    and subscriptions that it cannot reach. After an interruption, run it again.
 
     Example: `posting-engine erase key:c-1041~wallet key:c-1041~savings --dry-run`
     """
@@ -113,12 +114,17 @@ def erase(target: ClusterTarget, accounts: tuple[bytes, ...], dry_run: bool, no_
         batch_count = None if target.server else _delete_import_batches(target.folder, is_dry_run=dry_run)
         report.counts["import_batches"] = batch_count
         unconfirmed = None if dry_run or no_wait else wait_for_destroyed_keys(server)
+        report.other_copies.extend(
+            list_other_copies(server.call(server.admin.DescribeCluster, DescribeClusterRequest()))
+        )
     if as_json:
         print_json(
             {
                 "dry_run": dry_run,
                 "erased": report.counts,
                 "only_hidden": report.only_hidden,
+                "rows_with_text_hashes": report.hash_count,
+                "out_of_reach": [copy._asdict() for copy in report.other_copies],
                 "kept_legs": list(map(id_text, report.kept_legs)),
                 "unconfirmed_replicas": unconfirmed,
             }
@@ -135,6 +141,11 @@ def _print_report(report: _Report, unconfirmed: list[str] | None, *, is_dry_run:
     for name, count in report.only_hidden.items():
         if count:
             click.echo(f"Hidden, but not erased: {count} {_REMAINS[name]}.")
+    if report.hash_count:
+        click.echo(
+            f"{report.hash_count} rows keep a hash of their texts, which confirms an exact guess. They were stored "
+            "before release 0.6.0, by an import or in a bulk request."
+        )
     if legs := report.kept_legs:
         ids = ", ".join(map(id_text, legs[:LISTED_LEGS_MAX])) + (", ..." if len(legs) > LISTED_LEGS_MAX else "")
         click.echo(f"Other legs of the customer's payments have texts of their own, which stay ({len(legs)}): {ids}")
@@ -146,17 +157,18 @@ def _print_report(report: _Report, unconfirmed: list[str] | None, *, is_dry_run:
     else:
         for name in unconfirmed:
             click.echo(f"Not confirmed by {name}, which destroys its keys after it has caught up.")
-        click.echo("The keys are destroyed. An archive loses its copies with the next backup.")
+        click.echo("The replicas have destroyed the keys. An archive loses its copies with its next backup.")
+    if report.other_copies:
+        click.echo("This command cannot reach these places:")
+    for copy in report.other_copies:
+        click.echo(f"  {copy.advice}")
 
 
 def _erase(server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: bool) -> _Report:
     """Redact the other legs, the transfers and then the accounts, so that a second run finds whatever is left."""
     accounts, transfers = _read_accounts(client, ids, must_be_closed=not is_dry_run), _Transfers(server)
     transfer_count = sum(transfers.add(_list_transfers(server, id)) for id in ids)
-    copies, kept_legs = list[bytes](), list[bytes]()
-    for chain in read_chains(server, transfers.chained_ids):
-        for found_ids, legs in zip((copies, kept_legs), divide_other_legs(chain, set(ids)), strict=True):
-            found_ids.extend(leg.transfer.id for leg in legs)
+    copies, kept_legs = find_other_legs(server, transfers.chained_ids, set(ids))
     lines = list(find_linked_lines(server, client, transfers.accounts, transfers.ids))
     counts: dict[str, int | None] = {
         "accounts": sum(not account.redacted for account in accounts),
@@ -164,12 +176,10 @@ def _erase(server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: 
         "chain_legs": len(copies),
         "statement_lines": transfers.add(_read_transfers(server, lines)),
     }
-    only_hidden = {
-        "account_changes": sum(_count_permanent_changes(server, id) for id in ids),
-        "transfers": None
-        if is_dry_run
-        else sum(_redact_transfers(server, part) for part in (copies, transfers.to_redact)),
-    }
+    change_count = sum(_count_permanent_changes(server, id) for id in ids)
+    # Later legs go first, because a second run finds them only through an earlier leg that still has its texts.
+    traces = None if is_dry_run else redact_transfers(server, reversed(copies), transfers.to_redact)
+    only_hidden = {"account_changes": change_count, "transfers": None if traces is None else traces.plain_texts}
     for account in accounts:
         if not (is_dry_run or account.redacted):
             result = client.update_account(account.changed(closed=True, redact=True))
@@ -177,7 +187,7 @@ def _erase(server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: 
                 f"account {format_typed_id(account.id)} was not redacted ({result.outcome.name}): run the command again"
             )
             require(result.posted, ExitCode.REFUSED, message)
-    return _Report(counts, only_hidden, kept_legs)
+    return _Report(counts, only_hidden, None if traces is None else traces.hashes, kept_legs, [])
 
 
 def _read_accounts(client: Client, ids: Sequence[bytes], *, must_be_closed: bool) -> list[AccountState]:
@@ -212,18 +222,6 @@ def _read_transfers(server: Server, ids: Iterable[bytes]) -> Iterator[StoredTran
 def _count_permanent_changes(server: Server, account: bytes) -> int:
     pages = read_pages(server, server.posting.ListAccountChanges, ListAccountChangesRequest(account=account))
     return sum(change.has_permanent_texts for page in pages for change in page.changes)
-
-
-def _redact_transfers(server: Server, ids: Iterable[bytes]) -> int:
-    """Redact transfers, and return how many have a description, metadata or annotations that cannot be erased."""
-
-    def redact(part: Sequence[bytes]) -> int:
-        changes = [AnnotationChange(id=new_id_bytes(), transfer=id, redact=True) for id in part]
-        response = server.call(server.posting.AnnotateTransfers, AnnotateTransfersRequest(changes=changes))
-        return sum(result.has_permanent_texts for result in response.results)
-
-    with ThreadPoolExecutor(CALLS_IN_FLIGHT) as pool:
-        return sum(pool.map(redact, batched(ids, CHANGES_MAX, strict=False), buffersize=CALLS_IN_FLIGHT))
 
 
 def _delete_import_batches(folder: Path, *, is_dry_run: bool) -> int:

@@ -68,6 +68,8 @@ async def _describe_cluster(access: AccessControl, caller: str, serve: Serve, da
         return may_keep_shared and cursor.caller in ("", short_name)
 
     for group in description.groups:
+        for replica in group.replicas:
+            replica.archives.clear()
         retain(group.subscriptions, is_visible)
         names = {cursor.subscription for cursor in group.subscriptions}
         own = [entry for entry in group.consumers if entry.subscription in names or entry.subscription.endswith(suffix)]

@@ -13,10 +13,11 @@ import numpy.typing as npt
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.checks.validation import fault_text, faults_of
-from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
+from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, REFERENCE, Flag, Kind, Words
+from engine.core.formats.texts import OPAQUE_MARK, find_text_keys
 from engine.core.routing.batch_routing import has_account_commands
 from engine.messages.message_codec import transfers_to_rows
-from engine.messages.texts import Texts, attach_packed_texts
+from engine.messages.texts import TextRefused, Texts, attach_packed_texts, refuse_opaque_reference
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, parse_request
 from engine.rpc.wire.posts import decode_packed_request
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -62,14 +63,38 @@ class Batch(msgspec.Struct, frozen=True):
     """Whether every account must see its transfers in the order of the batch."""
 
 
-def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = None) -> Batch:
+def read_batch(
+    data: bytes, *, stays_in_place: Callable[[Words], bool] | None = None, has_final_keys: bool = False
+) -> Batch:
     """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT).
 
     Packed transfers that `stays_in_place` accepts are left in `data`, where they may be read-only and unaligned
     (`REQUEST_ROWS_TYPE`). That suits a router, because it copies them into the requests for their groups anyway.
+    `has_final_keys` means that a router has chosen the keys of the texts (`engine.messages.opaque_keys`).
     """
+    batch = _decode_batch(data, stays_in_place, has_final_keys)
+    return batch if has_final_keys else _refuse_opaque_references(batch)
+
+
+def _refuse_opaque_references(batch: Batch) -> Batch:
+    """Give a fault to each row whose reference could name the texts of another caller's transfer."""
+    if OPAQUE_MARK not in batch.words[:, REFERENCE : REFERENCE + 2].tobytes():
+        return batch
+    rows, faults = batch.words.copy(), list(batch.faults)
+    for item, key in find_text_keys(rows).items():
+        try:
+            if key not in batch.texts:
+                refuse_opaque_reference(key)
+        except TextRefused as error:
+            faults.append(invalid(Reason.TEXT_INVALID, str(error), field=error.field, item=item))
+            rows[item, :LAST_WORD], rows[item, LAST_WORD] = 0, rows[item, LAST_WORD] & _LINKED
+    faults.sort(key=lambda fault: fault.item or 0)
+    return msgspec.structs.replace(batch, words=rows, faults=faults, is_in_place=False)
+
+
+def _decode_batch(data: bytes, stays_in_place: Callable[[Words], bool] | None, has_final_keys: bool) -> Batch:
     if (fields := decode_packed_request(data)) is None:
-        return batch_from_request(parse_request(PostTransfersRequest, data))
+        return batch_from_request(parse_request(PostTransfersRequest, data), has_final_keys=has_final_keys)
     packed, attempt, is_shared = fields
     rows = _view_packed(packed)
     if stays_in_place is not None and stays_in_place(rows):
@@ -77,7 +102,7 @@ def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = 
     return Batch(_make_writable(rows), True, clamp_attempt(attempt), [], is_shared)
 
 
-def batch_from_request(request: PostTransfersRequest) -> Batch:
+def batch_from_request(request: PostTransfersRequest, *, has_final_keys: bool = False) -> Batch:
     """Convert a decoded `PostTransfersRequest` to a batch. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if request.packed and request.transfers:
         raise CallFailed(
@@ -99,7 +124,7 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
     attempt, is_strict = clamp_attempt(request.attempt), request.strict_order
     if request.packed:
         rows = _make_writable(_view_packed(request.packed))
-        texts = attach_packed_texts(rows, request.texts) if request.texts else {}
+        texts = attach_packed_texts(rows, request.texts, has_final_keys=has_final_keys) if request.texts else {}
         return Batch(rows, True, attempt, [], request.shared, texts, has_strict_order=is_strict)
     require_count(len(request.transfers), "transfers")
     texts = Texts()

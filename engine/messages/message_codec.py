@@ -11,7 +11,7 @@ import numpy as np
 
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, Words, as_words
-from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons
+from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons, is_opaque_key
 from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, encode_reversed_total
 from engine.messages.texts import TextRefused, Texts, register_item_texts
 from engine.rpc.faults import Fault, Reason, invalid
@@ -140,7 +140,8 @@ def _linked_flag(transfer: Transfer) -> int:
 def encode_reference(item: Transfer | Account, texts: Texts, reasons: BlockReasons = NO_BLOCK_REASONS) -> bytes:
     """Return the reference field of an item's row, and add the item's texts to `texts`."""
     reference = optional_id(item.reference, "reference")
-    if not (item.reference_text or item.description or item.metadata or reasons[0] or reasons[1]):
+    has_texts = item.reference_text or item.description or item.metadata or reasons[0] or reasons[1]
+    if not (has_texts or is_opaque_key(reference)):
         return reference
     try:
         return register_item_texts(reference, item, texts, reasons)

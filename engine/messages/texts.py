@@ -27,6 +27,7 @@ from engine.core.formats.texts import (
     extract_encoded_pairs,
     extract_reference,
     extract_text,
+    is_opaque_key,
     list_text_keys,
 )
 from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
@@ -83,6 +84,14 @@ class TextRefused(Exception):
         self.field = field
 
 
+def refuse_opaque_reference(reference: bytes) -> None:
+    """Raise `TextRefused` if a caller's reference could name the texts of another caller's transfer."""
+    if is_opaque_key(reference):
+        raise TextRefused(
+            "reference", f"the reference {reference.hex()} has a form that the engine reserves: use another"
+        )
+
+
 def register_item_texts(
     raw_reference: bytes, item: MessageWithTexts, texts: Texts, reasons: BlockReasons = NO_BLOCK_REASONS
 ) -> bytes:
@@ -91,6 +100,7 @@ def register_item_texts(
     The texts are added to `texts`. `raw_reference` is the item's binary reference, or zeros. `reasons` are those of a
     new account's blocks. Raises `TextRefused`.
     """
+    refuse_opaque_reference(raw_reference)
     reference, text, description = raw_reference, item.reference_text, item.description
     if text:
         reference = _reference_text_key(raw_reference, text)
@@ -106,6 +116,7 @@ def register_item_texts(
 
 def register_update_texts(raw_reference: bytes, update: AccountUpdate, texts: Texts) -> bytes:
     """Do the work of `register_item_texts` for the description, metadata and block reasons of an account update."""
+    refuse_opaque_reference(raw_reference)
     sets_description = update.HasField("description") or update.redact
     sets_metadata = bool(update.metadata) or update.clear_metadata or update.redact
     reasons = (update.debit_block, update.credit_block)
@@ -141,11 +152,12 @@ def _register_metadata(
     return key
 
 
-def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
+def attach_packed_texts(rows: Words, packed: Iterable[PackedText], *, has_final_keys: bool = False) -> Texts:
     """Validate the descriptions and text references sent with packed transfers, and return them by key for storing.
 
     In `rows`, shape (n, 16), each key that the caller chose for a text is replaced in place with the key that the
-    engine derives from that text. Raises `CallFailed` (INVALID_ARGUMENT).
+    engine derives from that text. With `has_final_keys`, a router's opaque keys stay. Raises `CallFailed`
+    (INVALID_ARGUMENT).
     """
     texts, replacements = Texts(), dict[bytes, bytes]()
     for index, packed_text in enumerate(packed):
@@ -153,7 +165,9 @@ def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
             raw_reference = _require_id(packed_text.reference, "reference") if packed_text.reference else NO_ID
             key = register_item_texts(raw_reference, packed_text, texts)
             sent_key = _require_id(packed_text.metadata_key or packed_text.key, "key")
-            if sent_key != key:
+            if has_final_keys and is_opaque_key(sent_key) and key in texts:
+                texts[sent_key] = texts[key]
+            elif sent_key != key:
                 replacements[sent_key] = key
         except TextRefused as error:
             message = f"texts[{index}]: {error}"
@@ -201,7 +215,7 @@ def read_texts(payload: bytes) -> Texts:
     """
     try:
         texts = Texts(decode_texts(payload))
-        is_valid = all(key == compute_text_key(value) for key, value in texts.items())
+        is_valid = all(_is_valid_key(key, value) for key, value in texts.items())
     except ValueError:  # For example `TextsDamaged`, or invalid UTF-8.
         is_valid = False
     if not is_valid:
@@ -213,6 +227,12 @@ def read_texts(payload: bytes) -> Texts:
             )
         )
     return texts
+
+
+def _is_valid_key(key: bytes, value: bytes) -> bool:
+    if is_opaque_key(key) and TextKind.DESCRIPTION <= value[0] <= FIRST_METADATA_KIND:
+        return True
+    return key == compute_text_key(value)
 
 
 def compute_text_key(value: bytes) -> bytes:

@@ -6,6 +6,7 @@ Nothing but reports depends on the file, so a failure to read or write it never 
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -20,6 +21,8 @@ LOG: Final = logging.getLogger(__name__)
 
 HISTORY_FILE: Final = "history.json"
 EVENTS_MAX: Final = 32
+ARCHIVES_MAX: Final = 64
+ARCHIVE_CHARACTERS_MAX: Final = 512
 EVENT_AGE_MS_MAX: Final = 86_400_000
 BACKUP_SAVE_INTERVAL_NS: Final = 60 * 10**9
 """The step in which a continuous backup's time is saved. After a crash, the backup looks older by at most this."""
@@ -32,6 +35,8 @@ class _StoredHistory(msgspec.Struct):
     backed_up_ns: int = 0
     events: list[tuple[int, int]] = []
     """The `ReplicaEventKind` of each event with its time in milliseconds since 1970, oldest first."""
+    archives: dict[str, int] = {}
+    """The time that each archive covers, by its location, in the order of their latest reports."""
 
 
 class ReplicaHistory:
@@ -50,6 +55,11 @@ class ReplicaHistory:
     def backed_up_ns(self) -> int:
         """The group time that the latest reported backup covers, or 0 if none was reported."""
         return self._stored.backed_up_ns
+
+    @property
+    def archives(self) -> Mapping[str, int]:
+        """The group time that each reported archive covers, by its location."""
+        return self._stored.archives
 
     def list_events(self) -> list[ReplicaEvent]:
         """Return the recent events, oldest first."""
@@ -70,10 +80,14 @@ class ReplicaHistory:
         self._add_event(ReplicaEventKind.REPLICA_EVENT_KIND_ELECTED)
         self._start_saving()
 
-    async def note_backup(self, as_of_ns: int) -> None:
-        """Record the time that a backup covers."""
+    async def note_backup(self, as_of_ns: int, archive: str = "") -> None:
+        """Record the time that a backup covers, and the location of its archive if it has named one."""
+        archives, archive = dict(self._stored.archives), archive[:ARCHIVE_CHARACTERS_MAX]
+        is_new_archive = bool(archive) and archives.pop(archive, None) is None
+        if archive:
+            self._stored.archives = dict([*archives.items(), (archive, as_of_ns)][-ARCHIVES_MAX:])
         self._stored.backed_up_ns = max(self._stored.backed_up_ns, as_of_ns)
-        if self._stored.backed_up_ns >= self._saved_backup_ns + BACKUP_SAVE_INTERVAL_NS:
+        if is_new_archive or self._stored.backed_up_ns >= self._saved_backup_ns + BACKUP_SAVE_INTERVAL_NS:
             await self._save()
 
     async def note_stop(self) -> None:

@@ -8,6 +8,7 @@ import errno
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -251,6 +252,18 @@ class RecordPayloadStore[Value]:
         """Drop the in-memory copies of the values that the finished background write stored on disk."""
         if self._saving:
             self._saving = {}
+
+    def list_unsaved(self) -> list[tuple[bytes, Value]]:
+        """Return the items that are only in memory. Read the saved items afterwards, so that none is missed."""
+        return [*self._unsaved.copy().items(), *self._saving.items()]
+
+    def scan_saved(self, first_key: bytes, count: int, prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
+        """Return up to `count` saved items whose keys start with `prefix`, from a key on."""
+        if self._database is None:
+            return []
+        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+            items = islice(cursor, count) if cursor.set_range(max(first_key, prefix)) else ()
+            return [item for item in items if item[0].startswith(prefix)]
 
     def _look_up(
         self, keys: Collection[bytes], prefix: bytes = b""

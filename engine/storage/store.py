@@ -254,6 +254,8 @@ class Store:
         self.texts.save(transaction, blocks)
         self.annotations.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
+        if self.texts.has_opaque_keys:  # Such a text can be in a log record of an older version.
+            self._record_newest_version(transaction)
         if self.uses_keys:
             self.used_trees.save(transaction, join_blocks(block.data for block in blocks))
         self.cold.save(transaction)

@@ -10,9 +10,11 @@
 
 import asyncio
 import contextlib
+import socket
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from itertools import compress, islice, starmap
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import grpc
@@ -25,6 +27,7 @@ from engine.rpc.wire.journal import decode_page
 from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
+from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.tail import TailRecord, log_progress
 from engine.storage.archive.writer import ArchiveWriter, GroupArchiveWriter, build_diverged_error
 from engine.storage.erasure.key_pages import fetch_ring
@@ -155,7 +158,7 @@ class JournalCopier:
                 )
         await self._copy_keys(archive, failures.keys())
         manifest = await asyncio.to_thread(archive.commit, tails)
-        await self._report_backup(manifest.last_ns)
+        await self._report_backup(manifest.last_ns, archive.folder)
         return BackupResult(manifest, {group: str(failure) for group, failure in failures.items()})
 
     async def _copy_groups(
@@ -299,14 +302,20 @@ class JournalCopier:
             return str(error)
         return MarkTimeResponse.FromString(response).log_index
 
-    async def _report_backup(self, as_of_ns: int) -> None:
-        """Report the time that the archive has reached to every replica, for its backup metrics."""
+    async def _report_backup(self, as_of_ns: int, archive: ArchivePath) -> None:
+        """Report the archive and the time that it has reached to every replica, for its metrics and for `erase`."""
+        location = f"{socket.gethostname()}:{archive.absolute()}" if isinstance(archive, Path) else str(archive)
+        location = location.encode(errors="replace").decode()
         calls = [
             self._clients[group.group].call_replica(
                 replica.address,
                 NOTE_BACKUP,
                 NoteBackupRequest(
-                    cluster_id=self._cluster_id, group=group.group, as_of=as_of_ns, format_level=FORMAT_LEVEL
+                    cluster_id=self._cluster_id,
+                    group=group.group,
+                    as_of=as_of_ns,
+                    format_level=FORMAT_LEVEL,
+                    archive=location,
                 ).SerializeToString(),
                 REPORT_TIMEOUT_S,
             )

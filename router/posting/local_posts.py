@@ -17,6 +17,7 @@ from engine.messages.texts import packed_texts, select_referenced_texts
 from engine.rpc import faults
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, Reason
 from engine.rpc.groups.group_client import (
+    FINAL_TEXT_KEYS,
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
     TENTATIVE_POST,
@@ -67,7 +68,7 @@ async def post_local(
     """
     client = client_of(group)
     metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
-    texts_field = b""
+    metadata, texts_field = (*metadata, FINAL_TEXT_KEYS), b""
     if batch.texts:
         texts = packed_texts(select_referenced_texts(transfers, batch.texts))
         texts_field = PostTransfersRequest(texts=texts).SerializeToString()

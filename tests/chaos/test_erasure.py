@@ -14,9 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from engine.config import load_config
 from engine.storage.erasure.key_ring import KEYS_FILE
 from postingengine import (
     Account,
+    AccountFlag,
     AccountUpdate,
     AnnotationOutcome,
     Client,
@@ -35,6 +37,7 @@ from tests.support.processes.cluster import START_S_MAX, Cluster, run
 from tests.support.security.approval_cluster import approval_cluster
 from tests.support.storage.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.storage.recoverable_texts import find_markers
+from tests.support.storage.text_guesses import confirm_guess
 
 pytestmark = pytest.mark.long
 BANK, SHOP, KEEPER = (id_of_name(name).bytes for name in ("bank", "shop", "keeper"))
@@ -280,3 +283,44 @@ def test_erase_reaches_an_imported_customer_and_the_work_folder_of_the_import(tm
         assert (report["erased"], report["unconfirmed_replicas"]) == (counts, [])
         assert set(report["only_hidden"].values()) == {0}
         assert search() == {b"qzkeptzq"}
+
+
+def test_no_hash_or_index_confirms_the_texts_of_an_erased_payment(tmp_path: Path) -> None:
+    """The customer and a voucher pay a shop and a fee. The voucher's part is refunded with the same texts."""
+    archive, voucher, wallet, note = tmp_path / "archive", CUSTOMERS[0], CUSTOMERS[1], {"caller": "qznotezq"}
+    with (
+        closing(Cluster(tmp_path / "cluster", groups=2, unique_ids=True)) as cluster,
+        Client(cluster.router, timeout_s=START_S_MAX) as client,
+    ):
+        cluster.start(*cluster.nodes, *cluster.routers)
+        limited = [Account(id, 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) for id in (voucher, wallet)]
+        client.create_accounts([*limited, *(Account(id, 1) for id in (BANK, SHOP, KEEPER))]).results()
+        for name, sources in (("erased", [voucher, wallet]), ("redacted", [voucher, BANK])):
+            assert client.post(BANK, voucher, 50 if name == "erased" else 49, ledger=1).posted
+            assert name != "erased" or client.post(BANK, wallet, 150, ledger=1).posted
+            pay, id = Pay(sources, [Part(SHOP, share=9), Part(KEEPER, share=1)]), id_of_name(name)
+            assert client.post_payment(Payment(pay, 200, 1, id=id, **build_texts(name))).posted
+            assert client.annotate(id, note).applied
+            first_leg = client.chain(id)[0].transfer
+            refund = Transfer(voucher, first_leg.credit, 1, 1, Kind.REVERSE, followed=id, **build_texts(name))
+            assert client.post_transfer(refund).posted
+        back_up(cluster, archive)
+        assert len(find_markers([tmp_path], MARKER, ACCOUNTS)) == 7
+
+        run("transfers", "redact", "name:redacted", "--server", cluster.router).check_returncode()
+        assert client.update_account(client.account(wallet).changed(closed=True)).posted
+        done = run("erase", "name:customer-1", "--json", "--server", cluster.router, "--deadline", DEADLINE_S)
+        report = json.loads(done.stdout)
+        assert (report["kept_legs"], report["rows_with_text_hashes"]) == ([], 0)
+        assert [(copy["kind"], copy["name"].partition(":")[2]) for copy in report["out_of_reach"]] == [
+            ("archive", str(archive))
+        ]
+        back_up(cluster, archive)
+        assert find_markers([tmp_path], MARKER, ACCOUNTS) == {}
+        seed = load_config(cluster.path).hash_seed
+        for name in ("erased", "redacted"):
+            assert client.payment(id_of_name(name)).description == ""
+            assert (
+                confirm_guess([tmp_path], seed, **build_texts(name), annotations={id_of_name(name).bytes: note})
+                == set()
+            )

@@ -191,10 +191,18 @@ class LedgerModel:
         (self.transfers[leg.id].record.event,) = events_of((leg,))
         self.transfers[leg.id] = self.transfers[leg.id]._replace(leg=leg, chain=(leg,))
 
+    def _ignore_erased_texts(self, leg: Leg) -> Leg:
+        """Give the retry of a redacted transfer the stored description and metadata, which are no longer compared."""
+        stored = self.transfers.get(leg.id)
+        if stored is None or not self.annotations.get_state(leg.id).is_redacted:
+            return leg
+        have_texts = (leg.description or leg.meta) and (stored.leg.description or stored.leg.meta)
+        return replace(leg, description=stored.leg.description, meta=stored.leg.meta) if have_texts else leg
+
     def apply(self, item: Item, booked_ns: Sequence[int] = (), *, is_refused: bool = False) -> Result:
         """Apply an item, or with `is_refused` only record its ids as refused."""
         is_chain = isinstance(item, tuple)
-        events = list(events_of(item)) if is_chain else [build_command(item)]
+        events = list(events_of(tuple(map(self._ignore_erased_texts, item)))) if is_chain else [build_command(item)]
         if is_chain and (any(map(exceeds_field_limit, item)) or faults_of(as_words(b"".join(map(pack, events)))).any()):
             return Result(INVALID)
         if isinstance(item, Opening) and exceeds_field_limit(item):

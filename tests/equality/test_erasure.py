@@ -7,8 +7,6 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.storage.erasure.key_file import RECOVERED_FILE, KeyFile
 from engine.storage.erasure.key_ring import KEYS_FILE
-from engine.upgrade_gate.levels import LEVEL_12
-from engine.upgrade_gate.log_gate import UpgradeGate
 from operations.common.cluster_warnings import list_warnings
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -70,7 +68,8 @@ def test_a_shared_text_lasts_until_its_last_transfer_is_redacted_and_can_be_used
         await redact(player, "t2")
         assert await wait(player, 40) == set()
         assert (await pay(player, "t1", description="qzrentzq")).replayed
-        assert (await pay(player, "t1", description="other")).outcome == CONFLICT
+        assert (await pay(player, "t1", description="qzotherzq")).replayed
+        assert (await pay(player, "t1", description="qzrentzq", reference=id_of("r"))).outcome == CONFLICT
         assert await wait(player, 40) == set()
         await pay(player, "t3", description="qzrentzq")
         assert await wait(player, 40) == {b"qzrentzq"}
@@ -99,7 +98,7 @@ def test_texts_from_before_the_upgrade_are_reported_and_their_retries_are_replay
 
     async def test(player: Player) -> None:
         with monkeypatch.context() as previous_release:
-            previous_release.setattr(UpgradeGate, "find_usable_level", lambda _: LEVEL_12)
+            previous_release.setattr("router.posting.text_keys.choose_keys", lambda batch: batch)
             previous_release.setattr("engine.service.api.sealed_commands._seal", keep_plain)
             previous_release.setattr("engine.service.erasure.leader_sealer.LeaderSealer.seal", lambda _, texts: texts)
             await create(player, name="qzoldzq", description="first")
@@ -111,10 +110,11 @@ def test_texts_from_before_the_upgrade_are_reported_and_their_retries_are_replay
         for id in ("t2", "t3"):
             await pay(player, id, description="qzplainzq" if id == "t2" else "qzsealedzq")
         await wait(player, 2)
-        assert [(await redact(player, id)).has_permanent_texts for id in ("t2", "t3")] == [True, False]
+        assert [(await redact(player, id)).has_permanent_texts for id in ("t2", "t3")] == [False, False]
         await update(player, 2, closed=True, redact=True)
         assert await wait(player, 40) == {b"qzoldzq", b"qzplainzq"}
         assert await read_description(player, "t1") == "qzplainzq"
+        assert (await redact(player, "t1")).has_permanent_texts
         assert (await update(player, 1, name="qznewzq", description="qzsecondzq")).replayed
         changes = (await call(player, ListAccountChangesRequest(account=id_of("w")))).changes
         assert [change.has_permanent_texts for change in changes] == [True, False, False]

@@ -72,7 +72,14 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class ReplicaDescription(_message.Message):
-    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error", "events", "erased_index", "keys_fingerprint", "key_error")
+    __slots__ = ("replica", "address", "role", "term", "first_log_index", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records", "log_bytes", "next_position", "read_model_lag", "uptime_ms", "version", "fault", "metrics_address", "last", "last_heard_ms", "clock_ahead_ms", "clock_warning", "shortage", "damage", "voters", "copying", "standby", "served_at", "stale_ms", "format_level", "sync_stall_ms", "capacities", "reused_ids", "backup_as_of", "balance_error", "events", "erased_index", "keys_fingerprint", "key_error", "archives")
+    class ArchivesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -111,6 +118,7 @@ class ReplicaDescription(_message.Message):
     ERASED_INDEX_FIELD_NUMBER: _ClassVar[int]
     KEYS_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     KEY_ERROR_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVES_FIELD_NUMBER: _ClassVar[int]
     replica: str
     address: str
     role: ReplicaRole
@@ -149,7 +157,8 @@ class ReplicaDescription(_message.Message):
     erased_index: int
     keys_fingerprint: bytes
     key_error: str
-    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ..., events: _Optional[_Iterable[_Union[ReplicaEvent, _Mapping]]] = ..., erased_index: _Optional[int] = ..., keys_fingerprint: _Optional[bytes] = ..., key_error: _Optional[str] = ...) -> None: ...
+    archives: _containers.ScalarMap[str, int]
+    def __init__(self, replica: _Optional[str] = ..., address: _Optional[str] = ..., role: _Optional[_Union[ReplicaRole, str]] = ..., term: _Optional[int] = ..., first_log_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., durable_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., lag_records: _Optional[int] = ..., log_bytes: _Optional[int] = ..., next_position: _Optional[int] = ..., read_model_lag: _Optional[int] = ..., uptime_ms: _Optional[int] = ..., version: _Optional[str] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., metrics_address: _Optional[str] = ..., last: _Optional[_Union[ReplicaDescription, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., clock_warning: _Optional[str] = ..., shortage: _Optional[str] = ..., damage: _Optional[str] = ..., voters: _Optional[_Iterable[str]] = ..., copying: _Optional[str] = ..., standby: _Optional[_Union[StandbyPlace, _Mapping]] = ..., served_at: _Optional[_Union[ServedAt, _Mapping]] = ..., stale_ms: _Optional[int] = ..., format_level: _Optional[int] = ..., sync_stall_ms: _Optional[int] = ..., capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., reused_ids: _Optional[int] = ..., backup_as_of: _Optional[int] = ..., balance_error: _Optional[str] = ..., events: _Optional[_Iterable[_Union[ReplicaEvent, _Mapping]]] = ..., erased_index: _Optional[int] = ..., keys_fingerprint: _Optional[bytes] = ..., key_error: _Optional[str] = ..., archives: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class ReplicaEvent(_message.Message):
     __slots__ = ("kind", "age_ms")
@@ -1067,16 +1076,18 @@ class ReadJournalResponse(_message.Message):
     def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ..., cold_objects: _Optional[bytes] = ..., keys: _Optional[_Union[KeyRingPage, _Mapping]] = ...) -> None: ...
 
 class NoteBackupRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "as_of", "format_level")
+    __slots__ = ("cluster_id", "group", "as_of", "format_level", "archive")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
     FORMAT_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     as_of: int
     format_level: int
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., as_of: _Optional[int] = ..., format_level: _Optional[int] = ...) -> None: ...
+    archive: str
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., as_of: _Optional[int] = ..., format_level: _Optional[int] = ..., archive: _Optional[str] = ...) -> None: ...
 
 class NoteBackupResponse(_message.Message):
     __slots__ = ()

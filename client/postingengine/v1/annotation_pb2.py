@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!postingengine/v1/annotation.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xf9\x01\n\x10\x41nnotationChange\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x10\n\x08transfer\x18\x02 \x01(\x0c\x12\x38\n\x03set\x18\x03 \x03(\x0b\x32+.postingengine.v1.AnnotationChange.SetEntry\x12\x0e\n\x06remove\x18\x04 \x03(\t\x12\x1d\n\x10\x65xpected_version\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06redact\x18\x06 \x01(\x08\x12\r\n\x05sides\x18\x07 \x01(\r\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x13\n\x11_expected_version\"\x9b\x01\n\x10\x41nnotationResult\x12\x34\n\x07outcome\x18\x01 \x01(\x0e\x32#.postingengine.v1.AnnotationOutcome\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\r\x12\x11\n\ttimestamp\x18\x04 \x01(\x06\x12\x1b\n\x13has_permanent_texts\x18\x05 \x01(\x08\"O\n\x18\x41nnotateTransfersRequest\x12\x33\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\".postingengine.v1.AnnotationChange\"\x86\x01\n\x19\x41nnotateTransfersResponse\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\".postingengine.v1.AnnotationResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xde\x01\n\x12\x41nnotationRevision\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x11\n\ttimestamp\x18\x03 \x01(\x06\x12\x10\n\x08\x61sked_by\x18\x04 \x01(\t\x12:\n\x03set\x18\x05 \x03(\x0b\x32-.postingengine.v1.AnnotationRevision.SetEntry\x12\x0e\n\x06remove\x18\x06 \x03(\t\x12\x0e\n\x06redact\x18\x07 \x01(\x08\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*\xef\x01\n\x11\x41nnotationOutcome\x12\"\n\x1e\x41NNOTATION_OUTCOME_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x41NNOTATION_OUTCOME_APPLIED\x10\x01\x12&\n\"ANNOTATION_OUTCOME_VERSION_DIFFERS\x10\x02\x12 \n\x1c\x41NNOTATION_OUTCOME_TOO_LARGE\x10\x03\x12(\n$ANNOTATION_OUTCOME_TRANSFER_REDACTED\x10\x04\x12\"\n\x1e\x41NNOTATION_OUTCOME_ID_CONFLICT\x10\x05\x42G\n\x10postingengine.v1B\x0f\x41nnotationProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!postingengine/v1/annotation.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xf9\x01\n\x10\x41nnotationChange\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x10\n\x08transfer\x18\x02 \x01(\x0c\x12\x38\n\x03set\x18\x03 \x03(\x0b\x32+.postingengine.v1.AnnotationChange.SetEntry\x12\x0e\n\x06remove\x18\x04 \x03(\t\x12\x1d\n\x10\x65xpected_version\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06redact\x18\x06 \x01(\x08\x12\r\n\x05sides\x18\x07 \x01(\r\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x13\n\x11_expected_version\"\xb2\x01\n\x10\x41nnotationResult\x12\x34\n\x07outcome\x18\x01 \x01(\x0e\x32#.postingengine.v1.AnnotationOutcome\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\r\x12\x11\n\ttimestamp\x18\x04 \x01(\x06\x12\x1b\n\x13has_permanent_texts\x18\x05 \x01(\x08\x12\x15\n\rhas_text_hash\x18\x06 \x01(\x08\"O\n\x18\x41nnotateTransfersRequest\x12\x33\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\".postingengine.v1.AnnotationChange\"\x86\x01\n\x19\x41nnotateTransfersResponse\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\".postingengine.v1.AnnotationResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xde\x01\n\x12\x41nnotationRevision\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x11\n\ttimestamp\x18\x03 \x01(\x06\x12\x10\n\x08\x61sked_by\x18\x04 \x01(\t\x12:\n\x03set\x18\x05 \x03(\x0b\x32-.postingengine.v1.AnnotationRevision.SetEntry\x12\x0e\n\x06remove\x18\x06 \x03(\t\x12\x0e\n\x06redact\x18\x07 \x01(\x08\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*\xef\x01\n\x11\x41nnotationOutcome\x12\"\n\x1e\x41NNOTATION_OUTCOME_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x41NNOTATION_OUTCOME_APPLIED\x10\x01\x12&\n\"ANNOTATION_OUTCOME_VERSION_DIFFERS\x10\x02\x12 \n\x1c\x41NNOTATION_OUTCOME_TOO_LARGE\x10\x03\x12(\n$ANNOTATION_OUTCOME_TRANSFER_REDACTED\x10\x04\x12\"\n\x1e\x41NNOTATION_OUTCOME_ID_CONFLICT\x10\x05\x42G\n\x10postingengine.v1B\x0f\x41nnotationProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,20 +37,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ANNOTATIONCHANGE_SETENTRY']._serialized_options = b'8\001'
   _globals['_ANNOTATIONREVISION_SETENTRY']._loaded_options = None
   _globals['_ANNOTATIONREVISION_SETENTRY']._serialized_options = b'8\001'
-  _globals['_ANNOTATIONOUTCOME']._serialized_start=939
-  _globals['_ANNOTATIONOUTCOME']._serialized_end=1178
+  _globals['_ANNOTATIONOUTCOME']._serialized_start=962
+  _globals['_ANNOTATIONOUTCOME']._serialized_end=1201
   _globals['_ANNOTATIONCHANGE']._serialized_start=86
   _globals['_ANNOTATIONCHANGE']._serialized_end=335
   _globals['_ANNOTATIONCHANGE_SETENTRY']._serialized_start=272
   _globals['_ANNOTATIONCHANGE_SETENTRY']._serialized_end=314
   _globals['_ANNOTATIONRESULT']._serialized_start=338
-  _globals['_ANNOTATIONRESULT']._serialized_end=493
-  _globals['_ANNOTATETRANSFERSREQUEST']._serialized_start=495
-  _globals['_ANNOTATETRANSFERSREQUEST']._serialized_end=574
-  _globals['_ANNOTATETRANSFERSRESPONSE']._serialized_start=577
-  _globals['_ANNOTATETRANSFERSRESPONSE']._serialized_end=711
-  _globals['_ANNOTATIONREVISION']._serialized_start=714
-  _globals['_ANNOTATIONREVISION']._serialized_end=936
+  _globals['_ANNOTATIONRESULT']._serialized_end=516
+  _globals['_ANNOTATETRANSFERSREQUEST']._serialized_start=518
+  _globals['_ANNOTATETRANSFERSREQUEST']._serialized_end=597
+  _globals['_ANNOTATETRANSFERSRESPONSE']._serialized_start=600
+  _globals['_ANNOTATETRANSFERSRESPONSE']._serialized_end=734
+  _globals['_ANNOTATIONREVISION']._serialized_start=737
+  _globals['_ANNOTATIONREVISION']._serialized_end=959
   _globals['_ANNOTATIONREVISION_SETENTRY']._serialized_start=272
   _globals['_ANNOTATIONREVISION_SETENTRY']._serialized_end=314
 # @@protoc_insertion_point(module_scope)

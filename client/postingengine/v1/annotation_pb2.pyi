@@ -49,18 +49,20 @@ class AnnotationChange(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., transfer: _Optional[bytes] = ..., set: _Optional[_Mapping[str, str]] = ..., remove: _Optional[_Iterable[str]] = ..., expected_version: _Optional[int] = ..., redact: _Optional[bool] = ..., sides: _Optional[int] = ...) -> None: ...
 
 class AnnotationResult(_message.Message):
-    __slots__ = ("outcome", "replayed", "version", "timestamp", "has_permanent_texts")
+    __slots__ = ("outcome", "replayed", "version", "timestamp", "has_permanent_texts", "has_text_hash")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     HAS_PERMANENT_TEXTS_FIELD_NUMBER: _ClassVar[int]
+    HAS_TEXT_HASH_FIELD_NUMBER: _ClassVar[int]
     outcome: AnnotationOutcome
     replayed: bool
     version: int
     timestamp: int
     has_permanent_texts: bool
-    def __init__(self, outcome: _Optional[_Union[AnnotationOutcome, str]] = ..., replayed: _Optional[bool] = ..., version: _Optional[int] = ..., timestamp: _Optional[int] = ..., has_permanent_texts: _Optional[bool] = ...) -> None: ...
+    has_text_hash: bool
+    def __init__(self, outcome: _Optional[_Union[AnnotationOutcome, str]] = ..., replayed: _Optional[bool] = ..., version: _Optional[int] = ..., timestamp: _Optional[int] = ..., has_permanent_texts: _Optional[bool] = ..., has_text_hash: _Optional[bool] = ...) -> None: ...
 
 class AnnotateTransfersRequest(_message.Message):
     __slots__ = ("changes",)

@@ -6,7 +6,8 @@ A *plain* pair is `key=value` in UTF-8, and a plain removed key has no `=`. From
     offset  size  field
     0       1     0xFF, which UTF-8 never contains
     1       16    the digest of the key
-    17      16    the digest of the whole plain form, for the search index
+    17      16    for the search index: the digest of the whole plain form, or from format level 13 on 8 zeros and a
+                  random term (`engine.storage.erasure.pair_directory`)
     33      2     the size of the plain form, big-endian
     35      8     the id of the key tree
     43      8     the leaf, little-endian
@@ -23,6 +24,8 @@ import xxhash
 
 LEAF_ADDRESS: Final = slice(35, 51)
 """The bytes of a sealed pair that name its tree and its leaf."""
+TERM_PREFIX: Final = bytes(8)
+"""The start of a digest for the index that holds a random term."""
 _MARK: Final = b"\xff"
 _KEY_DIGEST, _PAIR_DIGEST, _SIZE = slice(1, 17), slice(17, 33), slice(33, 35)
 
@@ -32,10 +35,10 @@ def is_sealed(pair: bytes) -> bool:
     return pair.startswith(_MARK)
 
 
-def build_sealed_pair(plain_pair: bytes, leaf_address: bytes, ciphertext: bytes) -> bytes:
+def build_sealed_pair(plain_pair: bytes, leaf_address: bytes, ciphertext: bytes, index_digest: bytes) -> bytes:
     """Return the sealed form of a pair or a removed key."""
     size = len(plain_pair).to_bytes(2, "big")
-    return b"".join((_MARK, digest_key(plain_pair), _digest(plain_pair), size, leaf_address, ciphertext))
+    return b"".join((_MARK, digest_key(plain_pair), index_digest, size, leaf_address, ciphertext))
 
 
 def digest_key(pair: bytes) -> bytes:
@@ -54,7 +57,7 @@ def digest_for_index(pair: bytes) -> bytes:
 
 
 def list_index_digests(plain_pair: bytes) -> tuple[bytes, bytes]:
-    """Return `digest_for_index` of both forms of a pair. They differ, because XXH3 is not a one-way function."""
+    """Return `digest_for_index` of a plain pair, and of its sealed form before format level 13."""
     return digest_for_index(plain_pair), _digest(plain_pair)
 
 

@@ -9,6 +9,10 @@ the description and the transfer's reference, and replaces the reference in the 
 the description, under one key that is derived from both and from the reference. `postingengine.texts` generates all
 keys as version 8 UUIDs, so that readers can skip the lookup for all other references.
 
+From format level 13 on, servers replace the key of a transfer's description and metadata with an *opaque key*, which
+does not depend on them (`engine.messages.opaque_keys`). It consists of six bytes of a hash of a transfer's id, the five
+bytes of `OPAQUE_MARK`, and five bytes of a hash of that transfer's other fields. Its first eleven bytes are its *stem*.
+
 Log records and journal blocks store texts one after another, little-endian::
 
     offset  size  field
@@ -30,6 +34,7 @@ From log record version 23 on, all texts except references are sealed (`engine.s
 import struct
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
+from hashlib import sha256
 from itertools import compress
 from typing import Final, NamedTuple, TypeAlias
 
@@ -42,6 +47,9 @@ from engine.core.formats.records import REFERENCE, Words
 _TEXT_HEADER: Final = struct.Struct("<16sH")
 ID_BYTES: Final = 16
 REDACTED_TEXT: Final = "(redacted)"
+OPAQUE_MARK: Final = bytes.fromhex("8e5aa73cd1")
+"""It makes an opaque key a version 8 UUID too. Callers cannot use a reference that has it in the same place."""
+OPAQUE_STEM_BYTES: Final = 11
 
 _VERSION: Final = np.uint64(0xF << 52)
 _VERSION_8: Final = np.uint64(0x8 << 52)
@@ -183,6 +191,16 @@ def may_have_text(reference: bytes) -> bool:
     Such keys are version 8 UUIDs.
     """
     return reference[6] >> 4 == 8 and reference[8] >> 6 == 2
+
+
+def is_opaque_key(key: bytes) -> bool:
+    """Return whether a 16-byte reference has the form of an opaque key."""
+    return key.startswith(OPAQUE_MARK, _VERSION_BYTE)
+
+
+def derive_opaque_stem(transfer_id: bytes) -> bytes:
+    """Return the start of every opaque key that derives from a transfer with this id."""
+    return sha256(transfer_id).digest()[:_VERSION_BYTE] + OPAQUE_MARK
 
 
 def find_text_keys(rows: Words) -> dict[int, bytes]:

@@ -76,6 +76,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.FromString,
                 _registered_method=True)
+        self.ReadTextKeys = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ReadTextKeys',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysResponse.FromString,
+                _registered_method=True)
         self.LogAnnotations = channel.unary_unary(
                 '/engine.peer.v1.PeerService/LogAnnotations',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsRequest.SerializeToString,
@@ -178,6 +183,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadTextKeys(self, request, context):
+        """Returns which texts some stored transfers have, so that a router can tell a retry from a conflict.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LogAnnotations(self, request, context):
         """Logs the ids of annotation changes, or copies of the annotations that another group has decided. A retry is safe.
         """
@@ -270,6 +282,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.KeepTexts,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.SerializeToString,
+            ),
+            'ReadTextKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadTextKeys,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysResponse.SerializeToString,
             ),
             'LogAnnotations': grpc.unary_unary_rpc_method_handler(
                     servicer.LogAnnotations,
@@ -525,6 +542,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/KeepTexts',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadTextKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ReadTextKeys',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadTextKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

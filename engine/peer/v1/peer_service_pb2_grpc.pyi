@@ -20,6 +20,7 @@ class PeerServiceStub:
     ReadReusedIds: grpc.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     ClaimIds: grpc.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
+    ReadTextKeys: grpc.UnaryUnaryMultiCallable[messages.ReadTextKeysRequest, messages.ReadTextKeysResponse]
     LogAnnotations: grpc.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ChangeProposals: grpc.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
@@ -38,6 +39,7 @@ class PeerServiceAsyncStub:
     ReadReusedIds: grpc.aio.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     ClaimIds: grpc.aio.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
+    ReadTextKeys: grpc.aio.UnaryUnaryMultiCallable[messages.ReadTextKeysRequest, messages.ReadTextKeysResponse]
     LogAnnotations: grpc.aio.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ChangeProposals: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
@@ -71,6 +73,9 @@ class PeerServiceServicer:
     def KeepTexts(
         self, request: messages.KeepTextsRequest, context: grpc.aio.ServicerContext[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ) -> Awaitable[messages.KeepTextsResponse]: ...
+    def ReadTextKeys(
+        self, request: messages.ReadTextKeysRequest, context: grpc.aio.ServicerContext[messages.ReadTextKeysRequest, messages.ReadTextKeysResponse]
+    ) -> Awaitable[messages.ReadTextKeysResponse]: ...
     def LogAnnotations(
         self, request: messages.LogAnnotationsRequest, context: grpc.aio.ServicerContext[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ) -> Awaitable[messages.LogAnnotationsResponse]: ...

@@ -1022,6 +1022,8 @@ would have to wait is returned with the flag IN_DOUBT and no outcome.
 """
 BULK_CALLS: Final = ("bulk-calls", "yes")
 """The gRPC metadata entry that accompanies `MERGED_CALLS` if the merged calls are bulk traffic, not live traffic."""
+FINAL_TEXT_KEYS: Final = ("text-keys", "final")
+"""The gRPC metadata entry by which a router says that it has chosen the keys of a batch's texts."""
 RESENDS_WAITING: Final = ("resends-waiting", "yes")
 """The gRPC metadata entry by which a router asks a group to keep a batch in order behind an underfunded bucket.
 

@@ -8,6 +8,7 @@ from engine.service.annotations.annotation_log import KEY_WAIT_S_MAX, Annotation
 from engine.service.replica_core import ReplicaCore
 from engine.storage.erasure.annotation_sealing import ChangeSealer
 from engine.storage.erasure.key_tree import KeyTree
+from engine.upgrade_gate.levels import LEVEL_13
 
 
 class AnnotationSealer:
@@ -37,5 +38,7 @@ class AnnotationSealer:
             await self._log.wait_for_key_tree(sorted(new_groups), tree_id, epoch, deadline_s)
             ready_groups |= new_groups
         tree = self._replica.machine.store.keys.ring.trees[tree_id]
-        sealed = dict(zip(items, self._sealer.seal([changes[item] for item in items], tree), strict=True))
+        has_random_terms = self._replica.gate.allows(LEVEL_13)
+        sealed_changes = self._sealer.seal([changes[item] for item in items], tree, has_random_terms=has_random_terms)
+        sealed = dict(zip(items, sealed_changes, strict=True))
         return [sealed.get(item, change) for item, change in enumerate(changes)]

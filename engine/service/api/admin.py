@@ -498,6 +498,7 @@ class AdminServicer:
             clock_warning=replica.clock_monitor.warning,
             shortage=replica.space_warning,
             reused_ids=len(replica.reused_ids.report.reused_ids),
+            archives=replica.history.archives,
             backup_as_of=replica.history.backed_up_ns,
             events=replica.history.list_events(),
             erased_index=machine.store.eraser.find_erased_index(machine.synced_log_index),

@@ -1,8 +1,9 @@
 """AnnotateTransfers on the coordinator of the transfers. `engine.core.annotations` describes the protocol."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import batched
 from typing import Final, NamedTuple, cast
 
 import msgspec
@@ -10,13 +11,14 @@ import numpy as np
 from blake3 import blake3
 
 from engine.access.callers import require_annotatable
-from engine.core.annotations import CONFLICT, AnnotationState, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.annotations import BANK, CONFLICT, AnnotationState, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
-from engine.core.formats.texts import TextKind, find_text_keys
+from engine.core.formats.texts import ID_BYTES, TextKind, find_text_keys, is_opaque_key
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.messages.message_codec import ids_to_words
+from engine.messages.payment_legs import is_payment
 from engine.messages.responses import log_indexes
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.grpc.server import Context
@@ -25,9 +27,12 @@ from engine.service.callers import build_router_fault, caller_identity, is_forwa
 from engine.service.pipeline.write import Caller
 from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.chains import read_legs
 from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
 from engine.service.replica import Replica
+from engine.storage.erasure.sealing import NoKey
 from engine.storage.journal.row_reader import SIDES
+from engine.upgrade_gate.levels import LEVEL_13
 from postingengine.ids import IdBytes
 from postingengine.metadata import encode_pairs
 from postingengine.v1.annotation_pb2 import (
@@ -41,6 +46,8 @@ from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.v1.types_pb2 import Consistency
 
 DIGEST_BYTES: Final = 16
+_APPLIED: Final = AnnotationOutcome.ANNOTATION_OUTCOME_APPLIED
+_PLACEHOLDERS: Final = frozenset(reason.pair.encode() for reason in NoKey)
 _LINEARIZABLE: Final = Consistency()
 _UNDECIDED: Final = unavailable(Reason.NOT_READY, "the transfer's coordinator has no outcome for it yet; retry shortly")
 
@@ -55,13 +62,62 @@ class _PlannedChange(NamedTuple):
     copy_groups: set[int]
     """The other groups that will get the change's pairs."""
     has_permanent_texts: bool
+    has_text_hash: bool
+    starts_chain: bool
 
 
 async def annotate_transfers(
     replica: Replica, request: AnnotateTransfersRequest, context: Context, deadline_s: float
 ) -> AnnotateTransfersResponse:
-    """Decide the changes, and respond after every group shows those that took effect. Raises `CallFailed`."""
+    """Decide the changes, and respond after every group shows those that took effect. Raises `CallFailed`.
+
+    The bank's redaction of a payment's id then redacts the payment's other legs, because each has a copy of its texts.
+    A retry of that redaction finishes the work.
+    """
     require_valid_changes(request)
+    response, plans = await _apply_changes(replica, request, context, deadline_s)
+    redactions = [
+        plan
+        for plan, result in zip(plans, response.results, strict=True)
+        if plan.starts_chain and plan.change.redacts and plan.change.sides == BANK and result.outcome == _APPLIED
+    ]
+    try:
+        for changes in batched(
+            await _list_leg_redactions(replica, redactions, deadline_s), BATCH_IDS_MAX, strict=False
+        ):
+            legs_response, _ = await _apply_changes(
+                replica, AnnotateTransfersRequest(changes=changes), context, deadline_s
+            )
+            indexes = {index.group: index.log_index for index in (*response.log_indexes, *legs_response.log_indexes)}
+            del response.log_indexes[:]
+            response.log_indexes.extend(log_indexes(tuple(indexes.items())))
+    except CallFailed as error:
+        message = f"only a part of the payment is redacted, because {error.fault.message}; retry with the same ids"
+        raise CallFailed(outcome_unknown(message)._replace(group=error.fault.group)) from error
+    return response
+
+
+async def _list_leg_redactions(
+    replica: Replica, plans: Sequence[_PlannedChange], deadline_s: float
+) -> list[AnnotationChange]:
+    """Return a redaction of each further leg of the payments that `plans` have redacted.
+
+    A leg that an interrupted attempt has redacted is included, so that the retry waits for its other groups.
+    """
+    changes = list[AnnotationChange]()
+    for plan, legs in zip(
+        plans, await read_legs(replica, [plan.transfer.id for plan in plans], deadline_s), strict=True
+    ):
+        for leg in (stored.transfer for stored in legs) if is_payment(plan.transfer.id, legs) else ():
+            if leg.id != plan.transfer.id and leg.ledger == plan.transfer.ledger:  # The caller's role names ledgers.
+                id = blake3(plan.change.id + leg.id).digest(DIGEST_BYTES)
+                changes.append(AnnotationChange(id=id, transfer=leg.id, redact=True))
+    return changes
+
+
+async def _apply_changes(
+    replica: Replica, request: AnnotateTransfersRequest, context: Context, deadline_s: float
+) -> tuple[AnnotateTransfersResponse, list[_PlannedChange]]:
     await replica.annotations.require_ready(deadline_s)
     epoch = replica.placement_epoch  # It is read before the plans, so that a cutover between them rejects the record.
     plans = await _plan_changes(replica, request.changes[:], context, deadline_s)
@@ -78,6 +134,13 @@ async def annotate_transfers(
     caller = Caller(caller_identity(context), 1, epoch=epoch)
     log_index, receipts = await replica.annotations.log(list(changes.values()), caller, deadline_s)
     results = dict(zip(changes, receipts, strict=True))
+    if replays := {
+        item: (request.changes[item], changes[item].target.key, receipt.version)
+        for item, (receipt, is_replay) in results.items()
+        if is_replay and receipt.outcome is ChangeOutcome.APPLIED and request.changes[item].set
+    }:
+        reused_items = await replica.applier.run(partial(_find_other_values, replica, replays))
+        results |= dict.fromkeys(reused_items, (CONFLICT, False))
     shared_keys = {
         change.target.key: None
         for item, change in changes.items()
@@ -86,10 +149,11 @@ async def annotate_transfers(
     indexes = {replica.identity.group: log_index} | await _deliver(replica, list(shared_keys), deadline_s)
     if denied := [item for item, (receipt, _) in results.items() if receipt.outcome is ChangeOutcome.DENIED]:
         raise CallFailed(_build_denial(request.changes[denied[0]], has_others=len(denied) < len(plans)))
-    return AnnotateTransfersResponse(
+    response = AnnotateTransfersResponse(
         results=[_build_result(*results.get(item, (CONFLICT, False)), plan) for item, plan in enumerate(plans)],
         log_indexes=log_indexes(tuple(indexes.items())),
     )
+    return response, plans
 
 
 async def _plan_changes(
@@ -99,7 +163,7 @@ async def _plan_changes(
     plans = list[_PlannedChange]()
     for start in range(0, len(changes), BATCH_IDS_MAX):
         part, consistency = changes[start : start + BATCH_IDS_MAX], CURRENT_STATE if start else _LINEARIZABLE
-        job = partial(_plan_part, replica, part)
+        job = partial(_plan_part, replica, part, replica.gate.allows(LEVEL_13))
         for plan in await replica.read(consistency, deadline_s, job, is_short=len(part) <= SHORT_IDS_MAX):
             if plan is not None:
                 plans.append(plan)
@@ -112,7 +176,9 @@ async def _plan_changes(
     return plans
 
 
-def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_PlannedChange | None]:
+def _plan_part(
+    replica: Replica, changes: Sequence[AnnotationChange], hides_values: bool
+) -> list[_PlannedChange | None]:
     """Return each change's plan, or None unless this group has decided its transfer. Runs on the apply thread."""
     ledger_state, plans = replica.machine.ledger_state, list[_PlannedChange | None]([None] * len(changes))
     encoded = encode_transfers(replica, ids_to_words([change.transfer for change in changes]))
@@ -123,6 +189,7 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_P
     values = replica.machine.store.texts.read_row_values(records.rows)
     kinds = {records.items.item(index): value[0] for index, value in values.items() if value[0] != TextKind.REFERENCE}
     text_keys = {records.items.item(index): key for index, key in find_text_keys(records.rows).items()}
+    bound_digests = replica.machine.store.annotations.read_digests([change.id for change in changes if change.set])
     for item, outcome, sides in zip(*(column.tolist() for column in columns), strict=True):
         stored = transfers[item]
         if stored is None or not outcome or stored.coordinator != stored.group:
@@ -135,8 +202,19 @@ def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_P
         )
         groups = list_copy_groups(ledger_state, target, is_redacted=changes[item].redact)
         is_permanent = kinds.get(item, TextKind.SEALED_TRANSFER) != TextKind.SEALED_TRANSFER
+        starts_chain = bool(stored.chain_state) and not stored.leg
+        has_hash = bool(target.text_key) and not is_opaque_key(target.text_key)
+        change = _build_change(changes[item], target, bool(groups))
+        if hides_values and change.pairs and bound_digests.get(change.id) != change.digest:
+            change = _hide_values(change)
         plans[item] = _PlannedChange(
-            _build_change(changes[item], target, bool(groups)), transfer, id_groups[item], groups, is_permanent
+            change,
+            transfer,
+            id_groups[item],
+            groups,
+            is_permanent,
+            has_hash,
+            starts_chain,
         )
     return _adapt_to_states(replica, plans) if replica.machine.store.annotations.has_states else plans
 
@@ -173,6 +251,29 @@ def _build_change(request: AnnotationChange, target: Target, needs_copies: bool)
     contents = pairs, removed_keys, request.expected_version if request.HasField("expected_version") else None
     digest = blake3(msgspec.msgpack.encode((request.transfer, *contents, request.redact))).digest(DIGEST_BYTES)
     return Change(request.id, digest, target, *contents, request.redact, needs_copies, request.sides)
+
+
+def _hide_values(change: Change) -> Change:
+    """Return a change whose digest covers only the sizes of its values, because the digest outlasts their erasure."""
+    outline = [(pair.partition(b"=")[0], len(pair)) for pair in change.pairs]
+    contents = change.target.key[:ID_BYTES], outline, change.removed_keys, change.expected_version, change.redacts
+    return msgspec.structs.replace(change, digest=blake3(msgspec.msgpack.encode(contents)).digest(DIGEST_BYTES))
+
+
+def _find_other_values(replica: Replica, replays: Mapping[int, tuple[AnnotationChange, bytes, int]]) -> list[int]:
+    """Return the replayed changes whose stored values are readable and differ. Runs on the apply thread.
+
+    Each is given with the key of its transfer and the version that it made.
+    """
+    store = replica.machine.store
+    revisions = store.annotations.read_revisions([replay[1:] for replay in replays.values()], store.keys.ring)
+    return [
+        item
+        for (item, (change, _, _)), revision in zip(replays.items(), revisions, strict=True)
+        if revision.pairs
+        and _PLACEHOLDERS.isdisjoint(revision.pairs)
+        and set(revision.pairs) != {pair.encode() for pair in encode_pairs(change.set)}
+    ]
 
 
 async def _bind_ids(replica: Replica, plans: Sequence[_PlannedChange], epoch: int, deadline_s: float) -> set[int]:
@@ -227,4 +328,5 @@ def _build_result(receipt: Receipt, is_replay: bool, plan: _PlannedChange) -> An
         version=receipt.version,
         timestamp=receipt.time_ns,
         has_permanent_texts=plan.change.redacts and plan.has_permanent_texts,
+        has_text_hash=plan.change.redacts and plan.has_text_hash,
     )

@@ -28,7 +28,7 @@ from engine.core.outcomes import Outcome
 from engine.messages.account_codec import AccountCommands
 from engine.messages.responses import BatchResponse
 from engine.service.api.account_commands import post_commands
-from engine.service.api.sealed_commands import merge_retry
+from engine.service.api.post_requests import merge_retry
 from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 

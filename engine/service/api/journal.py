@@ -106,7 +106,7 @@ class JournalServicer:
     async def NoteBackup(self, request: NoteBackupRequest, context: Context) -> NoteBackupResponse:  # noqa: N802
         """Record the time that the latest backup covers, for the metrics, and the formats that it can copy."""
         self._require_same_cluster(request)
-        await self._replica.history.note_backup(request.as_of)
+        await self._replica.history.note_backup(request.as_of, request.archive)
         self._replica.gate.note_backup(request.format_level, context.peer())
         return NoteBackupResponse()
 

@@ -4,8 +4,13 @@ lookups and settings changes.
 
 from typing import Final, TypeAlias
 
+import msgspec
+import numpy as np
+
 from engine.core.formats.records import RECORD_BYTES
+from engine.core.formats.texts import ID_BYTES
 from engine.messages.batch import clamp_attempt
+from engine.messages.opaque_keys import LOOKUP_IDS_MAX
 from engine.messages.texts import read_texts
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
@@ -34,10 +39,12 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsResponse,
     ReadSnapshotRequest,
     ReadSnapshotResponse,
+    ReadTextKeysRequest,
+    ReadTextKeysResponse,
     SumAccountsRequest,
     SumAccountsResponse,
 )
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, unreadable
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.service.api.ledgers import change_ledgers
 from engine.service.api.proposals import change_proposals
@@ -52,10 +59,12 @@ from engine.service.cross_group.reused_ids.worker import find_ids
 from engine.service.pipeline.transfers import view_results
 from engine.service.pipeline.write import Caller
 from engine.service.reading.account_sums import AccountSumReader
+from engine.service.reading.stored_keys import read_stored_keys
 from engine.service.reading.transfer_callers import read_transfer_callers
 from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.split.buckets import BucketIndex, make_buckets, merge_buckets, rank_buckets, read_buckets
+from postingengine.v1.types_pb2 import Consistency
 
 _Request: TypeAlias = (
     MakeBucketsRequest
@@ -65,6 +74,7 @@ _Request: TypeAlias = (
     | ReadReusedIdsRequest
     | ReadSnapshotRequest
     | KeepTextsRequest
+    | ReadTextKeysRequest
     | LogAnnotationsRequest
     | ClaimIdsRequest
     | ChangeLedgersRequest
@@ -160,6 +170,18 @@ class PeerServicer:
         deadline = deadline_s(context, self._default_timeout_s)
         await self._replica.log_texts(read_texts(request.texts), deadline, frees=request.frees)
         return KeepTextsResponse()
+
+    async def ReadTextKeys(self, request: ReadTextKeysRequest, context: Context) -> ReadTextKeysResponse:  # noqa: N802
+        """Return which texts some stored transfers have."""
+        self._require_same_cluster(request)
+        if len(request.ids) % ID_BYTES or len(request.ids) > ID_BYTES * LOOKUP_IDS_MAX:
+            raise CallFailed(unreadable("list of ids"))
+        ids, deadline = (
+            np.frombuffer(request.ids, np.uint64).reshape(-1, 2),
+            deadline_s(context, self._default_timeout_s),
+        )
+        keys = await read_stored_keys(self._replica, ids, Consistency(), deadline)
+        return ReadTextKeysResponse(keys=msgspec.msgpack.encode(keys))
 
     async def LogAnnotations(self, request: LogAnnotationsRequest, context: Context) -> LogAnnotationsResponse:  # noqa: N802
         """Log the ids of annotation changes, or copies of annotations, for the coordinator of their transfers."""

@@ -22,14 +22,23 @@ from engine import short_path
 from engine.access.callers import denied_transfers, may_post_anything
 from engine.core.apply.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.checks.validation import SHORT_CHAIN_LEGS_MAX, SingleTransferValidator
-from engine.core.formats.records import RECORD_BYTES, Words, as_words
+from engine.core.formats.records import ID, RECORD_BYTES, Words, as_words
+from engine.core.formats.texts import OPAQUE_MARK
 from engine.host.shared_tasks import start_shared_task
 from engine.messages.batch import Batch, find_item_faults, read_batch, refuse_commands
 from engine.messages.moved_amounts import UNKNOWN_AMOUNT, has_open_amount, mask_open_amounts, start_moved_amounts
+from engine.messages.opaque_keys import choose_keys, mask_doubtful, plan_second_attempt
 from engine.messages.responses import BatchResponse, Results, empty_results, serialize_post_response
 from engine.messages.texts import NO_TEXTS, Texts, select_referenced_texts
-from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault, with_item_index
-from engine.rpc.groups.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
+from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault, after_unknown, with_item_index
+from engine.rpc.groups.group_client import (
+    BULK_CALLS,
+    FINAL_TEXT_KEYS,
+    MERGED_CALLS,
+    ROW_CALLERS_KEY,
+    ROW_CALLERS_MAX,
+    TENTATIVE_POST,
+)
 from engine.rpc.grpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.streams import SHORT_ROWS_MAX
@@ -46,6 +55,7 @@ from engine.service.callers import (
     RequestMetadata,
     bind_to_placement,
     check_router,
+    is_forwarded,
     must_check_ids,
     name_sender,
     parse_request_metadata,
@@ -56,10 +66,13 @@ from engine.service.lookups import is_probably_stored, run_lookup
 from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.pipeline.transfers import Transfers, has_flags, view_results, words_of_results, wrap_rows
 from engine.service.pipeline.write import Caller, Priority, RouteCheck, WriteScope
+from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.moved_amounts import read_moved_amounts
+from engine.service.reading.stored_keys import read_stored_keys
 from engine.service.replica import Replica
 from engine.service.split.buckets import defer_cross_group_retries, may_have_retries
 from engine.storage.reading.stored_outcomes import read_stored_results
+from engine.upgrade_gate.levels import LEVEL_13
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 LOG: Final = logging.getLogger(__name__)
@@ -87,14 +100,19 @@ class PostRequest(msgspec.Struct, frozen=True):
     """The transfers that could not be decoded, or that the caller may not post."""
     caller: Caller
     sender: RequestMetadata
+    sent: Batch | None = None
+    """The batch before this replica chose the keys of its texts. None if it has no texts, or a router has done that."""
 
 
-def read_post_request(data: bytes, context: Context, sender: RequestMetadata, caller: Caller) -> PostRequest:
+def read_post_request(
+    replica: Replica, data: bytes, context: Context, sender: RequestMetadata, caller: Caller
+) -> PostRequest:
     """Parse a serialized `PostTransfersRequest`, and check its caller's roles. Raises `CallFailed`.
 
     `sender` and `caller` come from `check_sender`.
     """
-    batch = read_batch(data)
+    has_final_keys = FINAL_TEXT_KEYS in (context.invocation_metadata() or ()) and is_forwarded(sender, context)
+    batch = read_batch(data, has_final_keys=has_final_keys)
     refuse_commands(batch.words)
     faults = batch.faults
     if denials := denied_transfers(context, batch.words):
@@ -104,7 +122,9 @@ def read_post_request(data: bytes, context: Context, sender: RequestMetadata, ca
         row_callers = dict(context.invocation_metadata() or ()).get(ROW_CALLERS_KEY)
         if isinstance(row_callers, str) and len(identities := row_callers.split()) == len(batch.words):
             caller = msgspec.structs.replace(caller, row_identities=tuple(map(truncate_identity, identities)))
-    return PostRequest(batch, faults, caller, sender)
+    if has_final_keys or not batch.texts:
+        return PostRequest(batch, faults, caller, sender)
+    return PostRequest(choose_keys(batch) if replica.gate.allows(LEVEL_13) else batch, faults, caller, sender, batch)
 
 
 def check_sender(replica: Replica, context: Context, priority: Priority | None) -> tuple[RequestMetadata, Caller]:
@@ -242,11 +262,13 @@ class SinglePost:
         self._metadata, caller = self._handler.check_sender(self._sender_key, self._context)
         # A router's shared batch may name a caller per row, which only the parser reads.
         names_callers = self._is_shared and caller.is_router and len(packed) > RECORD_BYTES
-        is_bare = self._is_bare and not names_callers and may_post_anything(self._context)
+        is_bare = self._is_bare and not names_callers and OPAQUE_MARK not in packed and may_post_anything(self._context)
         if is_bare and (valid_rows or validator.is_valid(packed) or validator.are_valid(packed)):
             caller = replace(caller, is_shared=True) if self._is_shared else caller
         else:
-            self._request = request = read_post_request(self._data, self._context, self._metadata, caller)
+            self._request = request = read_post_request(
+                self._handler.replica, self._data, self._context, self._metadata, caller
+            )
             # A later field of the message can replace the packed transfers with which it starts.
             rows, caller, texts = request.batch.words, request.caller, request.batch.texts
             self.packed = packed = rows.tobytes()
@@ -272,6 +294,8 @@ class SinglePost:
         if write.fault is not None:
             return self._respond(write.fault)
         is_plain = has_plain_outcomes(replica, write)
+        if is_plain and (request := self._request) is not None and request.sent is not None:
+            is_plain = not mask_doubtful(request.sent, request.batch.words, view_results(write)).any()
         needs_amounts = has_open_amount(self.packed) and (is_typed or reports_amounts(self._metadata, replica))
         if is_plain and not needs_amounts:
             moved = start_moved_amounts(as_words(self.packed), view_results(write), None)[0] if is_typed else None
@@ -382,6 +406,8 @@ async def finish_post(
 async def _serialize_response(
     replica: Replica, request: PostRequest, response: BatchResponse, deadline_s: float, count: CountResults | None
 ) -> bytes:
+    if request.sent is not None:
+        response = await _compare_texts(replica, request, request.sent, response, deadline_s)
     if replica.recalls.buckets.has_buckets:
         deferred = await defer_cross_group_retries(replica, request.batch.words, response, deadline_s)
         response = response if deferred is response else report_redirects(replica, deferred, request.caller)
@@ -394,6 +420,34 @@ async def _serialize_response(
     ):
         moved = await read_moved_amounts(replica, batch.words, response.results, is_open, deadline_s)
     return serialize_post_response(response, moved, is_packed=batch.is_packed)
+
+
+async def _compare_texts(
+    replica: Replica, request: PostRequest, sent: Batch, response: BatchResponse, deadline_s: float
+) -> BatchResponse:
+    """Do steps 3 and 4 of `engine.messages.opaque_keys`. Raises `CallFailed`."""
+    rows, results = request.batch.words, response.results
+    if not len(items := np.flatnonzero(mask_doubtful(sent, rows, results))):
+        return response
+    try:
+        keys = await read_stored_keys(replica, rows[items, ID : ID + 2], CURRENT_STATE, deadline_s)
+        stored_keys, may_be_opaque = dict(zip(items.tolist(), keys, strict=True)), replica.gate.allows(LEVEL_13)
+        if (second := plan_second_attempt(sent, rows, results, stored_keys, may_be_opaque=may_be_opaque)) is None:
+            return response
+        caller = request.caller.select_rows(np.isin(np.arange(len(rows)), second.items))
+        retry = await post(replica, second.rows, [], caller, deadline_s, second.texts)
+    except CallFailed as error:
+        raise CallFailed(after_unknown(error.fault)) from error
+    return merge_retry(response, second.items.tolist(), retry)
+
+
+def merge_retry(response: BatchResponse, items: list[int], retry: BatchResponse) -> BatchResponse:
+    """Return a response in which some items have the results of their second attempt."""
+    results = response.results.copy()
+    results[items] = retry.results
+    retry_faults = [with_item_index(fault, items[fault_item_index(fault)]) for fault in retry.faults]
+    faults = sorted(response.faults + retry_faults, key=fault_item_index)
+    return BatchResponse(results, faults, retry.log_indexes or response.log_indexes)
 
 
 def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:

@@ -306,7 +306,7 @@ class PostingServicer:
     async def _post_batch(
         self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
-        request = read_post_request(data, context, *check_sender(self._replica, context, priority))
+        request = read_post_request(self._replica, data, context, *check_sender(self._replica, context, priority))
         turns, sender = self._replica.pipeline.turns, name_sender(request.sender, context)
         arrived_s = turns.begin_post(sender)
         try:

@@ -33,9 +33,9 @@ from engine.core.outcomes import Outcome
 from engine.messages.account_codec import AccountCommands
 from engine.messages.responses import BatchResponse
 from engine.messages.texts import compute_text_key
-from engine.rpc.faults import CallFailed, with_item_index
+from engine.rpc.faults import CallFailed
 from engine.service.api.account_owners import extract_accounts
-from engine.service.api.post_requests import fault_item_index
+from engine.service.api.post_requests import merge_retry
 from engine.service.replica import Replica
 from engine.storage.erasure.sealing import could_be_same_text, has_erasable_texts, seal_name, seal_text
 from engine.storage.reading.transfer_lookup import look_up_ids
@@ -70,14 +70,6 @@ async def post_sealed(
     rows = _replace_keys(sealed.rows, stored_keys)[items]
     retry = await post(AccountCommands(rows, [], {}, [sealed.tagged[item] for item in items]))
     return merge_retry(response, items, retry)
-
-
-def merge_retry(response: BatchResponse, items: list[int], retry: BatchResponse) -> BatchResponse:
-    """Return a response in which some items have the results of their second attempt."""
-    results = response.results.copy()
-    results[items] = retry.results
-    retry_faults = [with_item_index(fault, items[fault_item_index(fault)]) for fault in retry.faults]
-    return BatchResponse(results, sorted(response.faults + retry_faults, key=fault_item_index), response.log_indexes)
 
 
 async def _seal(

@@ -19,6 +19,7 @@ from engine.service.background_tasks import start_background_task
 from engine.service.erasure.key_exchange import KeyExchange
 from engine.service.pipeline.texts import TextItems
 from engine.service.replica_core import ReplicaCore
+from engine.storage.erasure.key_tree import KeyTree
 from engine.storage.erasure.transfer_sealing import TextSealer, needs_sealing
 
 LOG: Final = logging.getLogger(__name__)
@@ -34,6 +35,7 @@ class LeaderSealer:
     def __init__(self, replica: ReplicaCore, exchange: KeyExchange) -> None:
         self._replica, self._exchange, self._loop = replica, exchange, asyncio.get_running_loop()
         self._sealer: TextSealer | None = None
+        self._checked_tree: KeyTree | None = None
         self._task: asyncio.Task[None] | None = None
         self._hold: asyncio.Event | None = None
         """Writes wait for this event in step 2."""
@@ -63,6 +65,10 @@ class LeaderSealer:
     def seal(self, texts: TextItems) -> TextItems:
         """Return the texts of admitted writes as they must be logged."""
         if self._sealer is not None:
+            tree = self._replica.machine.store.keys.ring.trees.get(self._sealer.tree_id)
+            if tree is not None and tree is not self._checked_tree:
+                self._sealer = TextSealer(tree) if self._sealer.has_erased_text(tree) else self._sealer
+                self._checked_tree = tree
             return self._sealer.seal(texts, self._replica.machine.ledger_state.hash_seed)
         if any(needs_sealing(value) for _, value in texts):
             raise AssertionError("a description was admitted without a key")

@@ -53,6 +53,7 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.records import Words, as_words
+from engine.core.formats.texts import is_opaque_key
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.pacing.deadlines import DeadlineWatch
@@ -246,7 +247,9 @@ class Pipeline:
         kind = write.kind
         if kind.validate is not None:
             kind.validate(write, self._machine.ledger_state)
-        needs_gate = not self._machine.store.has_newest_version and kind.needs_newest_version(write)
+        needs_gate = not self._machine.store.has_newest_version and (
+            kind.needs_newest_version(write) or any(map(is_opaque_key, write.texts))
+        )
         if needs_gate and (fault := self._find_gate_fault(f"these {kind.noun}")):
             raise CallFailed(fault)
         if kind.list_remote_times is not None:

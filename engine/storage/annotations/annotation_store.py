@@ -4,8 +4,9 @@ The tables are written in the transaction that appends the records' journal bloc
 never refer to those blocks, so they stay complete after the blocks have moved to cold storage. Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final
@@ -16,14 +17,16 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision, Target
-from engine.core.formats.annotation_pairs import is_sealed
+from engine.core.formats.annotation_pairs import TERM_PREFIX, is_sealed, list_index_digests
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import KIND_BYTE, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations import tables
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
-from engine.storage.erasure.annotation_sealing import PairOpener
+from engine.storage.erasure.annotation_sealing import PairOpener, decrypt_terms, hash_for_directory
+from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.key_ring import KeyRing
+from engine.storage.erasure.pair_directory import DecryptedPairs, PairDirectory, StoredItem
 
 DATABASE: Final = b"annotations"
 PLAIN_SEARCH_VERSIONS: Final = 32
@@ -40,8 +43,10 @@ def list_transfer_keys(rows: Words) -> list[bytes]:
 class AnnotationStore(RecordPayloadStore[bytes | None]):
     """Holds the annotations and redactions of the transfers that one group stores."""
 
-    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
+    def __init__(self, environment: lmdb.Environment, folder: Path, keys: KeyFile) -> None:
         super().__init__(environment, DATABASE, folder)
+        scan_states = partial(self.scan_saved, prefix=tables.STATES)
+        self._directory = PairDirectory(keys, scan_states, lambda: _select_states(self.list_unsaved()), _decrypt_states)
         self.has_states = self._has_saved(tables.STATES)
         """Whether any transfer was annotated or redacted. Until then, reads skip all lookups."""
         self.has_redactions = self._has_saved(tables.REDACTED)
@@ -64,10 +69,12 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         self.may_have_undelivered |= tables.UNDELIVERED in prefixes
         self.uses_keys |= tables.USES_KEYS in prefixes
         self._unsaved.update(writes)
+        self._directory.note_applied(_select_states(writes.items()))
         return rows, results
 
     def save(self, transaction: lmdb.Transaction) -> None:
         """Write the changes up to the last `begin_save`, within the caller's LMDB transaction."""
+        self._directory.absorb()
         for key in sorted(self._saving):
             if (value := self._saving[key]) is None:
                 transaction.delete(key, db=self._database)
@@ -96,6 +103,12 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         targets = (tables.decode_state(self._saving[key] or b"").target for key in keys)
         return [target for target in targets if target.text_key]
 
+    def list_redacted_ids(self, transaction: lmdb.Transaction) -> list[bytes]:
+        """Return the ids of all transfers whose redaction is saved, within a save's transaction."""
+        with transaction.cursor(db=self._database) as cursor:
+            keys = map(bytes, cursor.iternext(values=False)) if cursor.set_range(tables.REDACTED) else ()
+            return [key[1:17] for key in takewhile(lambda key: key.startswith(tables.REDACTED), keys)]
+
     def mask_redacted(self, rows: Words) -> npt.NDArray[np.bool_]:
         """Return which journal rows or packed events, shape (n, 16), belong to a redacted transfer. Shape (n,)."""
         if not self.has_redactions:
@@ -110,6 +123,20 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
             return {}
         with self._translate_decode_errors():
             return {key: tables.decode_state(value) for key, value in values.items()}
+
+    def find_index_digests(self, plain_pairs: Sequence[bytes]) -> list[list[bytes]]:
+        """Return the digests under which the index may list each pair. Raises `EngineStopped`."""
+        term_lists = self._directory.find_terms(hash_for_directory(plain_pairs))
+        return [
+            [*list_index_digests(pair), *(TERM_PREFIX + term for term in terms.view("V8").tolist())]
+            for pair, terms in zip(plain_pairs, term_lists, strict=True)
+        ]
+
+    def read_digests(self, change_ids: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the digest to which each known id of a change is bound."""
+        values = self._read(change_ids, tables.RECEIPTS)
+        with self._translate_decode_errors():
+            return {id: tables.decode_receipt(value).digest for id, value in values.items()}
 
     def select_decided(self, change_ids: Collection[bytes]) -> set[bytes]:
         """Return the ids of the changes that have a stored outcome."""
@@ -222,3 +249,11 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
                 f"{self._folder} has annotations that this release cannot decode ({error}): if a newer release wrote "
                 "them, upgrade this server; otherwise restore or replace this replica",
             ) from error
+
+
+def _select_states(items: Iterable[tuple[bytes, bytes | None]]) -> Iterator[StoredItem]:
+    return ((key, value) for key, value in items if value and key.startswith(tables.STATES))
+
+
+def _decrypt_states(items: Sequence[StoredItem], ring: KeyRing) -> DecryptedPairs:
+    return decrypt_terms((pair for _, value in items for pair in tables.decode_state(value).pairs), ring)

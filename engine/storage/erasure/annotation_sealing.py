@@ -13,12 +13,22 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
+import numpy.typing as npt
 from msgspec.structs import replace
 
 from engine.core.annotations import Change
-from engine.core.formats.annotation_pairs import LEAF_ADDRESS, build_sealed_pair, is_sealed, list_leaf_addresses
+from engine.core.formats.annotation_pairs import (
+    LEAF_ADDRESS,
+    TERM_PREFIX,
+    build_sealed_pair,
+    digest_for_index,
+    is_sealed,
+    list_index_digests,
+    list_leaf_addresses,
+)
 from engine.storage.erasure.key_ring import KeyRing
-from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree
+from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree, has_leaf_between
+from engine.storage.erasure.pair_directory import DecryptedPairs, TermSecret
 from engine.storage.erasure.sealing import NoKey
 
 if TYPE_CHECKING:
@@ -34,17 +44,21 @@ class ChangeSealer:
     """
 
     def __init__(self) -> None:
-        self._next_leaf = int.from_bytes(os.urandom(_LEAF_BYTES)) // 2
+        self._first_leaf = self._next_leaf = int.from_bytes(os.urandom(_LEAF_BYTES)) // 2
+        self._secret = TermSecret()
 
-    def seal(self, changes: Sequence[Change], tree: KeyTree) -> list[Change]:
+    def seal(self, changes: Sequence[Change], tree: KeyTree, *, has_random_terms: bool) -> list[Change]:
         """Return changes in which each pair and removed key is sealed."""
+        if has_leaf_between(tree.erased_leaves, *np.array([[self._first_leaf], [self._next_leaf]], np.uint64)):
+            self._first_leaf, self._secret = self._next_leaf, TermSecret()
         keys = list[tuple[bytes, bytes]]()
         while count := len(changes) - len(keys):
             leaves = np.uint64(self._next_leaf) + np.arange(count, dtype=np.uint64)
             self._next_leaf += count
             derived = zip(leaves.view("V8").tolist(), tree.derive(leaves), strict=True)
             keys += [(tree.id + leaf, key) for leaf, key in derived if key is not None]
-        return [_seal_change(change, *key) for change, key in zip(changes, keys, strict=True)]
+        secret = self._secret if has_random_terms else None
+        return [_seal_change(change, *key, secret) for change, key in zip(changes, keys, strict=True)]
 
 
 def open_pairs(pairs: Iterable[bytes], ring: KeyRing) -> dict[bytes, bytes | NoKey]:
@@ -73,6 +87,19 @@ def open_pairs(pairs: Iterable[bytes], ring: KeyRing) -> dict[bytes, bytes | NoK
     return opened
 
 
+def decrypt_terms(pairs: Iterable[bytes], ring: KeyRing) -> DecryptedPairs:
+    """Return a hash and the term of each readable one among stored pairs that has a random term."""
+    opened = open_pairs((pair for pair in pairs if digest_for_index(pair).startswith(TERM_PREFIX)), ring)
+    plain_pairs = {pair: text for pair, text in opened.items() if not isinstance(text, NoKey)}
+    terms = np.frombuffer(b"".join(map(digest_for_index, plain_pairs)), np.uint64)[1::2]
+    return DecryptedPairs(hash_for_directory(plain_pairs.values()), terms, NoKey.MISSING not in opened.values())
+
+
+def hash_for_directory(plain_pairs: Iterable[bytes]) -> npt.NDArray[np.uint64]:
+    """Return the hash under which the directory lists each pair."""
+    return np.frombuffer(b"".join(list_index_digests(pair)[1] for pair in plain_pairs), np.uint64)[::2]
+
+
 class PairOpener:
     """Decrypts the stored pairs and removed keys of one read together. A text without its key gets a placeholder."""
 
@@ -90,10 +117,17 @@ class PairOpener:
         return tuple(sorted(text.value.encode() if isinstance(text, NoKey) else text for text in texts))
 
 
-def _seal_change(change: Change, leaf_address: bytes, leaf_key: bytes) -> Change:
+def _seal_change(change: Change, leaf_address: bytes, leaf_key: bytes, secret: TermSecret | None) -> Change:
+    def build_index_digest(text: bytes) -> bytes:
+        digest = list_index_digests(text)[1]
+        return digest if secret is None else TERM_PREFIX + secret.derive_terms([digest]).tobytes()
+
     cipher = _create_cipher(leaf_key)
     pairs, removed_keys = (
-        tuple(build_sealed_pair(text, leaf_address, cipher.encrypt(text, None)) for text in texts)
+        tuple(
+            build_sealed_pair(text, leaf_address, cipher.encrypt(text, None), build_index_digest(text))
+            for text in texts
+        )
         for texts in (change.pairs, change.removed_keys)
     )
     return replace(change, pairs=pairs, removed_keys=removed_keys)

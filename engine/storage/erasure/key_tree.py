@@ -153,6 +153,11 @@ def pack_accounts(accounts: Collection[bytes]) -> AccountIds:
     return np.frombuffer(b"".join(accounts), ACCOUNT_ID_DTYPE)
 
 
+def has_leaf_between(leaves: Leaves, firsts: Leaves, lasts: Leaves) -> bool:
+    """Return whether one of some sorted leaves lies in any of some ranges, which include their last leaves."""
+    return bool((leaves.searchsorted(firsts) < leaves.searchsorted(lasts, "right")).any())
+
+
 def _insert_sorted[T: np.generic](
     members: npt.NDArray[T], values: npt.NDArray[T]
 ) -> tuple[npt.NDArray[T], npt.NDArray[T]]:

@@ -1,6 +1,6 @@
 """Tracks which transfers use each sealed text, and finds the texts that only redacted transfers use.
 
-Transfers with equal texts share one stored text, so that bulk traffic stays cheap. A leader logs a *copy* of that text,
+The legs of a chain, and the transfers of a bulk request, share one stored text. A leader logs a *copy* of that text,
 sealed with a leaf of its own, at most `TEXT_REUSE_S` before it admits a transfer that uses it. A copy's leaf may
 therefore be destroyed if every transfer that used the text is redacted, and if the copy is older than
 `ERASURE_DELAY_NS`, because a later transfer brings a new copy.
@@ -16,6 +16,11 @@ key suffix         value
 `r` transfer hash  empty: that transfer is redacted
 =================  =====================================================================================================
 
+A request that stores no transfer, such as a conflict or a retry of a row that has a hash, leaves a text without a user
+under an opaque key. That key has the stem of the transfer's id, so a redaction examines all keys with that stem. It
+also stores the stem followed by `r`, for the texts that arrive later. The key `r` says that earlier redactions have
+their stems too.
+
 The database `erasure` lists the work that is left:
 
 =================  =====================================================================================================
@@ -26,15 +31,15 @@ key                value
 `s`                empty: the journal has a sealed text of a transfer
 =================  =====================================================================================================
 
-For example, the transfers T1 and T2 both have the description "Rent". A redaction of T1 hides it there, and the text
+For example, the legs T1 and T2 both have the description "Rent". A redaction of T1 hides it there, and the text
 stays for T2. After a redaction of T2, the leaves of all copies are destroyed.
 """
 
 import struct
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -44,7 +49,7 @@ import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, Target
 from engine.core.formats.records import REFERENCE, Words
-from engine.core.formats.texts import ID_BYTES, may_have_texts
+from engine.core.formats.texts import ID_BYTES, OPAQUE_STEM_BYTES, derive_opaque_stem, is_opaque_key, may_have_texts
 from engine.formatting import NS_PER_S
 from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
 from engine.storage.erasure.key_file import KeyFile
@@ -94,7 +99,15 @@ class TextUses:
     """The uses of one store's sealed texts. Any thread may read attributes, and only the thread that saves may
     write."""
 
-    def __init__(self, environment: lmdb.Environment, folder: Path, texts_name: bytes, keys: KeyFile) -> None:
+    def __init__(
+        self,
+        environment: lmdb.Environment,
+        folder: Path,
+        texts_name: bytes,
+        keys: KeyFile,
+        list_redacted_ids: Callable[[lmdb.Transaction], Iterable[bytes]] = lambda _: (),
+    ) -> None:
+        self._list_redacted_ids = list_redacted_ids
         self._environment, self._folder, self._keys = environment, folder, keys
         self._texts, self._work = (open_optional_database(environment, name) for name in (texts_name, DATABASE))
         self.is_in_use = self._has_doomed = False
@@ -137,12 +150,14 @@ class TextUses:
         if copies and not self.is_in_use:
             transaction.put(_IN_USE, b"", db=self._work)
             self.is_in_use = True
-        users, first_copies = _group_users(uses), dict(reversed(copies))
+        users, only_copies = _group_users(uses), dict(copies)
+        if len(only_copies) < len(copies):
+            only_copies = {key: value for key, value in dict(reversed(copies)).items() if value is only_copies[key]}
         with transaction.cursor(db=self._texts) as cursor:
             single_uses = {
                 key: value + hashes
                 for key, hashes in users.items()
-                if len(hashes) == USER_BYTES and (value := first_copies.get(key)) and value is texts[key]
+                if len(hashes) == USER_BYTES and (value := only_copies.get(key)) and value is texts[key]
             }
             _, added_count = cursor.putmulti(single_uses.items(), overwrite=False)
             if added_count < len(single_uses):
@@ -159,23 +174,52 @@ class TextUses:
                 own_copies, own_users, previous = copies_by_key.get(key, b""), users.get(key, b""), stored.get(key)
                 is_sealed = previous is not None and previous[0] == SEALED_TRANSFER_KIND
                 # The users of a plain text are not tracked, so no erasable copy may replace it.
-                if key in texts and (is_sealed or previous is None):
+                may_replace = previous == ERASED_TEXT if is_opaque_key(key) else is_sealed
+                if key in texts and (may_replace or previous is None):
                     entries[key] = texts[key]
                     if previous and (first_user := split_first_user(bytes(previous))[1]):
                         own_copies, own_users = own_copies + previous[COPY], own_users + first_user
                 if own_copies or (own_users and is_sealed):
                     entries[key + suffix] = _USE_HEADER.pack(self._now_ns, len(own_copies)) + own_copies + own_users
             cursor.putmulti(sorted(entries.items()))
-            for key in copies_by_key.keys() & stored.keys():  # A retry of a redacted transfer logs its text again.
+        self._schedule_late_copies(
+            transaction, copies_by_key.keys() & stored.keys(), copies_by_key.keys() - users.keys()
+        )
+
+    def _schedule_late_copies(
+        self, transaction: lmdb.Transaction, known_keys: set[bytes], unused_keys: set[bytes]
+    ) -> None:
+        """Schedule the texts that a retry or a conflict has logged after the redaction of its transfer."""
+        with transaction.cursor(db=self._texts) as cursor:
+            for key in known_keys:
                 if cursor.set_range(key + _REDACTED) and bytes(cursor.key()).startswith(key + _REDACTED):
                     self._schedule(transaction, key, self._now_ns)
+        for key in filter(is_opaque_key, sorted(unused_keys)):
+            if self._is_stem_redacted(transaction, key[:OPAQUE_STEM_BYTES]):
+                self._schedule(transaction, key, self._now_ns)
+
+    def _is_stem_redacted(self, transaction: lmdb.Transaction, stem: bytes) -> bool:
+        if transaction.put(_REDACTED, b"", overwrite=False, db=self._texts):
+            for id in self._list_redacted_ids(transaction):
+                transaction.put(derive_opaque_stem(id) + _REDACTED, b"", db=self._texts)
+        return transaction.get(stem + _REDACTED, db=self._texts) is not None
 
     def save_redactions(self, transaction: lmdb.Transaction, targets: Sequence[Target], time_ns: int) -> None:
         """Record that transfers are redacted, and schedule the examination of their texts."""
         transfers = np.frombuffer(b"".join(target.key for target in targets), np.uint64).reshape(-1, _TRANSFER_WORDS)
         hashes, keys = hash_transfers(transfers).view("V8").tolist(), {target.text_key for target in targets}
         with transaction.cursor(db=self._texts) as cursor:
-            marks = [target.text_key + _REDACTED + digest for target, digest in zip(targets, hashes, strict=True)]
+            marks, keys_by_stem = list[bytes](), dict[bytes, list[bytes]]()
+            for target, digest in zip(targets, hashes, strict=True):
+                own_stem, own_keys = derive_opaque_stem(target.key[:ID_BYTES]), {target.text_key}
+                for stem in (
+                    {own_stem, target.text_key[:OPAQUE_STEM_BYTES]} if is_opaque_key(target.text_key) else {own_stem}
+                ):
+                    if stem not in keys_by_stem:
+                        keys_by_stem[stem] = _list_keys_with_stem(cursor, stem)
+                    own_keys.update(keys_by_stem[stem])
+                marks += (own_stem + _REDACTED, *(key + _REDACTED + digest for key in own_keys))
+                keys |= own_keys
             stored_keys = {bytes(key) for key, _ in cursor.getmulti(sorted(keys))}
             # The stand-in makes `save` notice a copy that arrives after the redaction.
             stand_ins = [(key, ERASED_TEXT) for key in keys - stored_keys]
@@ -253,6 +297,11 @@ class TextUses:
                 while cursor.set_range(_DOOMED) and bytes(cursor.key()).startswith(_DOOMED):
                     cursor.delete()
         self._has_doomed = False
+
+
+def _list_keys_with_stem(cursor: lmdb.Cursor, stem: bytes) -> list[bytes]:
+    entries = map(bytes, cursor.iternext(values=False)) if cursor.set_range(stem) else ()
+    return [entry for entry in takewhile(lambda entry: entry.startswith(stem), entries) if len(entry) == ID_BYTES]
 
 
 def _decode_due_ns(entry: bytes) -> int:

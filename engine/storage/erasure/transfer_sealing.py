@@ -12,7 +12,8 @@ layout::
     25      8       the leaf, little-endian
     33      1       the kind of the encrypted text
     34      1       the number of metadata pairs
-    35      16 * n  the short digest of each pair (`engine.storage.views.index.pair_hashes`)
+    35      16 * n  the short digest of each pair (`engine.storage.views.index.pair_hashes`), which under an opaque key
+                    holds a random term (`engine.storage.erasure.pair_directory`)
                     the description and the metadata, padded to a multiple of 16 bytes and encrypted
             0 or 8  only in a store: the hash of the text's first user (`engine.storage.erasure.text_uses`)
 """
@@ -26,6 +27,7 @@ from operator import itemgetter
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.texts import (
@@ -35,11 +37,14 @@ from engine.core.formats.texts import (
     encode_description,
     extract_encoded_pairs,
     extract_reference,
+    is_opaque_key,
 )
 from engine.storage.erasure.key_ring import KeyRing
-from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree
+from engine.storage.erasure.key_tree import TREE_ID_BYTES, KeyTree, has_leaf_between
+from engine.storage.erasure.pair_directory import DecryptedPairs, StoredItem, TermSecret
 from engine.storage.erasure.sealing import NoKey
-from engine.storage.views.index.pair_hashes import digest_pairs, shorten_pair_digests
+from engine.storage.views.index.pair_hashes import build_short_digests, digest_pairs, hash_pair_digests
+from engine.storage.views.index.search_index import HASH_MASK
 
 SEALED_TRANSFER_KIND: Final = int(TextKind.SEALED_TRANSFER)
 COPY: Final = slice(17, 33)
@@ -65,15 +70,26 @@ class TextSealer:
     def __init__(self, tree: KeyTree, first_leaf: int | None = None) -> None:
         """Without `first_leaf`, each range of leaves starts at a random place among the 2^64 leaves."""
         starts = iter(_choose_range, None) if first_leaf is None else count(first_leaf, LEAVES_PER_RANGE)
-        self._leaves = chain.from_iterable(_generate_leaves(tree, starts))
+        self.tree_id, self._starts, self._secret = tree.id, list[int](), TermSecret()
+        self._leaves = chain.from_iterable(_generate_leaves(tree, self._remember(starts)))
+
+    def _remember(self, starts: Iterable[int]) -> Iterator[int]:
+        for start in starts:
+            self._starts.append(start)
+            yield start
+
+    def has_erased_text(self, tree: KeyTree) -> bool:
+        """Return whether a later state of the tree has lost one of this sealer's leaves, which must end its use."""
+        starts = np.array(self._starts, np.uint64)
+        return has_leaf_between(tree.erased_leaves, starts, starts + np.uint64(LEAVES_PER_RANGE - 1))
 
     def seal(self, texts: Sequence[tuple[bytes, bytes]], hash_seed: int) -> list[tuple[bytes, bytes]]:
         """Return keys with their encoded texts, of which the descriptions and metadata of transfers are sealed.
 
         `hash_seed` is the cluster's setting.
         """
-        pairs = [pair for _, value in texts if value[0] == FIRST_METADATA_KIND for pair in extract_encoded_pairs(value)]
-        digests = iter(shorten_pair_digests(digest_pairs(pairs), hash_seed) if pairs else ())
+        pair_lists = [(key, extract_encoded_pairs(value)) for key, value in texts if value[0] == FIRST_METADATA_KIND]
+        digests = iter(self._shorten_digests(pair_lists, hash_seed) if pair_lists else ())
         return [
             (
                 key,
@@ -83,6 +99,36 @@ class TextSealer:
             )
             for key, value in texts
         ]
+
+    def _shorten_digests(self, pair_lists: Sequence[tuple[bytes, list[bytes]]], hash_seed: int) -> list[bytes]:
+        """Return the short digest of each pair. A key that is a hash may get several copies, whose terms must agree."""
+        digests = digest_pairs(chain.from_iterable(pairs for _, pairs in pair_lists))
+        is_opaque = np.repeat([is_opaque_key(key) for key, _ in pair_lists], [len(pairs) for _, pairs in pair_lists])
+        terms = self._secret.derive_terms(digests) & HASH_MASK
+        return build_short_digests(
+            terms if is_opaque.all() else np.where(is_opaque, terms, hash_pair_digests(digests, hash_seed))
+        )
+
+
+def decrypt_pairs(items: Sequence[StoredItem], ring: KeyRing) -> DecryptedPairs:
+    """Return 32 bits of the digest and of the term of each readable pair that is stored under an opaque key."""
+    values = {
+        index: value
+        for index, (key, value) in enumerate(items)
+        if len(key) == ID_BYTES and is_opaque_key(key) and value[0] == SEALED_TRANSFER_KIND and value[_PAIR_COUNT]
+    }
+    opened, failures = open_transfer_texts(values, ring)
+    indexes = [index for index in opened if index not in failures]
+    pairs = [pair for index in indexes for pair in extract_encoded_pairs(opened[index])]
+    terms = b"".join([values[index][_DIGESTS : _DIGESTS + 16 * values[index][_PAIR_COUNT]] for index in indexes])
+    return DecryptedPairs(
+        shorten_for_directory(pairs), np.frombuffer(terms, np.uint32)[3::4], NoKey.MISSING not in failures.values()
+    )
+
+
+def shorten_for_directory(encoded_pairs: Iterable[bytes]) -> npt.NDArray[np.uint32]:
+    """Return the hash under which the directory lists each `key=value`."""
+    return np.frombuffer(b"".join(digest_pairs(encoded_pairs)), np.uint32)[::4]
 
 
 def needs_sealing(value: bytes) -> bool:

@@ -3,6 +3,8 @@
 The journal holds each text in the block of the log record that introduced it. The transaction that appends the block
 also writes the texts to this database, so the two always agree. Texts that are applied but not yet saved are in memory.
 Any thread may read.
+
+An opaque key keeps its first text, because a later request with the same row may have another text.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -15,25 +17,37 @@ import numpy as np
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE, Words
 from engine.core.formats.texts import (
+    OPAQUE_MARK,
     ResolvedReference,
     TextKind,
     TextsDamaged,
     decode_texts,
     extract_reference,
+    is_opaque_key,
     list_text_keys,
     may_have_texts,
     resolve_reference,
 )
+from engine.core.formats.words import SHIFT_32
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.environment import RecordPayloadStore
 from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.pair_directory import PairDirectory
 from engine.storage.erasure.sealing import SEALED_KIND, open_texts
 from engine.storage.erasure.text_uses import TextUses, list_uses
-from engine.storage.erasure.transfer_sealing import SEALED_TRANSFER_KIND, open_transfer_texts
+from engine.storage.erasure.transfer_sealing import (
+    ERASED_TEXT,
+    SEALED_TRANSFER_KIND,
+    decrypt_pairs,
+    open_transfer_texts,
+    shorten_for_directory,
+)
 from engine.storage.journal.block import peek_header
 from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.rows import PackedBlock
+from engine.storage.views.index.pair_hashes import hash_pairs
+from engine.storage.views.index.search_index import U64Array
 
 DATABASE: Final = b"texts"
 _REFERENCE_KIND: Final = int(TextKind.REFERENCE)
@@ -44,22 +58,33 @@ class StoredTexts(RecordPayloadStore[bytes]):
 
     def __init__(self, environment: lmdb.Environment, folder: Path, keys: KeyFile) -> None:
         super().__init__(environment, DATABASE, folder)
-        self.keys, self.uses = keys, TextUses(environment, folder, DATABASE, keys)
+        self.annotations = AnnotationStore(environment, folder, keys)
+        """The later changes of transfers, which say whose texts are redacted."""
+        self.keys, self.uses = keys, TextUses(environment, folder, DATABASE, keys, self.annotations.list_redacted_ids)
         self._unsaved_copies, self._saving_copies = list[tuple[bytes, bytes]](), list[tuple[bytes, bytes]]()
         """The keys and values of the sealed texts of transfers, of which several may have one key."""
         self.read_all_uses: Callable[[Collection[bytes]], Words] | None = None
         """During an import: returns the uses of some texts by all of its rows, which replace those of a save's rows."""
+        self._directory = PairDirectory(keys, self.scan_saved, self.list_unsaved, decrypt_pairs)
+        self.has_opaque_keys = False
+        """Whether a text with an opaque key was applied since the store was opened."""
         self.has_sealed_account_texts = False
         """Whether a sealed text of an account was applied since the store was opened."""
-        self.annotations = AnnotationStore(environment, folder)
-        """The later changes of transfers, which say whose texts are redacted."""
 
     def add_payload(self, payload: bytes) -> None:
         """Keep a log record's descriptions and text references in memory until they are saved.
 
         Raises `EngineStopped(DATA_DAMAGED)`.
         """
-        self._unsaved.update(texts := self._decode_payload(payload))
+        texts, unsaved, saving = self._decode_payload(payload), self._unsaved, self._saving
+        if OPAQUE_MARK not in payload:
+            unsaved.update(texts)
+        else:
+            for key, value in texts:
+                is_opaque = is_opaque_key(key) and value[0] == SEALED_TRANSFER_KIND
+                unsaved[key] = (unsaved.get(key) or saving.get(key) or value) if is_opaque else value
+                self.has_opaque_keys |= is_opaque
+            self._directory.note_applied(texts)
         self._unsaved_copies += (copies := [text for text in texts if text[1][0] == SEALED_TRANSFER_KIND])
         if len(copies) < len(texts):
             self.has_sealed_account_texts |= any(value[0] == SEALED_KIND for _, value in texts)
@@ -73,6 +98,7 @@ class StoredTexts(RecordPayloadStore[bytes]):
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the texts that were added before the last `begin_save`, and their uses by the save's `blocks`."""
+        self._directory.absorb()
         if blocks and (self._saving_copies or self.uses.is_in_use):
             if self.read_all_uses is None:
                 uses = list_uses(span.rows for span in join_blocks(block.data for block in blocks))
@@ -110,6 +136,19 @@ class StoredTexts(RecordPayloadStore[bytes]):
         """Return the descriptions and text references of the transfers in `rows`, shape (n, 16), keyed by reference."""
         text_keys = list_text_keys(rows) if self.has_any else []
         return self.read_texts(text_keys) if text_keys else {}
+
+    def find_pair_terms(self, encoded_pairs: Sequence[bytes], hash_seed: int) -> list[U64Array]:
+        """Return the hashes under which the search index may list each `key=value`. Raises `EngineStopped`."""
+        if not encoded_pairs:
+            return []
+        random_terms, hashes = (
+            self._directory.find_terms(shorten_for_directory(encoded_pairs)),
+            hash_pairs(encoded_pairs, hash_seed),
+        )
+        return [
+            np.union1d(terms.astype(np.uint64) << SHIFT_32, own)
+            for terms, own in zip(random_terms, hashes, strict=True)
+        ]
 
     def restore_references(self, rows: Words) -> Words:
         """Return the transfer `rows`, shape (n, 16), with each reference field restored to the value that the caller
@@ -167,6 +206,9 @@ class StoredTexts(RecordPayloadStore[bytes]):
     def read_raw_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the encoded texts under these keys, exactly as the journal has them."""
         values, saved_items = self._look_up(text_keys)
+        if opaque_keys := [key for key in values if is_opaque_key(key)]:
+            with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+                values.update(item for item in cursor.getmulti(opaque_keys) if item[1] != ERASED_TEXT)
         values.update(saved_items)
         return values
 

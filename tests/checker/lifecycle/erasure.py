@@ -10,7 +10,7 @@ from engine.core.annotations import AnnotationPayload, Change, list_texts
 from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import Kind, as_records
 from engine.core.formats.tagged_settings import NAME, SEALED_NAME
-from engine.core.formats.texts import TextKind, decode_texts, find_text_keys
+from engine.core.formats.texts import OPAQUE_STEM_BYTES, TextKind, decode_texts, derive_opaque_stem, find_text_keys
 from engine.storage.apply.tagged_settings import read_tagged_settings
 from engine.storage.erasure.annotation_sealing import open_pairs
 from engine.storage.erasure.key_ring import KeyRing
@@ -64,9 +64,15 @@ def _find_leaks(store: Store, ring: KeyRing, accounts: set[bytes], transfers: se
                 for owner, settings in zip(owners, map(tagged.get, records["timestamp"].tolist()), strict=True):
                     if settings and owner in accounts and _reveals_name(owner, settings, ring):
                         yield owner
+    text_owners = {owner for key, value in copies if value[0] == TextKind.SEALED_TRANSFER for owner in users[key]}
     for key, value in copies:
         if users[key] and users[key] <= accounts | transfers and _reveals_text(value, ring):
             yield from users[key]
+    # A text that only a conflict or a retry has brought must go with the transfer that has its id.
+    stems = {derive_opaque_stem(id): id for id in transfers if id in text_owners}
+    for key, value in copies:
+        if not users[key] and (id := stems.get(key[:OPAQUE_STEM_BYTES])) and _reveals_text(value, ring):
+            yield id
 
 
 def _list_readable_annotations(payload: bytes, ring: KeyRing) -> Iterator[bytes]:

@@ -1,7 +1,8 @@
 """Computes the 32-bit hashes under which the search index lists the metadata pairs of transfers.
 
 A sealed text carries these hashes, so that the index needs no key. It must not carry the XXH3 digest from which they
-derive, because that digest can be inverted for a short pair.
+derive, because that digest can be inverted for a short pair. Under an opaque key, it carries random terms instead
+(`engine.storage.erasure.pair_directory`).
 """
 
 from collections.abc import Iterable
@@ -26,9 +27,8 @@ def hash_pairs(encoded_pairs: Iterable[bytes], seed: int) -> U64Array:
     return hash_pair_digests(digest_pairs(encoded_pairs), seed)
 
 
-def shorten_pair_digests(digests: Iterable[bytes], seed: int) -> list[bytes]:
+def build_short_digests(hashes: U64Array) -> list[bytes]:
     """Return *short digests*, which hold only the term hash: 12 zero bytes, and that hash in little-endian order."""
-    hashes = hash_pair_digests(digests, seed)
     short_digests: list[bytes] = np.column_stack((np.zeros_like(hashes), hashes)).view("V16").ravel().tolist()
     return short_digests
 

@@ -9,7 +9,6 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.formats.annotation_pairs import list_index_digests
 from engine.core.formats.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.storage.annotations.tables import SORT_KEY, build_pair_prefix
 from engine.storage.journal.journal import Journal
@@ -36,10 +35,10 @@ class AnnotationSearcher:
     def __init__(self, journal: Journal, texts: StoredTexts, group: int, query: TransferSearchQuery) -> None:
         self._journal, self._texts, self._query = journal, texts, query
         self._prefixes = [
-            [build_pair_prefix(group, digest) for digest in list_index_digests(pair)]
-            for pair in sorted(query.annotations)
+            [build_pair_prefix(group, digest) for digest in digests]
+            for digests in texts.annotations.find_index_digests(sorted(query.annotations))
         ]
-        """For each pair, the prefixes of its plain and its sealed form. A transfer has at most one of the two."""
+        """For each pair, the prefixes of all its digests and terms. A transfer has at most one of them."""
 
     def search_page(self, page: SearchPageRequest, covered: ViewsProgress) -> TransferSearchPage:
         """Return one page. The caller must confirm that its transfers without a reference inherit the query's."""

@@ -10,7 +10,7 @@ caller pages through any other search with `TransferSearcher`.
 
 from collections import defaultdict
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -21,7 +21,6 @@ from engine.core.ledger_state import LedgerState
 from engine.core.routing.id_tables import hash_ids
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts, restore_references
-from engine.storage.views.index.pair_hashes import hash_pairs
 from engine.storage.views.index.run import U64Array
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.index.search_index import HASH_MASK, ORIGINAL_SALT, REFERENCE_SALT, concatenate_ranges
@@ -113,8 +112,10 @@ class TermSearcher:
             packed = b"".join(chain.from_iterable(search.references for search in searches))
             entries = self._look_up_ids(items, np.frombuffer(packed, np.uint64).reshape(-1, 2), REFERENCE_SALT)
         if pairs := [(item, pair) for item, (references, own) in enumerate(searches) if not references for pair in own]:
-            lists = self._look_up(hash_pairs([pair for _, pair in pairs], self._state.hash_seed))
-            for (item, _), listed in zip(pairs, lists, strict=True):
+            term_lists = self._texts.find_pair_terms([pair for _, pair in pairs], self._state.hash_seed)
+            lists = iter(self._look_up(np.concatenate(term_lists)))
+            for (item, _), terms in zip(pairs, term_lists, strict=True):
+                listed = list(chain.from_iterable(islice(lists, len(terms))))
                 entries[item] = min(entries.get(item, listed), listed, key=len)
         return entries
 

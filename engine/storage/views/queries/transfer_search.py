@@ -49,7 +49,6 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
-from engine.storage.views.index.pair_hashes import hash_pairs
 from engine.storage.views.index.run import RunSection, U64Array
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import ViewRunReader
@@ -78,7 +77,6 @@ TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS))
 _RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
 """A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
 
-_NO_HASHES: Final = np.empty(0, np.uint64)
 _SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
 
 
@@ -273,9 +271,9 @@ class TransferSearcher:
         term_hashes = dict.fromkeys(
             hash_search_term(term or NO_ID, salt, self._ledger_state.hash_seed) for term in terms
         )
-        pair_hashes = hash_pairs(sorted(query.metadata), self._ledger_state.hash_seed) if query.metadata else _NO_HASHES
+        pair_terms = self._texts.find_pair_terms(sorted(query.metadata), self._ledger_state.hash_seed)
         if query.account is None and not query.is_by_reference:
-            term_hashes, pair_hashes = {pair_hashes[0]: None}, pair_hashes[1:]
+            term_hashes = dict.fromkeys(pair_terms.pop(0))
         page = _PageCollector(
             self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
@@ -302,7 +300,7 @@ class TransferSearcher:
             ]
             if is_by_account and not query.only_refusals:  # A refusal moves no money.
                 candidate_lists.append(self._list_movements(segment, account_row, start_key, end))
-            candidate_lists = self._narrow_by_pairs(candidate_lists, segment, pair_hashes, page)
+            candidate_lists = self._narrow_by_pairs(candidate_lists, segment, pair_terms, page)
             if not candidate_lists and dependents.rows is not None:
                 continue
             count = page_request.limit + 1 - page.count_before(segment)
@@ -315,14 +313,15 @@ class TransferSearcher:
         return page.build_page(self._snapshot.covered)._replace(may_miss_undecided=dependents.may_have_undecided)
 
     def _narrow_by_pairs(
-        self, candidate_lists: list[_CandidateList], segment: _Segment, pair_hashes: U64Array, page: _PageCollector
+        self, candidate_lists: list[_CandidateList], segment: _Segment, pair_terms: list[U64Array], page: _PageCollector
     ) -> list[_CandidateList]:
         """Keep the candidates that the index also lists under each pair of metadata, and drop the empty lists."""
-        for pair_hash in pair_hashes:
+        for terms in pair_terms:
             candidate_count = sum(len(candidates.positions) for candidates in candidate_lists)
             if not candidate_count:
                 break
-            with_pair = self._list_indexed(segment.run, pair_hash)
+            positions = [self._list_indexed(segment.run, term).positions for term in terms]
+            with_pair = _CandidateList(np.concatenate(positions), None)
             page.add_examined_rows((candidate_count + len(with_pair.positions)) // INDEX_ENTRIES_PER_EXAMINED_ROW)
             candidate_lists = [candidates.intersect(with_pair) for candidates in candidate_lists]
         return [candidates for candidates in candidate_lists if len(candidates.positions)]

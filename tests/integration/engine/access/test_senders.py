@@ -124,6 +124,7 @@ PEER_METHODS = (
     *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds"),
     *("ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
     "ReadCallers",
+    "ReadTextKeys",
     "LogAnnotations",
     "ChangeProposals",
 )

@@ -16,13 +16,14 @@ def build_leg(number: int, text: str) -> StoredTransfer:
     ("chain", "copies", "others"),
     [
         pytest.param("ann escrow x, escrow shop x, shop fees y, escrow tax", [1], [2], id="her-payment"),
-        pytest.param("ann escrow x, promo escrow x, escrow shop x", [2], [], id="with-a-voucher"),
+        pytest.param("ann escrow x, promo escrow x, escrow shop x", [1, 2], [], id="with-a-voucher"),
         pytest.param("shop escrow x, promo escrow y, escrow ann x", [0], [1], id="only-payee"),
-        pytest.param("boss clearing x, clearing ann x, clearing bob x", [], [], id="payroll"),
-        pytest.param("ann shop x, bob shop x", [], [], id="collection"),
+        pytest.param("boss clearing x, clearing ann x, clearing bob x", [0, 2], [], id="payroll"),
+        pytest.param("ann shop x, bob shop x", [1], [], id="shared-bill"),
+        pytest.param("boss clearing x, clearing ann y, clearing bob z", [], [], id="payroll-with-own-texts"),
         pytest.param("ann bob x, bob cy x, cy ann x", [1], [], id="cycle"),
     ],
 )
-def test_only_legs_that_carry_the_customers_money_are_selected(chain, copies, others) -> None:
+def test_legs_that_repeat_the_customers_texts_or_carry_her_money_are_selected(chain, copies, others) -> None:
     legs = [build_leg(*item) for item in enumerate(chain.split(", "))]
     assert [[leg.leg for leg in part] for part in divide_other_legs(legs, {b"ann"})] == [copies, others]
