@@ -197,6 +197,16 @@ class ClusterDirectory:
             raise CallFailed(faults.unavailable(Reason.GROUP_UNKNOWN, message))
         return self.clients[group]
 
+    def reports_resource(self, group: int, resource: str) -> bool:
+        """Return whether the latest status of a group's replica lists a resource among its capacities."""
+        return any(
+            capacity.resource == resource
+            for report in filter(None, map(self.replicas.last_report, self.client(group).addresses))
+            for section in report.description.groups
+            for replica in section.replicas
+            for capacity in replica.capacities
+        )
+
     async def wait_until_loaded(self, deadline_s: float) -> None:
         """Wait until a node has sent the assignment of accounts to groups, or until a deadline on the monotonic clock.
 

@@ -10,8 +10,8 @@ from postingengine.conditions import Condition
 from postingengine.destinations import Destination
 from postingengine.faults import InvalidItem, invalid, wrong_type
 from postingengine.ids import Id, IdBytes, as_id
+from postingengine.ledger_codes import FindLedger
 from postingengine.metadata import check_metadata, decode_metadata
-from postingengine.payment_plans import FindLedger
 from postingengine.payments import (
     Adjust,
     Commit,

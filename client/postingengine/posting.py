@@ -15,12 +15,10 @@ from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.backoff import Backoff
 from postingengine.debts import check_debts
-from postingengine.destinations import Destination, parse_destinations
+from postingengine.destinations import Destination, fill_in_order, parse_destinations
 from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
-from postingengine.payment_legs import build_payment_legs
-from postingengine.payments import Pay
 from postingengine.queries import Queries
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
@@ -330,7 +328,8 @@ class Posting(ABC):
         payment_id = new_chain_id([as_id(debit, "debit")], keyed_legs=keyed_legs) if id is None else id
         fields = (debit, NO_ID, minor, ledger_number, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
         template = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
-        legs = build_payment_legs(Pay([debit], resolved), template, 0, keyed_legs=keyed_legs)
+        legs = fill_in_order(resolved, template)
+        legs = key_legs(legs) if keyed_legs else legs
         queries = cast("Queries", self)  # Each subclass has both bases.
         read_accounts = partial(queries.accounts, timeout_s=timeout_s)
         await check_debts(resolved, payment_id, read_accounts, partial(queries.transfers, timeout_s=timeout_s))

@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 
 import postingengine.faults as client_faults
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.payments.stored_legs import Leg, convert_chain, convert_leg
 from engine.rpc.faults import (
     INVALID_ARGUMENT,
     NOT_FOUND,
@@ -22,13 +23,11 @@ from engine.rpc.faults import (
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import NestedCall
 from postingengine.accounts import AccountState
-from postingengine.history import TransferHistory, history_of
 from postingengine.ids import Id, as_id
 from postingengine.messages import account_state, stored_transfer
 from postingengine.statements import StoredTransfer
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.account_pb2 import AccountAnswer
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 
 
 def to_client_fault(fault: Fault) -> client_faults.Fault:
@@ -48,7 +47,7 @@ def to_server_fault(fault: client_faults.Fault) -> Fault:
 
 
 class LedgerReads(ABC):
-    """Implements `LedgerReader` with the requests that `call` sends. Its reads raise the client's `Fault`."""
+    """Reads the ledger with the requests that `call` sends. Reads of the client's types raise the client's `Fault`."""
 
     @abstractmethod
     async def call[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
@@ -74,10 +73,31 @@ class LedgerReads(ABC):
                 transfers.append(stored_transfer(item.stored, item.duplicates) if _is_found(item) else None)
         return transfers
 
-    async def history(self, transfer: Id) -> TransferHistory:
-        """Return the audit trail of a transfer."""
-        request = GetTransferHistoryRequest(id=as_id(transfer))
-        return history_of(await self._read("GetTransferHistory", request, GetTransferHistoryResponse))
+    async def read_legs(self, id: bytes, *, hidden_as_missing: bool = False) -> list[Leg]:
+        """Return the legs of a transfer's chain, without its conditions. Raises `CallFailed`."""
+        request = api.GetChainRequest(id=id, hidden_as_missing=hidden_as_missing)
+        return convert_chain((await self.call("GetChain", request, api.GetChainResponse)).legs[:])
+
+    async def read_legs_if_stored(self, id: bytes) -> list[Leg]:
+        """Do the work of `read_legs`, but return no legs if the id is unused or hidden from the caller."""
+        try:
+            return await self.read_legs(id, hidden_as_missing=True)
+        except CallFailed as error:
+            if error.fault.code != NOT_FOUND:
+                raise
+            return []
+
+    async def look_up(self, ids: Iterable[Id]) -> list[Leg]:
+        """Return every stored transfer that has one of the ids. Raises `CallFailed` if a group does not respond."""
+        legs = list[Leg]()
+        for chunk in _divide_ids(ids):
+            request = api.GetTransfersRequest(ids=chunk)
+            for item in (await self.call("GetTransfers", request, api.GetTransfersResponse)).transfers:
+                if (fault := _find_item_fault(item)) is None:
+                    legs += map(convert_leg, (item.stored, *item.duplicates))
+                elif fault.code != NOT_FOUND:
+                    raise CallFailed(fault._replace(item=None))
+        return legs
 
     async def accounts(self, ids: Iterable[Id], *, hidden_as_missing: bool = False) -> list[AccountState | None]:
         """Return the accounts with these ids, and None for each unknown id. Their balances have the scale 0."""
@@ -106,9 +126,13 @@ def _divide_ids(ids: Iterable[Id]) -> Iterable[tuple[bytes, ...]]:
     return batched(map(as_id, ids), BATCH_TRANSFERS_MAX, strict=False)
 
 
+def _find_item_fault(item: api.TransferAnswer | AccountAnswer) -> Fault | None:
+    return fault_from_status(item.fault) if item.HasField("fault") else None
+
+
 def _is_found(item: api.TransferAnswer | AccountAnswer) -> bool:
     """Return whether an item of a read exists. Raises the client's `Fault` if that is unknown."""
-    fault = fault_from_status(item.fault) if item.HasField("fault") else None
+    fault = _find_item_fault(item)
     if fault is not None and fault.code != NOT_FOUND:
         raise to_client_fault(fault)
     return fault is None

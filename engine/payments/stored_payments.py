@@ -1,73 +1,104 @@
 """Reads a payment with its state: what is reserved, posted and refunded, and the later requests that changed it."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
-from engine.payments.results import choose_outcome, describe_leg, sum_legs
+from engine.payments.allocation import list_paid_legs, measure_refunds
+from engine.payments.caller_session import LedgerReads
+from engine.payments.group_messages import PaymentState, ReadPayment
+from engine.payments.payment_call import PaymentCall
+from engine.payments.payment_state import build_not_ready, list_commits, read_state, read_terms
+from engine.payments.results import CONDITION_OUTCOMES, choose_outcome, describe_leg, sum_legs
+from engine.payments.stored_legs import Leg, convert_leg
+from engine.payments.terms import Terms
 from postingengine.accounts import Ledger
-from postingengine.conditions import is_condition, read_condition
-from postingengine.events import EventKind
+from postingengine.conditions import read_condition
 from postingengine.ids import as_id
-from postingengine.payment_plans import FindLedger, LedgerReader, build_not_ready, read_commits
-from postingengine.refunds import measure_refunds
-from postingengine.sources import get_total
+from postingengine.ledger_codes import FindLedger
+from postingengine.messages import transfer_of
 from postingengine.spelling import format_amount, format_id, spell_reference
-from postingengine.statements import ChainState, ReservationState, StoredTransfer
-from postingengine.texts import reference_fields
+from postingengine.statements import ReservationState
 from postingengine.transfers import Kind
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
+from postingengine.v1.posting_service_pb2 import GetChainRequest, GetChainResponse
+from postingengine.v1.transfer_pb2 import StoredTransfer
 
 CHANGES_MAX: Final = 100
-_CHANGE_KINDS: Final = (EventKind.COMMIT, EventKind.RELEASE, EventKind.ADJUST, EventKind.REVERSE)
+
+type ReadState = Callable[[list[Leg], ReadPayment], Awaitable[PaymentState]]
+"""A function that serves a read for a payment with these legs."""
+type ReadTerms = Callable[[Sequence[Leg]], Awaitable[Terms]]
+
+
+async def serve_payment(call: PaymentCall, id: bytes) -> api.GetPaymentResponse:
+    """Return the response of GetPayment. Raises `CallFailed` or the client's `Fault`."""
+    return await read_payment(
+        id,
+        call.session,
+        call.find_ledger,
+        lambda legs, operation: read_state(call, legs[0].coordinator, operation),
+        lambda legs: read_terms(call, legs),
+    )
 
 
 async def read_payment(
-    id: bytes, reader: LedgerReader, find_ledger: FindLedger, changes_max: int = CHANGES_MAX
+    id: bytes,
+    reads: LedgerReads,
+    find_ledger: FindLedger,
+    read_state: ReadState,
+    read_terms: ReadTerms,
+    changes_max: int = CHANGES_MAX,
 ) -> api.GetPaymentResponse:
-    """Return the payment that a transfer belongs to. Raises the client's `Fault`."""
-    chain = await reader.chain(id)
-    legs = [leg for leg in chain if not is_condition(leg.transfer)] or list(chain)
-    ledgers = {number: await find_ledger(number) for number in {leg.transfer.ledger for leg in chain}}
-    first, is_pending = legs[0].transfer, any(leg.chain_state is ChainState.OPEN for leg in chain)
-    outcome, cause = (None, 0) if is_pending else choose_outcome([leg.outcome for leg in chain])
-    ledger, is_posted = ledgers[first.ledger], outcome is Outcome.POSTED
-    if legs[0].leg > len(chain) - len(legs) and all(leg.outcome is Outcome.CHAIN_FAILED for leg in chain):
-        outcome = Outcome.CONDITION_FAILED  # The caller may not read the condition that has refused the payment.
+    """Return the payment that a transfer belongs to. Only `reads` must check the caller's roles."""
+    messages = (await reads.call("GetChain", GetChainRequest(id=id), GetChainResponse)).legs[:]
+    chain = list(zip(messages, map(convert_leg, messages), strict=True))
+    shown = [(stored, leg) for stored, leg in chain if not leg.is_condition] or chain
+    ledgers = {number: await find_ledger(number) for number in {leg.ledger for _, leg in chain}}
+    first, legs, is_pending = shown[0][0], [leg for _, leg in shown], not all(leg.outcome for _, leg in chain)
+    outcome, cause = (None, 0) if is_pending else choose_outcome([leg.outcome for _, leg in chain])
+    if first.leg > len(chain) - len(legs) and all(leg.outcome == Outcome.CHAIN_FAILED for _, leg in chain):
+        outcome, cause = Outcome.CONDITION_FAILED, -1  # The caller may not read the condition that has failed.
+    ledger, transfer = ledgers[legs[0].ledger], first.transfer
     payment = api.GetPaymentResponse(
-        id=format_id(as_id(first.id)),
+        id=format_id(transfer.id),
         status=api.PAYMENT_STATUS_PENDING if is_pending else api.PAYMENT_STATUS_REFUSED,
         outcome=cast(Any, outcome),
         ledger=ledger.code,
-        legs=[_describe_stored_leg(leg, ledgers[leg.transfer.ledger], is_pending=is_pending) for leg in legs],
-        conditions=[
-            _describe_condition(leg, ledgers[leg.transfer.ledger]) for leg in chain if is_condition(leg.transfer)
-        ],
-        failed_condition=cause if outcome and not is_posted and is_condition(chain[cause].transfer) else None,
-        code=first.code,
-        reference=spell_reference(*reference_fields(first.reference)),
-        description=first.description,
-        metadata=first.metadata,
+        legs=[_describe_stored_leg(stored, leg, ledgers[leg.ledger], is_pending=is_pending) for stored, leg in shown],
+        conditions=[_describe_condition(stored, ledgers[leg.ledger]) for stored, leg in chain if leg.is_condition],
+        failed_condition=cause if outcome in CONDITION_OUTCOMES and cause >= 0 else None,
+        code=transfer.code,
+        reference=spell_reference(b"" if transfer.reference_text else transfer.reference, transfer.reference_text),
+        description=transfer.description,
+        metadata=transfer.metadata,
     )
-    own_legs = [leg for leg in legs if is_posted and leg.transfer.ledger == ledger.ledger]
-    commits = await read_commits(reader, own_legs)
-    _set_amounts(payment, own_legs, commits, ledger)
-    changes = await _read_changes(reader, own_legs, commits, ledger, changes_max)
-    payment.changes.extend(changes[:changes_max])
+    state = PaymentState(legs if outcome is Outcome.POSTED else [])
+    if any(leg.reversed is None for leg in state.legs):
+        raise build_not_ready("a group of the payment did not respond")
+    if any(leg.has_changed for leg in state.legs):
+        state = await read_state(legs, ReadPayment(legs[0].id, changes_max=changes_max + 1))
+    if outcome and outcome is not Outcome.POSTED and (amount := (await read_terms(legs)).amount):
+        payment.requested_amount = format_amount(int(amount), ledger.scale)
+    _set_amounts(payment, state, ledger)
+    changes = [] if state.history is None else state.history.changes
+    for change in changes[:changes_max]:
+        amount = format_amount(change.amount, ledger.scale)
+        payment.changes.add(id=format_id(change.id), kind=change.kind, amount=amount, timestamp=change.timestamp)
     payment.has_more_changes = len(changes) > changes_max
     return payment
 
 
-def _describe_stored_leg(leg: StoredTransfer, ledger: Ledger, *, is_pending: bool) -> api.PaymentLeg:
-    described = describe_leg(leg.transfer, 0 if is_pending else leg.moved, ledger)
+def _describe_stored_leg(stored: StoredTransfer, leg: Leg, ledger: Ledger, *, is_pending: bool) -> api.PaymentLeg:
+    described = describe_leg(stored.transfer, 0 if is_pending else leg.moved, ledger)
     if not is_pending:
-        described.outcome, described.timestamp = cast(Any, leg.outcome), leg.timestamp
-        described.group, described.position = leg.group, leg.position
+        described.outcome, described.timestamp = stored.outcome, leg.timestamp
+        described.group, described.position = stored.group, stored.position
     return described
 
 
-def _describe_condition(leg: StoredTransfer, ledger: Ledger) -> api.Payment.Condition:
-    condition = read_condition(leg.transfer)
+def _describe_condition(stored: StoredTransfer, ledger: Ledger) -> api.Payment.Condition:
+    condition = read_condition(transfer_of(stored.transfer))
     at_least, at_most = (
         None if bound is None else format_amount(int(bound), ledger.scale)
         for bound in (condition.at_least, condition.at_most)
@@ -76,17 +107,13 @@ def _describe_condition(leg: StoredTransfer, ledger: Ledger) -> api.Payment.Cond
     return api.Payment.Condition(account=account, at_least=at_least, at_most=at_most, available=condition.available)
 
 
-def _set_amounts(
-    payment: api.GetPaymentResponse, legs: Sequence[StoredTransfer], commits: Sequence[StoredTransfer], ledger: Ledger
-) -> None:
-    """Set the amounts of a payment from its successful legs, and its status if it has any."""
-    reservations = [leg for leg in legs if leg.transfer.kind is Kind.RESERVE]
-    paid_legs = [*(leg for leg in legs if leg.transfer.kind in (Kind.POST, Kind.COMMIT)), *commits]
-    if any(leg.reversed is None for leg in paid_legs):
-        raise build_not_ready("a group of the payment did not respond")
-    posted, refundable = measure_refunds(paid_legs)
-    reserved, released = sum(leg.remaining for leg in reservations), sum(leg.given_back for leg in reservations)
-    totals = [(leg.transfer, get_total(leg) if leg.transfer.kind is Kind.RESERVE else leg.moved) for leg in legs]
+def _set_amounts(payment: api.GetPaymentResponse, state: PaymentState, ledger: Ledger) -> None:
+    """Set the amounts of a payment from its successful legs in one ledger, and its status if it has any."""
+    pairs = [pair for pair in zip(state.legs, list_commits(state), strict=True) if pair[0].ledger == ledger.ledger]
+    legs = [leg for leg, _ in pairs]
+    posted, refundable = measure_refunds(list_paid_legs(legs, [commits for _, commits in pairs]))
+    reserved, released = sum(leg.remaining for leg in legs), sum(leg.given_back for leg in legs)
+    totals = [(leg.kind, leg.debit, leg.credit, leg.total if leg.kind == Kind.RESERVE else leg.moved) for leg in legs]
     payment.amount, payment.reserved, payment.posted, payment.released, payment.refunded, payment.refundable = (
         format_amount(amount, ledger.scale)
         for amount in (sum_legs(totals), reserved, posted, released, posted - refundable, refundable)
@@ -94,52 +121,7 @@ def _set_amounts(
     if reserved:
         payment.status = api.PAYMENT_STATUS_RESERVED
     elif released and not posted:
-        has_expired = any(leg.reservation_state is ReservationState.EXPIRED and leg.given_back for leg in reservations)
+        has_expired = any(leg.state == ReservationState.EXPIRED and leg.given_back for leg in legs)
         payment.status = api.PAYMENT_STATUS_EXPIRED if has_expired else api.PAYMENT_STATUS_RELEASED
     elif legs:
         payment.status = api.PAYMENT_STATUS_REFUNDED if posted and not refundable else api.PAYMENT_STATUS_POSTED
-
-
-def _has_changed(leg: StoredTransfer) -> bool:
-    is_reservation = leg.transfer.kind is Kind.RESERVE
-    return bool(leg.reversed) or (is_reservation and (leg.remaining != leg.moved or leg.adjusted_amount is not None))
-
-
-async def _read_changes(
-    reader: LedgerReader,
-    legs: Sequence[StoredTransfer],
-    commits: Sequence[StoredTransfer],
-    ledger: Ledger,
-    changes_max: int,
-) -> list[api.PaymentChange]:
-    """Return the first requests that took effect on these legs and commits, with one more if there are further ones."""
-    originals, times_ns = {leg.transfer.id for leg in (*legs, *commits)}, dict[bytes, int]()
-    for leg in filter(_has_changed, (*legs, *commits)):
-        if (history := await reader.history(leg.transfer.id)).missing:
-            raise build_not_ready(f"the groups {list(history.missing)} did not respond")
-        for event in history.events:
-            if event.kind in _CHANGE_KINDS and event.outcome is Outcome.POSTED and event.transfer_id != leg.transfer.id:
-                times_ns.setdefault(event.transfer_id, event.timestamp)
-    changes, seen_ids = list[api.PaymentChange](), set[bytes]()
-    for id in sorted(times_ns, key=times_ns.__getitem__):
-        if len(changes) > changes_max:
-            break
-        if id not in seen_ids:
-            chain = [leg for leg in await reader.chain(id) if not is_condition(leg.transfer)]
-            seen_ids.update(as_id(leg.transfer.id) for leg in chain)
-            own_legs = [leg for leg in chain if leg.transfer.followed in originals and leg.outcome is Outcome.POSTED]
-            if own_legs:
-                changes.append(_describe_change(chain[0], own_legs, ledger))
-    return changes
-
-
-def _describe_change(
-    first_leg: StoredTransfer, own_legs: Sequence[StoredTransfer], ledger: Ledger
-) -> api.PaymentChange:
-    kinds = [leg.transfer.kind for leg in own_legs]
-    return api.PaymentChange(
-        id=format_id(as_id(first_leg.transfer.id)),
-        kind=cast(Any, Kind.COMMIT if Kind.COMMIT in kinds else kinds[0]),
-        amount=format_amount(sum_legs([(leg.transfer, leg.moved) for leg in own_legs]), ledger.scale),
-        timestamp=first_leg.timestamp,
-    )

@@ -13,6 +13,8 @@ from postingengine.v1 import admin_service_pb2
 
 PROPOSALS_RESOURCE: Final = "open_proposals"
 """The resource that a replica reports only while its group has proposals that routers must watch."""
+OVERDUE_PLANS_RESOURCE: Final = "unfinished_payments"
+"""The resource that a replica reports only while later requests of payments are planned but have no outcome in time."""
 _DESCRIPTOR_FOLDER: Final = PROCESS_FOLDER / "fd"
 
 

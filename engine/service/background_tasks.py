@@ -27,6 +27,22 @@ async def cancel_and_wait(task: asyncio.Task[None] | None) -> None:
         await asyncio.wait((task,))
 
 
+class EndlessTask:
+    """Runs a coroutine from the start of a replica until its stop."""
+
+    def __init__(self, work: Callable[[], Coroutine[None, None, None]], description: str) -> None:
+        self._work, self._description = work, description
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start the coroutine."""
+        self._task = start_background_task(self._work(), self._description)
+
+    async def stop(self) -> None:
+        """Cancel the coroutine, and wait for it to exit."""
+        await cancel_and_wait(self._task)
+
+
 class PerGroupTasks:
     """Runs repeated work for several groups, with at most one task per group, so that a slow group does not delay the
     others.

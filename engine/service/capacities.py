@@ -5,10 +5,11 @@ from collections.abc import Iterator
 from engine.core.accounts.limit_zones import ZONES_MAX
 from engine.core.bounds import GROUPS_MAX, LEDGERS_MAX
 from engine.core.business_days import HOLIDAYS_MAX
+from engine.core.payment_log import OPEN_PLANS_MAX
 from engine.core.proposals import PENDING_MAX, list_pending
 from engine.core.roles import GRANTS_MAX
 from engine.core.settings_change import PRIVATE_SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_MAX, list_shared_cursors
-from engine.process.capacities import PROPOSALS_RESOURCE, Capacity
+from engine.process.capacities import OVERDUE_PLANS_RESOURCE, PROPOSALS_RESOURCE, Capacity
 from engine.service.pipeline.capacity import TableRows
 from engine.service.replica_core import ReplicaCore
 
@@ -25,6 +26,8 @@ def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:
         yield Capacity("private_subscriptions", private_count, PRIVATE_SUBSCRIPTIONS_MAX)
     if pending := list_pending(state.proposals):
         yield Capacity(PROPOSALS_RESOURCE, len(pending), PENDING_MAX)
+    if overdue := replica.machine.store.payments.list_overdue(replica.now_ns()):
+        yield Capacity(OVERDUE_PLANS_RESOURCE, len(overdue), OPEN_PLANS_MAX)
     if (settings := state.settings) is not None:
         yield Capacity("ledgers", len(settings.ledgers), LEDGERS_MAX)
         yield Capacity("groups", len({slot_range.group for slot_range in settings.slots}), GROUPS_MAX)

@@ -71,7 +71,7 @@ from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.read_frames import ReadFrameHandler
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask, cancel_and_wait, start_background_task
 from engine.service.backups.standby import ArchiveFollower, ArchiveLog
 from engine.service.callers import build_owner_fault, with_placement_check
 from engine.service.clocks.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
@@ -90,6 +90,7 @@ from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.log_spans import NodeTracing
 from engine.service.metrics.exposition import NodeMetrics
 from engine.service.metrics.tally import ApplyCounters
+from engine.service.payments.own_group import OwnGroup
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.statements import StatementReader
 from engine.service.recall.peers import Connections
@@ -415,7 +416,8 @@ async def _serve(
     server, *_ = servers = _make_servers(
         replica,
         posting,
-        PeerServicer(replica, posting.account_sums, exporter),
+        PeerServicer(replica, posting.account_sums, own_group := OwnGroup(replica, statements), exporter),
+        payments := PaymentHandlers(replica_identity.config.limits, own_group),
         (admin, JournalServicer(replica, feed)),
         subscriptions,
         calls,
@@ -430,6 +432,7 @@ async def _serve(
         ReadinessReporter(replica, server),
         DataFolderMonitor(replica, folder.path),
         BalanceErrorMonitor(replica, folder.path),
+        EndlessTask(payments.finish_periodically, "finish overdue payments"),
         store_size,
         *(() if mover is None else (mover,)),
         exporter,
@@ -586,6 +589,7 @@ def _make_servers(
     replica: Replica,
     posting_servicer: PostingServicer,
     peer_servicer: PeerServicer,
+    payments: PaymentHandlers,
     admin_servicers: tuple[AdminServicer, JournalServicer],
     subscriptions: Subscriptions,
     calls: CallLimiter,
@@ -622,7 +626,6 @@ def _make_servers(
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()
     direct_reads = DirectReads(replica, posting_servicer.read_queues, calls, rules.limits)
     services[POSTING_SERVICE.full_name]["StreamReads"] = direct_reads.handler()
-    payments = PaymentHandlers(replica_identity.config.limits)
     services[POSTING_SERVICE.full_name] |= {
         name: grpc.unary_unary_rpc_method_handler(wrap_unary_handler(handler, calls))
         for name, handler in payments.handlers().items()

@@ -283,6 +283,36 @@ class RecordPayloadStore[Value]:
             return in_memory, cursor.getmulti(missing_keys)
 
 
+class RecordTableStore(RecordPayloadStore[bytes | None]):
+    """Base class for a table whose entries log records set and delete. An unsaved value of None is a deletion."""
+
+    def read_value(self, key: bytes) -> bytes | None:
+        """Return the current value of a key, or None if the key does not exist."""
+        # Check memory first, because a value leaves memory only after it is in the database.
+        for pending_values in (self._unsaved, self._saving):
+            if key in pending_values:
+                return pending_values[key]
+        if self._database is None:
+            return None
+        with self._environment.begin(db=self._database) as transaction:
+            value = transaction.get(key)
+            return None if value is None else bytes(value)
+
+    def save(self, transaction: lmdb.Transaction) -> None:
+        """Write the changes up to the last `begin_save`, within the caller's LMDB transaction."""
+        for key in sorted(self._saving):
+            if (value := self._saving[key]) is None:
+                transaction.delete(key, db=self._database)
+            else:
+                transaction.put(key, value, db=self._database)
+
+    def read_saved_items(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield every saved key and value, in key order."""
+        if self._database is not None:
+            with self._environment.begin(db=self._database) as transaction:
+                yield from read_prefixed_items(transaction, b"")
+
+
 # Small values are stored after a digest and large values before a checksum, so that reads detect damage.
 
 

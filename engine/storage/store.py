@@ -61,6 +61,7 @@ from engine.storage.journal.span_sections import find_payloads, read_span_rules,
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.map_size import choose_automatic_map_bytes
 from engine.storage.padding import GapPadding
+from engine.storage.payment_log import PaymentLogStore
 from engine.storage.read_ahead import advise, find_mapped_range
 
 # Limits how much of the data file counts toward the process's resident memory.
@@ -178,6 +179,7 @@ class Store:
             self.keys = KeyFile(folder)
             self.texts = StoredTexts(self.environment, folder, self.keys)
             self.annotations = self.texts.annotations
+            self.payments = PaymentLogStore(self.environment, folder)
             self.account_metadata = AccountMetadataStore(self.environment, folder, self.texts)
             self.eraser = Eraser(self.keys, self.account_metadata, self.texts.uses, self.annotations)
             self.runs = IdRunStore(self.environment, self.state, folder)
@@ -253,6 +255,7 @@ class Store:
         ]
         self.texts.save(transaction, blocks)
         self.annotations.save(transaction)
+        self.payments.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
         if self.texts.has_opaque_keys:  # Such a text can be in a log record of an older version.
             self._record_newest_version(transaction)
@@ -267,11 +270,12 @@ class Store:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
         self.account_metadata.texts.add_rows(rows)
 
-    def add_copied_annotations(self, span: BlockSpan) -> None:
-        """Update the annotations in memory for journal blocks that this store receives instead of log records."""
-        indexes = find_payloads(span, RecordKind.ANNOTATIONS)
-        for index in indexes.tolist():
-            self.annotations.apply(span.block(index).extra, span.timestamps_ns.item(index))
+    def add_copied_tables(self, span: BlockSpan) -> None:
+        """Update the annotations and payments in memory for blocks that this store receives instead of log records."""
+        for kind, table in ((RecordKind.ANNOTATIONS, self.annotations), (RecordKind.PAYMENTS, self.payments)):
+            indexes = find_payloads(span, kind)
+            for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
+                table.apply(payload, span.timestamps_ns.item(index))
 
     def append_spans(self, spans: Sequence[BlockSpan]) -> None:
         """Write verified blocks that no state machine has applied to this store, in one synced transaction."""
@@ -289,7 +293,7 @@ class Store:
         """Update the texts, annotations and catalog of cold history in memory, as applying these blocks would."""
         if texts := read_span_texts(span):
             self.texts.add_payload(texts)
-        self.add_copied_annotations(span)
+        self.add_copied_tables(span)
         command_rows = np.flatnonzero(extract_kinds(span.rows[:, LAST_WORD]) >= Kind.CREATE_ACCOUNT)
         is_wanted = span.kinds == int(RecordKind.COLD)
         is_wanted[span.row_starts.searchsorted(command_rows, "right") - 1] = True
@@ -303,9 +307,10 @@ class Store:
                 self.note_applied_rows(span.rows[span.row_starts[index] : span.row_starts[index + 1]])
 
     def begin_save(self) -> None:
-        """Assign the texts, annotations, account metadata and cold history changes in memory to the next `append`."""
+        """Assign everything that log records have changed in memory to the next `append`."""
         self.texts.begin_save()
         self.annotations.begin_save()
+        self.payments.begin_save()
         self.account_metadata.begin_save()
         self.cold.begin_save()
 
@@ -313,6 +318,7 @@ class Store:
         """Record that the transaction of that `append` has been committed."""
         self.texts.end_save()
         self.annotations.end_save()
+        self.payments.end_save()
         self.account_metadata.end_save()
         self.cold.end_save()
 

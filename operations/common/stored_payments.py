@@ -1,13 +1,17 @@
 """Runs the engine's read of a whole payment over the requests of an application."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, cast
 
 from google.protobuf.message import Message
 
 import postingengine
-from engine.payments.caller_session import LedgerReads
+from engine.payments.caller_session import LedgerReads, to_client_fault
+from engine.payments.payment_state import read_public_state
+from engine.payments.stored_legs import Leg
 from engine.payments.stored_payments import read_payment
+from engine.payments.terms import Terms, derive_terms
+from engine.rpc.faults import CallFailed
 from postingengine.amounts import LedgerName
 from postingengine.v1.payment_pb2 import GetPaymentResponse
 from postingengine.v1.types_pb2 import Ledger
@@ -37,4 +41,18 @@ async def read_stored_payment(
         ledger = ledgers.get(number) or Ledger(code=f"ledger {number}")  # A refused transfer can name any number.
         return postingengine.Ledger(number, ledger.code, ledger.scale)
 
-    return await read_payment(id, _ApplicationReads(send), find_ledger, changes_max)
+    async def read_terms(legs: Sequence[Leg]) -> Terms:
+        return derive_terms(legs)
+
+    reads = _ApplicationReads(send)
+    try:
+        return await read_payment(
+            id,
+            reads,
+            find_ledger,
+            lambda legs, operation: read_public_state(reads, operation, legs),
+            read_terms,
+            changes_max,
+        )
+    except CallFailed as error:
+        raise to_client_fault(error.fault) from None

@@ -22,6 +22,7 @@ from engine.core.proposals import (
     decode_proposals,
 )
 from engine.core.settings_change import encode_change
+from engine.payments.groups import PaymentCluster
 from engine.peer.v1.peer_service_pb2 import ChangeProposalsRequest, ChangeProposalsResponse
 from engine.process.capacities import PROPOSALS_RESOURCE
 from engine.reading.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
@@ -73,12 +74,16 @@ class ProposalHandlers:
     """Serves the RPCs of proposals. Use it only on the event loop."""
 
     def __init__(
-        self, directory: ClusterDirectory, settings: ClusterSettingsHandlers, handlers: Mapping[str, UnaryHandler]
+        self,
+        directory: ClusterDirectory,
+        settings: ClusterSettingsHandlers,
+        handlers: Mapping[str, UnaryHandler],
+        cluster: PaymentCluster,
     ) -> None:
         """Take the router's PostingService handlers by RPC name, without their checks of the caller."""
         self._directory, self._cluster_id = directory, directory.config.cluster_id
         self._fan_out = GroupFanOut(directory.client, directory.replicas)
-        self._runner = CommandRunner(directory, settings, handlers)
+        self._runner = CommandRunner(directory, settings, handlers, cluster)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
@@ -183,14 +188,7 @@ class ProposalHandlers:
 
     def _has_pending_proposals(self) -> bool:
         """Return whether a replica has reported pending proposals, which costs a cluster without them no request."""
-        addresses = self._directory.client(self._directory.groups[0]).addresses
-        return any(
-            capacity.resource == PROPOSALS_RESOURCE
-            for report in filter(None, map(self._directory.replicas.last_report, addresses))
-            for group in report.description.groups
-            for replica in group.replicas
-            for capacity in replica.capacities
-        )
+        return self._directory.reports_resource(self._directory.groups[0], PROPOSALS_RESOURCE)
 
     async def _finish_in_background(self, proposal: Proposal) -> None:
         try:

@@ -14,6 +14,7 @@ from engine.core.caller_names import name_approved_caller
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.proposals import FinishProposal, Proposal, ProposalKind, Right
 from engine.core.roles import Grant, Policy, Role, Roles
+from engine.payments.groups import PaymentCluster
 from engine.payments.handlers import PaymentHandlers
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import (
@@ -55,10 +56,14 @@ class CommandRunner:
     """Checks and runs proposed commands. Its methods raise `CallFailed`. Use it only on the event loop."""
 
     def __init__(
-        self, directory: ClusterDirectory, settings: ClusterSettingsHandlers, handlers: Mapping[str, UnaryHandler]
+        self,
+        directory: ClusterDirectory,
+        settings: ClusterSettingsHandlers,
+        handlers: Mapping[str, UnaryHandler],
+        cluster: PaymentCluster,
     ) -> None:
         """Take the router's PostingService handlers by RPC name, without their checks of the caller."""
-        self._directory, self._settings, self._handlers = directory, settings, handlers
+        self._directory, self._settings, self._handlers, self._cluster = directory, settings, handlers, cluster
 
     async def read_ledger_numbers(self, deadline_s: float) -> dict[str, int]:
         """Return the number of each ledger by its code."""
@@ -113,7 +118,7 @@ class CommandRunner:
         config = self._directory.config
         roles = _build_roles(name, proposal.rights)
         rules = CallerRules(AccessControl(config.cluster_id, lambda: roles), CallerLimits(config.limits))
-        payments = PaymentHandlers(config.limits)
+        payments = PaymentHandlers(config.limits, self._cluster)
         handlers = bind_to_caller({**self._handlers, **payments.handlers()}, name, rules)
         payments.connect(self._handlers, handlers)
         rpc, response_type = _RPCS[proposal.kind]

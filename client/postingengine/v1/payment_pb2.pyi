@@ -242,7 +242,7 @@ class GetPaymentRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ...) -> None: ...
 
 class GetPaymentResponse(_message.Message):
-    __slots__ = ("id", "status", "outcome", "ledger", "amount", "reserved", "posted", "released", "refunded", "refundable", "legs", "changes", "has_more_changes", "conditions", "failed_condition", "code", "reference", "description", "metadata")
+    __slots__ = ("id", "status", "outcome", "ledger", "amount", "reserved", "posted", "released", "refunded", "refundable", "legs", "changes", "has_more_changes", "conditions", "failed_condition", "code", "reference", "description", "metadata", "requested_amount")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -269,6 +269,7 @@ class GetPaymentResponse(_message.Message):
     REFERENCE_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_AMOUNT_FIELD_NUMBER: _ClassVar[int]
     id: str
     status: PaymentStatus
     outcome: _outcome_pb2.Outcome
@@ -288,4 +289,5 @@ class GetPaymentResponse(_message.Message):
     reference: str
     description: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[str] = ..., status: _Optional[_Union[PaymentStatus, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., reserved: _Optional[str] = ..., posted: _Optional[str] = ..., released: _Optional[str] = ..., refunded: _Optional[str] = ..., refundable: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., changes: _Optional[_Iterable[_Union[PaymentChange, _Mapping]]] = ..., has_more_changes: _Optional[bool] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    requested_amount: str
+    def __init__(self, id: _Optional[str] = ..., status: _Optional[_Union[PaymentStatus, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., reserved: _Optional[str] = ..., posted: _Optional[str] = ..., released: _Optional[str] = ..., refunded: _Optional[str] = ..., refundable: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., changes: _Optional[_Iterable[_Union[PaymentChange, _Mapping]]] = ..., has_more_changes: _Optional[bool] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., requested_amount: _Optional[str] = ...) -> None: ...

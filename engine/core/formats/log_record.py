@@ -13,7 +13,8 @@ Layout, little-endian::
 
 The payload is msgpack for SETTINGS (`engine.core.settings`) and CHANGE (`engine.core.settings_change`).
 `engine.core.cross_group.step_record` defines it for STEPS, `engine.core.formats.texts` for TEXTS,
-`engine.core.cross_group.id_claims` for CLAIMS, and `engine.core.annotations` for ANNOTATIONS.
+`engine.core.cross_group.id_claims` for CLAIMS, `engine.core.annotations` for ANNOTATIONS, and
+`engine.core.payment_log` for PAYMENTS.
 
 The caller table is the only source for these parts of a transfer's history: the caller, the time at which the leader
 first saw the request, and the attempt number. The checksum covers all bytes after it.
@@ -92,7 +93,7 @@ write version 23 or 24 for all transfers, account commands and ordinary steps. U
     (`engine.core.kernel.chain_totals`). A subscription's cursor may have a binding (`engine.core.cursor_bindings`).
     A condition waits only for amounts that could change its result, and locks one side (`engine.core.conditions`).
     Rows may have the options of `engine.core.scheme_options`, and a REMAINDER leg may cap its part of a payment.
-24. The rules of version 23. Leaders write it after their group has reached format level 13.
+24. The rules of version 23. Leaders write it after their group has reached format level 13. PAYMENTS records need it.
 """
 
 import struct
@@ -206,6 +207,8 @@ class RecordKind(IntEnum):
     """Records that history is in cold storage, or brings a part of it back. Older engines stop at this kind."""
     ANNOTATIONS = 8
     """Annotates or redacts stored transfers (`engine.core.annotations`). Older engines stop at this kind."""
+    PAYMENTS = 9
+    """Stores the terms and plans of payments (`engine.core.payment_log`). It needs version 24."""
 
 
 _EVENTS: Final = int(RecordKind.EVENTS)

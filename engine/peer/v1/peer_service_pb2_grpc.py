@@ -96,6 +96,16 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.FromString,
                 _registered_method=True)
+        self.ReadPayments = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ReadPayments',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsResponse.FromString,
+                _registered_method=True)
+        self.LogPayments = channel.unary_unary(
+                '/engine.peer.v1.PeerService/LogPayments',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsResponse.FromString,
+                _registered_method=True)
         self.ReadSnapshot = channel.unary_unary(
                 '/engine.peer.v1.PeerService/ReadSnapshot',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
@@ -212,6 +222,20 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadPayments(self, request, context):
+        """Reads payments with their terms, plans and later requests. Linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LogPayments(self, request, context):
+        """Logs the terms and plans of payments. A retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadSnapshot(self, request, context):
         """Reads a piece of a snapshot from which a new group can start, instead of replaying this group's history.
         """
@@ -302,6 +326,16 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ChangeProposals,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.SerializeToString,
+            ),
+            'ReadPayments': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadPayments,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsResponse.SerializeToString,
+            ),
+            'LogPayments': grpc.unary_unary_rpc_method_handler(
+                    servicer.LogPayments,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsResponse.SerializeToString,
             ),
             'ReadSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadSnapshot,
@@ -650,6 +684,60 @@ class PeerService:
             '/engine.peer.v1.PeerService/ChangeProposals',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeProposalsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadPayments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ReadPayments',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadPaymentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LogPayments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/LogPayments',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.LogPaymentsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,6 +24,8 @@ class PeerServiceStub:
     LogAnnotations: grpc.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ChangeProposals: grpc.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
+    ReadPayments: grpc.UnaryUnaryMultiCallable[messages.ReadPaymentsRequest, messages.ReadPaymentsResponse]
+    LogPayments: grpc.UnaryUnaryMultiCallable[messages.LogPaymentsRequest, messages.LogPaymentsResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ReadCallers: grpc.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
@@ -43,6 +45,8 @@ class PeerServiceAsyncStub:
     LogAnnotations: grpc.aio.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ChangeProposals: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
+    ReadPayments: grpc.aio.UnaryUnaryMultiCallable[messages.ReadPaymentsRequest, messages.ReadPaymentsResponse]
+    LogPayments: grpc.aio.UnaryUnaryMultiCallable[messages.LogPaymentsRequest, messages.LogPaymentsResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ReadCallers: grpc.aio.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
@@ -85,6 +89,12 @@ class PeerServiceServicer:
     def ChangeProposals(
         self, request: messages.ChangeProposalsRequest, context: grpc.aio.ServicerContext[messages.ChangeProposalsRequest, messages.ChangeProposalsResponse]
     ) -> Awaitable[messages.ChangeProposalsResponse]: ...
+    def ReadPayments(
+        self, request: messages.ReadPaymentsRequest, context: grpc.aio.ServicerContext[messages.ReadPaymentsRequest, messages.ReadPaymentsResponse]
+    ) -> Awaitable[messages.ReadPaymentsResponse]: ...
+    def LogPayments(
+        self, request: messages.LogPaymentsRequest, context: grpc.aio.ServicerContext[messages.LogPaymentsRequest, messages.LogPaymentsResponse]
+    ) -> Awaitable[messages.LogPaymentsResponse]: ...
     def ReadSnapshot(
         self, request: messages.ReadSnapshotRequest, context: grpc.aio.ServicerContext[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     ) -> Awaitable[messages.ReadSnapshotResponse]: ...

@@ -158,7 +158,7 @@ class ReplicaConnectionPool:
         if connection is None:
             self._dial_soon(ConnectionKey(address, method in _READS))
             return None
-        return None if connection.paused else connection
+        return None if connection.paused or _METHOD_NUMBERS[method] >= connection.method_count else connection
 
     def set_transport_address(self, address: str, link: str) -> None:
         """Set the binary transport address of the replica at gRPC `address`. An empty string removes the entry."""
@@ -239,6 +239,8 @@ class _ReplicaConnection(FrameProtocol):
         self._pending_calls: dict[int, asyncio.Future[bytes] | StartedCall] = {}
         self._part_receivers: dict[int, Callable[[bytes], None]] = {}
         self._last_call = 0
+        self.method_count = _METHOD_NUMBERS[READ_FRAME] + 1
+        """The number of `METHODS` that the replica serves. Every supported release serves the initial count."""
         self.greeting_done: asyncio.Future[None] = self._loop.create_future()
         """Resolved after the replica's greeting arrives or the connection closes."""
 
@@ -293,6 +295,9 @@ class _ReplicaConnection(FrameProtocol):
     def on_frame(self, frame: memoryview) -> None:
         """Complete the call that a response frame belongs to. The replica's announcement belongs to no call."""
         response = decode_response(frame)
+        if response.call == ANNOUNCEMENT_CALL:
+            self.method_count = response.data[0]
+            return
         if response.kind is _PART:
             if (on_part := self._part_receivers.get(response.call)) is not None:
                 on_part(response.data)

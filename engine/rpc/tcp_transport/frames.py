@@ -27,7 +27,9 @@ from engine.rpc import sockets
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
 CLAIM_IDS: Final = "/engine.peer.v1.PeerService/ClaimIds"
-PEER_METHODS: Final = (STEP, CLAIM_IDS)
+READ_PAYMENTS: Final = "/engine.peer.v1.PeerService/ReadPayments"
+LOG_PAYMENTS: Final = "/engine.peer.v1.PeerService/LogPayments"
+PEER_METHODS: Final = (STEP, CLAIM_IDS, READ_PAYMENTS, LOG_PAYMENTS)
 READ_METHODS: Final = tuple(
     f"/postingengine.v1.PostingService/{name}"
     for name in (
@@ -39,7 +41,10 @@ READ_FRAME: Final = "ReadFrame"
 """The method that carries many reads (`postingengine.read_frames`). gRPC does not serve it."""
 RETIRED_METHOD: Final = "Retired"
 """Keeps the number of a method that no supported release calls."""
-METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, RETIRED_METHOD, RETIRED_METHOD, READ_FRAME)
+METHODS: Final = (
+    *(POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, RETIRED_METHOD, RETIRED_METHOD, READ_FRAME),
+    *(READ_PAYMENTS, LOG_PAYMENTS),
+)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 ANNOUNCEMENT_CALL: Final = 0
 """The call number of an unsolicited response that a replica of 0.5.0 sends after its greeting. Callers ignore it."""

@@ -27,6 +27,8 @@ from engine.peer.v1.peer_service_pb2 import (
     KeepTextsResponse,
     LogAnnotationsRequest,
     LogAnnotationsResponse,
+    LogPaymentsRequest,
+    LogPaymentsResponse,
     MakeBucketsRequest,
     MakeBucketsResponse,
     MergeBucketsRequest,
@@ -35,6 +37,8 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsResponse,
     ReadCallersRequest,
     ReadCallersResponse,
+    ReadPaymentsRequest,
+    ReadPaymentsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
     ReadSnapshotRequest,
@@ -56,6 +60,7 @@ from engine.service.callers import (
 )
 from engine.service.cross_group.id_claims import log_claims
 from engine.service.cross_group.reused_ids.worker import find_ids
+from engine.service.payments.own_group import OwnGroup
 from engine.service.pipeline.transfers import view_results
 from engine.service.pipeline.write import Caller
 from engine.service.reading.account_sums import AccountSumReader
@@ -77,6 +82,8 @@ _Request: TypeAlias = (
     | ReadTextKeysRequest
     | LogAnnotationsRequest
     | ClaimIdsRequest
+    | ReadPaymentsRequest
+    | LogPaymentsRequest
     | ChangeLedgersRequest
     | ChangeProposalsRequest
     | SumAccountsRequest
@@ -90,8 +97,10 @@ RAW_PEER_METHODS: Final = frozenset({"Step"})
 class PeerServicer:
     """Serves PeerService, the cluster's internal API, for one group."""
 
-    def __init__(self, replica: Replica, sums: AccountSumReader, exporter: SnapshotExporter | None = None) -> None:
-        self._replica, self._sums, self._exporter = replica, sums, exporter
+    def __init__(
+        self, replica: Replica, sums: AccountSumReader, payments: OwnGroup, exporter: SnapshotExporter | None = None
+    ) -> None:
+        self._replica, self._sums, self.payments, self._exporter = replica, sums, payments, exporter
         self._directory, self.steps = BucketIndex(), StepRequestHandler(replica)
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
@@ -199,6 +208,18 @@ class PeerServicer:
         self._require_same_cluster(request)
         deadline = deadline_s(context, self._default_timeout_s)
         return await change_proposals(self._replica, request, caller_identity(context), deadline)
+
+    async def ReadPayments(self, request: ReadPaymentsRequest, context: Context) -> ReadPaymentsResponse:  # noqa: N802
+        """Read payments with their terms, plans and later requests."""
+        self._require_same_cluster(request)
+        deadline = deadline_s(context, self._default_timeout_s)
+        return ReadPaymentsResponse(results=await self.payments.reader.serve(request.operations, deadline))
+
+    async def LogPayments(self, request: LogPaymentsRequest, context: Context) -> LogPaymentsResponse:  # noqa: N802
+        """Log the terms and plans of payments."""
+        self._require_same_cluster(request)
+        deadline = deadline_s(context, self._default_timeout_s)
+        return LogPaymentsResponse(results=await self.payments.writer.serve(request.operations, deadline))
 
     async def ReadSnapshot(self, request: ReadSnapshotRequest, _: Context) -> ReadSnapshotResponse:  # noqa: N802
         """Return the next piece of a snapshot to a replica of a new group."""

@@ -32,10 +32,10 @@ from engine.service.applying.inline_applier import (
     InlineApplier,
     RecordFields,
     RecordResults,
-    Results,
     apply_burst,
 )
 from engine.short_path import SMALL_RECORD_BYTES_MAX
+from engine.storage.apply.record_applier import Results
 from engine.storage.apply.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)

@@ -11,16 +11,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-import numpy as np
-import numpy.typing as npt
-
-from engine.core.annotations import AnnotationResults
-from engine.core.cross_group.id_claims import ClaimResults
-from engine.core.cross_group.runs.results import CombinedResults, RunResults
-from engine.core.cross_group.step_responses import StepResponses
 from engine.host.threads import count_disk_reads
+from engine.storage.apply.record_applier import Results
 from engine.storage.apply.state_machine import StateMachine
 
 INLINE_RECORD_BYTES_MAX: Final = 128 << 10
@@ -34,14 +28,6 @@ Such work otherwise runs directly on the event loop.
 """
 PACK_DELAY_S_MAX: Final = 0.001
 """Longest delay between returning a log record's results and encoding its rows for the journal."""
-
-
-Results: TypeAlias = (
-    "npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults | AnnotationResults"
-)
-"""The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
-two-phase commit step, or the results of runs or of id claims.
-"""
 
 
 class RecordResults(NamedTuple):

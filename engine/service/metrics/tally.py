@@ -15,8 +15,8 @@ from engine.core.formats.records import LAST_WORD, Kind, Words
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.value_counts import count_distinct_values
 from engine.process.metrics import Histogram
-from engine.service.applying.inline_applier import Results
 from engine.service.pipeline.transfers import words_of_results
+from engine.storage.apply.record_applier import Results
 
 BUFFERED_ROWS_MAX: Final = 1 << 14
 BUFFERED_RECORDS_MAX: Final = 512

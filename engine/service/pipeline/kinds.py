@@ -2,10 +2,11 @@
 
 The stages in `leader` know a kind only through its row. To add a kind, add a row to `KINDS` and a `wrap_*` function.
 A new `RecordKind` also needs a case in `engine.storage.apply.record_applier`, and a format version behind the upgrade
-gate. Id claims are the simplest kind, so their functions are in this module.
+gate. Id claims and payment entries are the simplest kinds, so their functions are in this module.
 """
 
 import dataclasses
+from itertools import islice
 from math import inf
 from typing import Final, TypeAlias, cast
 
@@ -18,26 +19,29 @@ from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_checks import scan_steps
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.log_record import CLAIMS_VERSION, FORMAT_VERSION, RUN_RULES, RecordKind
+from engine.core.formats.log_record import CLAIMS_VERSION, FORMAT_VERSION, RUN_RULES, STORED_PAYMENT_RULES, RecordKind
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.core.ledger_state import LedgerState
+from engine.core.payment_log import Entry, PaymentLogResults, encode_entries
 from engine.rpc.faults import CallFailed, Reason, invalid, stale_placement
-from engine.service.applying.inline_applier import Results
 from engine.service.pipeline import steps, texts, transfers
 from engine.service.pipeline.steps import Runs, Steps
 from engine.service.pipeline.texts import TextItems
 from engine.service.pipeline.transfers import Transfers
 from engine.service.pipeline.write import Caller, Packed, Slice, Write, WriteKind, WriteQueue
+from engine.storage.apply.record_applier import Results
 from engine.storage.journal.step_rows import read_remote_times
 
-CLAIM_RECORD_BYTES_TARGET: Final = 256 << 10
-CLAIM_QUEUE_BYTES_MAX: Final = 16 << 20
+PAYLOAD_BYTES_TARGET: Final = 256 << 10
+"""The size at which a record of id claims or of payment entries is full."""
+PAYLOAD_QUEUE_BYTES_MAX: Final = 16 << 20
 TEXT_QUEUE_BYTES_MAX: Final = 32 << 20
 """Texts never count as new work, so their queue takes twice this size."""
 _ONLY_RESERVE: Final = 1 << Step.RESERVE
 _ENGINE: Final = Caller("", 1)
 
 Claims: TypeAlias = Write[bytes, ClaimResults | None]
+PaymentEntries: TypeAlias = Write[list[Entry], list[bytes]]
 
 
 def validate_claims(write: Claims, state: LedgerState) -> None:
@@ -53,8 +57,8 @@ def validate_claims(write: Claims, state: LedgerState) -> None:
         raise CallFailed(stale_placement(message))
 
 
-def _fill_claims(queue: WriteQueue) -> list[Slice]:
-    slices, room_bytes = list[Slice](), CLAIM_RECORD_BYTES_TARGET
+def _fill_whole_writes(queue: WriteQueue) -> list[Slice]:
+    slices, room_bytes = list[Slice](), PAYLOAD_BYTES_TARGET
     while room_bytes > 0 and (write := queue.peek()):
         room_bytes -= write.queued_bytes
         slices.append(queue.take(write, write.count, write.queued_bytes))
@@ -67,6 +71,16 @@ def _store_claim_results(slices: list[Slice], results: Results) -> None:
         start, end = end, end + piece.count
         own_stored = stored[(start <= stored) & (stored < end)] - start if len(stored) else stored
         piece.write.results = ClaimResults(conflicts[start:end].copy(), own_stored, is_first[start:end].copy())
+
+
+def _pack_payment_entries(slices: list[Slice]) -> Packed:
+    return Packed((), encode_entries([entry for piece in slices for entry in piece.write.items]), [])
+
+
+def _store_payment_results(slices: list[Slice], results: Results) -> None:
+    values = iter(cast(PaymentLogResults, results).values)
+    for piece in slices:
+        piece.write.results = list(islice(values, piece.count))
 
 
 TRANSFERS: Final = WriteKind(
@@ -117,12 +131,23 @@ CLAIMS: Final = WriteKind(
     noun="id claims",
     record_kind=RecordKind.CLAIMS,
     version=CLAIMS_VERSION,
-    bytes_max=lambda _: CLAIM_QUEUE_BYTES_MAX,
-    bytes_target=lambda _: CLAIM_RECORD_BYTES_TARGET,
+    bytes_max=lambda _: PAYLOAD_QUEUE_BYTES_MAX,
+    bytes_target=lambda _: PAYLOAD_BYTES_TARGET,
     validate=validate_claims,
-    fill=_fill_claims,
+    fill=_fill_whole_writes,
     pack=lambda slices: Packed((), b"".join([piece.write.items for piece in slices]), []),
     respond=_store_claim_results,
+)
+PAYMENTS: Final = WriteKind(
+    noun="terms and plans of payments",
+    record_kind=RecordKind.PAYMENTS,
+    version=STORED_PAYMENT_RULES,
+    bytes_max=lambda _: PAYLOAD_QUEUE_BYTES_MAX,
+    bytes_target=lambda _: PAYLOAD_BYTES_TARGET,
+    needs_newest_version=lambda _: True,
+    fill=_fill_whole_writes,
+    pack=_pack_payment_entries,
+    respond=_store_payment_results,
 )
 TEXTS: Final = WriteKind(
     noun="descriptions and metadata",
@@ -134,7 +159,7 @@ TEXTS: Final = WriteKind(
     pack=texts.pack_texts,
 )
 
-KINDS: Final = (MARKED, STEPS, RUNS, CLAIMS, TRANSFERS, TEXTS)
+KINDS: Final = (MARKED, STEPS, RUNS, CLAIMS, PAYMENTS, TRANSFERS, TEXTS)
 """All kinds, in the order in which their records are proposed. Texts go with or before the next record instead.
 
 Marked transfers go first, because a recall is holding money for them. Steps and runs release reserved money.
@@ -177,6 +202,15 @@ def _classify(write: Steps | Runs, remote_ns: int, *, has_chain: bool) -> None:
 def wrap_claims(claims: bytes, caller: Caller, deadline_s: float) -> Claims:
     """Return a write of encoded id claims (`engine.core.cross_group.id_claims`)."""
     return Write(CLAIMS, claims, None, caller, deadline_s, (len(claims) // CLAIM_BYTES, 0, len(claims)))
+
+
+def wrap_payment_entries(entries: list[Entry], caller: Caller, deadline_s: float) -> PaymentEntries:
+    """Return a write of entries of the payment log (`engine.core.payment_log`), which follows the caller's texts."""
+    write: PaymentEntries = Write(
+        PAYMENTS, entries, [], caller, deadline_s, (len(entries), 0, len(encode_entries(entries)))
+    )
+    write.texts = caller.texts
+    return write
 
 
 def wrap_texts(items: TextItems, deadline_s: float = inf) -> Write[TextItems, None]:

@@ -72,7 +72,7 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.service.applying.applier import Applier
-from engine.service.applying.inline_applier import RecordResults, Results
+from engine.service.applying.inline_applier import RecordResults
 from engine.service.clocks.clock import TimestampSource, stamp_after
 from engine.service.pipeline.capacity import MapBudget, Mask, TableBudget, TableRows, mask_held_rows, mask_known_ids
 from engine.service.pipeline.cross_group_pause import CrossGroupPause
@@ -97,6 +97,7 @@ from engine.service.pipeline.write import (
     WriteQueue,
     add_to_scope,
 )
+from engine.storage.apply.record_applier import Results
 from engine.storage.apply.state_machine import ALREADY_APPLIED, StateMachine
 from engine.storage.cold.records import ColdChange, encode_cold_record
 from engine.storage.erasure.transfer_sealing import needs_sealing

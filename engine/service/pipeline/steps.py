@@ -64,9 +64,9 @@ from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.ledger_state import LedgerState
 from engine.failpoints import Failpoint
 from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed, Reason, invalid
-from engine.service.applying.inline_applier import Results
 from engine.service.pipeline.transfers import count_target_rows, require_own_ids
 from engine.service.pipeline.write import Caller, Packed, Slice, Write, WriteQueue, list_callers
+from engine.storage.apply.record_applier import Results
 
 STEPS_MAX: Final = BATCH_TRANSFERS_MAX
 """Maximum number of two-phase commit steps per call, or per part of a combined request."""

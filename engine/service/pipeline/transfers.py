@@ -45,7 +45,6 @@ from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slots
 from engine.messages.texts import Texts
 from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed, Fault, invalid
-from engine.service.applying.inline_applier import Results
 from engine.service.pipeline.write import (
     SETTINGS_BYTES_TARGET,
     Caller,
@@ -59,6 +58,7 @@ from engine.service.pipeline.write import (
     WriteQueue,
     list_callers,
 )
+from engine.storage.apply.record_applier import Results
 
 Transfers: TypeAlias = Write[bytes | memoryview, bytearray]
 Indexes: TypeAlias = npt.NDArray[np.int64]

@@ -40,7 +40,7 @@ from engine.rpc.faults import (
     outcome_unknown,
     overloaded,
 )
-from engine.service.applying.inline_applier import Results
+from engine.storage.apply.record_applier import Results
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import KIND_BYTE, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.annotations import tables
-from engine.storage.environment import RecordPayloadStore, read_prefixed_items
+from engine.storage.environment import RecordTableStore, read_prefixed_items
 from engine.storage.erasure.annotation_sealing import PairOpener, decrypt_terms, hash_for_directory
 from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.key_ring import KeyRing
@@ -40,7 +40,7 @@ def list_transfer_keys(rows: Words) -> list[bytes]:
     return keys
 
 
-class AnnotationStore(RecordPayloadStore[bytes | None]):
+class AnnotationStore(RecordTableStore):
     """Holds the annotations and redactions of the transfers that one group stores."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path, keys: KeyFile) -> None:
@@ -62,7 +62,7 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
     def apply(self, payload: bytes, time_ns: int) -> tuple[Words, AnnotationResults]:
         """Apply an ANNOTATIONS record in memory, and return its journal rows and results. Raises `EngineStopped`."""
         with self._translate_decode_errors():
-            writes, rows, results = tables.compute_effects(payload, time_ns, lambda key: self._read([key]).get(key))
+            writes, rows, results = tables.compute_effects(payload, time_ns, self.read_value)
         prefixes = {key[:1] for key, value in writes.items() if value is not None}
         self.has_states |= tables.STATES in prefixes
         self.has_redactions |= tables.REDACTED in prefixes
@@ -75,11 +75,7 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
     def save(self, transaction: lmdb.Transaction) -> None:
         """Write the changes up to the last `begin_save`, within the caller's LMDB transaction."""
         self._directory.absorb()
-        for key in sorted(self._saving):
-            if (value := self._saving[key]) is None:
-                transaction.delete(key, db=self._database)
-            else:
-                transaction.put(key, value, db=self._database)
+        super().save(transaction)
         self.new_erasable.update(key[1:] for key in self._saving if key.startswith(tables.ERASABLE))
         self.has_erasable |= bool(self.new_erasable)
 
@@ -210,12 +206,6 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         keys = [key for key in saved_keys if key not in changes]
         keys += [key for key, value in changes.items() if value is not None]
         return [key[len(prefix) :] for key in sorted(keys, reverse=backwards)[:count]]
-
-    def read_saved_items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield every saved key and value, in key order."""
-        if self._database is not None:
-            with self._environment.begin(db=self._database) as transaction:
-                yield from read_prefixed_items(transaction, b"")
 
     def _scan_saved(self, start: bytes, end: bytes, count: int, *, backwards: bool) -> list[bytes]:
         if self._database is None:

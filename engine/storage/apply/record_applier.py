@@ -36,6 +36,7 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import ResultFlag
+from engine.core.payment_log import PaymentLogResults
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -54,7 +55,13 @@ from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.step_rows import LATER_STEPS
 
 Results: TypeAlias = (
-    npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults | AnnotationResults
+    npt.NDArray[np.void]
+    | StepResponses
+    | RunResults
+    | CombinedResults
+    | ClaimResults
+    | AnnotationResults
+    | PaymentLogResults
 )
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 RetryObserver: TypeAlias = Callable[[npt.NDArray[np.uint64], int], None]
@@ -109,7 +116,15 @@ class RecordApplier:
             return self._apply_steps(log_index, term, staged, staged.steps, responds)
         if staged.record.kind == RecordKind.CLAIMS:
             return self._apply_claims(log_index, term, staged.record, responds)
+        if staged.record.kind == RecordKind.PAYMENTS:
+            return self._apply_payments(log_index, term, staged.record)
         return self._apply_control_record(log_index, term, staged.record)
+
+    def _apply_payments(self, log_index: int, term: int, record: LogRecord) -> PaymentLogResults:
+        applied = advance_time(self._ledger_state, record.timestamp_ns)
+        results = self._store.payments.apply(record.extra, applied.timestamp_ns)
+        self._writer.append(PendingBlock(log_index, term, record.preamble, record.extra, applied))
+        return results
 
     def _apply_claims(self, log_index: int, term: int, record: LogRecord, responds: bool) -> ClaimResults:
         claims = decode_claims(record.extra)

@@ -346,10 +346,10 @@ def verify_copied_blocks(blocks: Iterable[bytes | memoryview], head: JournalHead
 
 
 def add_copied_payloads(store: Store, span: BlockSpan) -> None:
-    """Add a span's texts, annotations, account metadata and changes of cold history to the store's memory."""
+    """Add a span's texts, annotations, payments, account metadata and changes of cold history to the store."""
     if payload := read_span_texts(span):
         store.texts.add_payload(payload)
-    store.add_copied_annotations(span)
+    store.add_copied_tables(span)
     kinds = RecordKind.COLD, RecordKind.EVENTS, RecordKind.CHANGE
     indexes = [index for kind in kinds for index in find_payloads(span, kind).tolist()]
     for index in sorted(indexes):

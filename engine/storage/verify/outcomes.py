@@ -299,10 +299,10 @@ class OutcomeChecker:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CHANGE:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
-        if read_record_kind(block.preamble) == RecordKind.COLD:
+        if read_record_kind(block.preamble) in (RecordKind.COLD, RecordKind.PAYMENTS):
             return self._model.advance_time(time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.ANNOTATIONS:
-            rows = [row.tobytes() for row in block.rows]  # `AnnotationChecker` checks them.
+            rows = [row.tobytes() for row in block.rows]  # `RecordTableChecker` checks them.
             return self._model.append_marker_rows(rows, time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]

@@ -36,9 +36,9 @@ from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.span_sections import find_payloads, read_span_texts
 from engine.storage.store import Store
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
-from engine.storage.verify.annotations import AnnotationChecker
 from engine.storage.verify.derived import check_checkpoint, check_views
 from engine.storage.verify.id_index import IdIndexChecker
+from engine.storage.verify.record_tables import RecordTableChecker
 from engine.storage.verify.replay import replay_and_check
 from engine.storage.verify.report import AuditedHead, VerificationReport, expect
 from engine.storage.verify.scratch import open_scratch
@@ -173,11 +173,14 @@ def _verify_store(
         open_scratch() as scratch,
         closing(replay_and_check(ledger_state, role, read_spans, head.next_position, outcomes, show_progress)) as spans,
     ):
-        id_checker, annotations = IdIndexChecker(ids, store.journal, scratch), AnnotationChecker(scratch)
+        id_checker = IdIndexChecker(ids, store.journal, scratch)
+        annotations = RecordTableChecker(scratch, RecordKind.ANNOTATIONS, store.annotations)
+        payments = RecordTableChecker(scratch, RecordKind.PAYMENTS, store.payments)
         for span in spans:
             block_count += len(span)
             id_checker.check(span)
             annotations.check(span)
+            payments.check(span)
             _apply_metadata_changes(metadata, span)
             if store.texts.has_any:
                 account_texts.update(compute_account_texts(span.rows, store.texts, lambda _: account_texts))
@@ -190,7 +193,8 @@ def _verify_store(
                 )
                 check_checkpoint(checkpoints, group, ledger_state)
         id_checker.finish()
-        annotations.compare(store.annotations)
+        annotations.compare()
+        payments.compare()
         reader = TransactionStateReader(ledger_state, ids, store.journal)
         open_transactions = list_open_transactions(ledger_state, reader, -1, ledger_state.open_transaction_count)
     expect(

@@ -28,6 +28,7 @@ from engine.storage.views.queries.account_pages import (
     have_plain_history,
 )
 from engine.storage.views.queries.annotation_search import AnnotationSearcher
+from engine.storage.views.queries.dependents import DependentFinder
 from engine.storage.views.queries.journal_scan import scan_journal
 from engine.storage.views.queries.past_reservations import compute_reserved_at
 from engine.storage.views.queries.past_totals import (
@@ -238,6 +239,12 @@ class Views:
         """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions."""
         with self._open_searcher() as searcher:
             return searcher.find_dependents(transfer_id, limit)
+
+    def list_dependent_ids(self, original_ids: Words, first_position: int, end_position: int) -> list[bytes]:
+        """Return the result of `DependentFinder.list_ids`."""
+        with self.indexer.open_snapshot() as (snapshot, reader):
+            finder = DependentFinder(snapshot, reader, self._journal, self._ledger_state)
+            return finder.list_ids(original_ids, first_position, end_position)
 
     def find_account_updates(self, account: int, end_position: int, count: int) -> U64Array:
         """Return the ascending positions of an account's last `count` updates before `end_position`.

@@ -49,7 +49,9 @@ def serve_proposals() -> Iterator[None]:
         await run_router(router, process)
         directory, config = router.posting.directory, router.config
         admin = AdminHandlers(directory, config.limits)
-        proposals = ProposalHandlers(directory, admin.settings, router.wire.endpoints[router.name]._handlers)
+        proposals = ProposalHandlers(
+            directory, admin.settings, router.wire.endpoints[router.name]._handlers, router.groups
+        )
         access = AccessControl(config.cluster_id, lambda: directory.roles)
         rules = CallerRules(access, CallerLimits(config.limits, router.wire.loop.time))
         for caller in Caller:

@@ -2,25 +2,28 @@
 
 from collections.abc import Mapping
 from typing import Final
-from unittest.mock import AsyncMock
 
-from postingengine.refunds import _Flow, measure_refunds
+from engine.payments.allocation import measure_refunds
+from postingengine.money_flow import MoneyFlow
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
-    "retry-ignores-its-first-attempt": {"postingengine.payment_plans.has_hold_changed": lambda _: False},
-    "attempt-conflicts-with-its-retry": {"engine.payments.handlers.PaymentHandlers._resolve_conflict": AsyncMock()},
+    "retry-ignores-its-first-attempt": {
+        "engine.payments.changes.PlannedChange._match_stored_legs": lambda _: _find_nothing(),
+        "engine.service.payments.state_reader.PaymentStateReader._read_plan": lambda *_: None,
+        "engine.core.payment_log.read_plan": lambda *_: None,
+    },
     "each-refund-rounds-by-itself": {
-        "postingengine.refunds._Flow.distribute_further": lambda flow, _, refund, is_backward: _Flow.distribute(
-            flow, refund, is_backward
+        "postingengine.money_flow.MoneyFlow.distribute_further": lambda flow, _, refund, is_backward: (
+            MoneyFlow.distribute(flow, refund, is_backward)
         )
     },
     "payment-reports-its-first-leg": {"engine.payments.results.find_cause": lambda _: 0},
     "read-omits-refunds-of-commits": {
-        "engine.payments.stored_payments.measure_refunds": lambda legs: (
-            (sum(leg.moved for leg in legs),) * 2
-            if any(leg.transfer.kind.name == "COMMIT" for leg in legs)
-            else measure_refunds(legs)
-        )
+        "engine.payments.stored_payments.measure_refunds": lambda legs: (measure_refunds(legs)[0],) * 2
     },
 }
 """The replacements that plant each fault, by the dotted name of their target."""
+
+
+async def _find_nothing() -> None:
+    return None

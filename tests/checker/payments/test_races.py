@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.checker.modes import MODES, plant
+from tests.checker.modes import MODES
 from tests.checker.scenario import parse_script
 
 ACCOUNTS = """
@@ -44,13 +44,6 @@ def test_an_attempt_that_its_retry_overtakes_gets_the_outcome_of_that_retry(
     & payments {change} @other
     """
     play(script, call_number)
-
-
-@pytest.mark.long
-@pytest.mark.full_run
-def test_the_race_ends_in_a_conflict_if_the_attempt_does_not_plan_again() -> None:
-    with plant("attempt-conflicts-with-its-retry"), pytest.raises(AssertionError, match="conflicts with its own"):
-        test_an_attempt_that_its_retry_overtakes_gets_the_outcome_of_that_retry("unique-ids", "commit", 8)
 
 
 def test_an_adjustment_is_replayed_after_an_earlier_source_was_adjusted_on_its_own() -> None:

@@ -15,7 +15,7 @@ FINDING_SEEDS = {
     "payment-reports-its-first-leg": (2, "payment conflicts with its own attempt"),
     "read-omits-refunds-of-commits": (1, "payment fits no serial order"),
 }
-"""A seed that finds each fault, and its violation. `test_races.py` has the fault that few seeds reach."""
+"""A seed that finds each fault, and its violation."""
 
 
 def test_seeds_generate_every_kind_of_payment_and_their_scripts_replay_them() -> None:

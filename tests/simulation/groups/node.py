@@ -39,6 +39,7 @@ from engine.service.clocks.clock import GroupClock
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.node import _make_recovery_worker
+from engine.service.payments.own_group import OwnGroup
 from engine.service.replica import Replica
 from engine.service.replica_identity import ReplicaIdentity
 from engine.service.resharding.cutover_driver import CutoverDriver
@@ -57,6 +58,7 @@ from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.admin.administration import AdminHandlers
 from router.annotations import AnnotationRouter
 from router.directory import ClusterDirectory
+from router.payments import RoutedGroups
 from router.post_handlers import PostHandlers
 from router.reading.reads import ReadHandlers
 from router.reading.search import SearchHandlers
@@ -274,7 +276,8 @@ class RouterNode:
         searches.owners = self.owners = OwnerDirectory(derived_reads.read, OwnerNumbers())
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances
-        served |= (payments := PaymentHandlers(self.config.limits)).handlers()
+        self.groups = RoutedGroups(directory, posting)
+        served |= (payments := PaymentHandlers(self.config.limits, self.groups)).handlers()
         handlers: dict[str, Handler] = {
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
@@ -282,6 +285,7 @@ class RouterNode:
         payments.connect(handlers, handlers)
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
         asyncio.get_running_loop().create_task(directory.refresh_periodically())
+        asyncio.get_running_loop().create_task(payments.finish_periodically())
 
     def crash(self) -> None:
         """Kill the router's process immediately."""
@@ -303,7 +307,7 @@ def _handlers(
     streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
     posting = PostingServicer(replica, statements, streams)
     admin_service = _named(admin_service_pb2, "AdminService")
-    peers = PeerServicer(replica, posting.account_sums, exporter)
+    peers = PeerServicer(replica, posting.account_sums, OwnGroup(replica, statements), exporter)
     services = [
         Service(_named(posting_service_pb2, "PostingService"), posting, RAW_METHODS),
         Service(admin_service, AdminServicer(replica, statements, worker.blocking_groups, neighbours.client)),

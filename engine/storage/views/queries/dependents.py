@@ -124,6 +124,24 @@ class DependentFinder:
             original_rows, original_positions = rows[is_commit], dependents.positions[is_commit]
         return Dependents(_concatenate(found).in_time_order(), may_have_undecided)
 
+    def list_ids(self, original_ids: Words, first_position: int, end_position: int) -> list[bytes]:
+        """Return the ids of the transfers that may depend on `original_ids`, shape (n, 2), in journal order.
+
+        Only rows from `first_position` up to but excluding `end_position` count. No budget limits the result.
+        """
+        hashes = np.sort(hash_ids(original_ids, self._ledger_state.hash_seed ^ ORIGINAL_SALT) & HASH_MASK)
+        hashes, matches = hashes[np.append(True, hashes[1:] != hashes[:-1])], list[U64Array]()
+        for run in chain(self._snapshot.runs.select(lambda run: run.end_position > first_position), [None]):
+            run_position, words, _ = self.read_entries(run)
+            indexes = self._snapshot.find_search_entries(hashes) if run is None else _find_in_run(words, hashes)
+            matches.append(_positions(words[indexes], run_position))
+        positions = np.concatenate(matches)
+        positions = np.sort(positions[(positions >= np.uint64(first_position)) & (positions < np.uint64(end_position))])
+        if not len(positions):
+            return []
+        rows = self._journal.rows_at(positions)
+        return list(dict.fromkeys(copy_word_pairs(rows[is_dependent(rows)], ID).view("V16").reshape(-1).tolist()))
+
     def list_possible_dependents(self, run: ViewRunInfo | None, from_ns: int, until_ns: int) -> tuple[IndexedRows, int]:
         """Return a superset of the dependent transfers in a run, or in the tail, and the number of entries examined.
 

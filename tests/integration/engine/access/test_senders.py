@@ -127,6 +127,8 @@ PEER_METHODS = (
     "ReadTextKeys",
     "LogAnnotations",
     "ChangeProposals",
+    "ReadPayments",
+    "LogPayments",
 )
 GRPC_METHODS = {
     **{f"/postingengine.v1.{name}": describe_public_method(name) for name in CALLS},

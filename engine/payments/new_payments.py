@@ -1,0 +1,181 @@
+"""Plans a payment with the action `pay`, and stores its terms before its legs are posted.
+
+A payment with BALANCING_DEBIT and shares must divide the amount that really moves, which the ledger cannot do. The
+server therefore reads what the sources have, and stores that as a fact, so that a retry has the same legs. The legs
+then have fixed amounts, which the ledger refuses as a whole if a source has lost that money in the meantime.
+"""
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.access.callers import may_post_anything
+from engine.core.outcomes import is_conflict
+from engine.core.payment_log import SetFact
+from engine.payments.allocation import allocate
+from engine.payments.new_legs import BALANCING_FLAGS, build_legs, check_accounts, list_ordered_destinations
+from engine.payments.payment_call import PaymentCall, PlannedPayment
+from engine.payments.preventions import honor_prevention
+from engine.payments.request_fields import build_chain, check_texts, convert_amount, convert_conditions
+from engine.payments.results import build_conflict
+from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms, parse_terms
+from postingengine.accounts import AccountFlag, AccountState, Ledger
+from postingengine.amounts import unsigned
+from postingengine.conditions import Condition
+from postingengine.debts import check_debts
+from postingengine.faults import invalid
+from postingengine.ids import NO_ID, as_id
+from postingengine.payments import Part, Pay, Payment
+from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, copy_with
+from postingengine.v1.outcomes import Outcome
+from postingengine.v1.payment_pb2 import PaymentResult
+from postingengine.v1.transfer_pb2 import TransferResult
+
+
+class Funds(msgspec.Struct, frozen=True, array_like=True):
+    """The stored fact of what each source contributes to a balancing payment with shares, in minor units."""
+
+    parts: tuple[str, ...]
+    needs_conditions: bool
+    """Whether no balance limit keeps the last source from paying more than it has."""
+
+
+class _Request(NamedTuple):
+    """A valid new payment."""
+
+    payment: Payment
+    ledger: Ledger
+    terms: Terms
+    template: Transfer
+    conditions: list[Condition]
+
+
+def divides_balance(payment: Payment) -> bool:
+    """Return whether a payment's legs depend on balances that the server reads before it posts them."""
+    action = payment.action
+    has_parts = isinstance(action, Pay) and len(action.destinations) > 1 and isinstance(action.destinations[0], Part)
+    return has_parts and bool(payment.flags & BALANCING_FLAGS)
+
+
+async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> PlannedPayment | PaymentResult:
+    """Return a payment that is ready to be posted, or its conflict. Raises `CallFailed` or the client's `Fault`."""
+    if payment.ledger is None:
+        raise invalid('ledger is required for a new payment, such as "EUR"', "ledger", "FIELD_MISSING")
+    ledger = await call.find_ledger(payment.ledger)
+    amount, kind = convert_amount(payment, ledger), Kind.RESERVE if pay.reserve else Kind.POST
+    check_accounts(pay, payment.flags)
+    reference = NO_ID if payment.reference is None else payment.reference
+    fields = (payment.flags, NO_ID, reference, payment.code, pay.expires_after_s, payment.effective_at)
+    template = TransferDraft(
+        NO_ID, NO_ID, amount, ledger.ledger, kind, payment.id, *fields, payment.description, payment.metadata
+    ).freeze()
+    terms, conditions = parse_terms(pay, amount, ledger.scale), convert_conditions(payment, ledger)
+    if len(terms.sources) > 1 or len(terms.destinations) > 1 or terms.via:
+        check_texts(payment)
+    request = _Request(payment, ledger, terms, template, conditions)
+    if len(terms.destinations) > 1 or terms.via:
+        return await _plan_with_terms(call, request)
+    planned = _plan_as_stated(request)
+    call.count_legs(len(planned.transfers))
+    return planned
+
+
+def _plan_as_stated(request: _Request) -> PlannedPayment:
+    """Plan the legs that divide the stated amount, whatever the balances are."""
+    legs = [leg for _, leg in build_legs(request.terms, request.template, keyed_legs=request.payment.keyed_legs)]
+    return PlannedPayment(request.ledger, build_chain(request.conditions, legs), len(request.conditions))
+
+
+async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayment | PaymentResult:
+    payment, ledger, terms, template, conditions = request
+    id, is_balancing = as_id(payment.id), bool(payment.flags & BALANCING_FLAGS)
+    if is_balancing and terms.weights is not None:
+        if payment.flags & Flag.BALANCING_CREDIT:
+            return await _replay_or_reject(call, request)
+        template, conditions = await _fix_amount(call, request)
+    await check_debts(list_ordered_destinations(terms), id, call.session.accounts, call.session.transfers)
+    numbered_legs = build_legs(terms, template, keyed_legs=payment.keyed_legs, uses_tranches=not is_balancing)
+    legs = [leg for _, leg in numbered_legs]
+    call.count_legs(len(conditions) + len(legs))
+    transfers = build_chain(conditions, legs)
+    if not (call.is_dry_run or may_post_anything(call.context)):
+        await call.check(transfers)
+    name = name_terms((as_id(leg.debit), as_id(leg.credit), int(leg.amount)) for leg in legs)
+    value = encode_terms(replace(terms, leg_destinations=tuple(index for index, _ in numbered_legs)))
+    if await call.set_fact(terms.sources[0], SetFact(id, name, value)) != value:
+        return build_conflict(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, ledger)
+    if template.kind == Kind.RESERVE and legs[0].credit != terms.destinations[0].account:
+        await honor_prevention(call, legs[0], terms.destinations[0].account)
+    if is_balancing:
+        return _BalancingPayment(call, request, PlannedPayment(ledger, transfers, len(conditions)))
+    return PlannedPayment(ledger, transfers, len(conditions))
+
+
+async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, list[Condition]]:
+    """Return the template and the conditions of the legs that divide what the sources have."""
+    payment, ledger, terms, template, conditions = request
+    if not (call.is_dry_run or may_post_anything(call.context)):
+        await call.check(_plan_as_stated(request).transfers)
+    accounts = await call.own_session.accounts(terms.sources)
+    parts = allocate(int(terms.amount), list(map(_measure_available, accounts)))
+    has_limit = accounts[-1] is not None and AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in accounts[-1].flags
+    funds = Funds(tuple(map(str, parts)), not has_limit or Flag.FORCE in payment.flags)
+    name = b"a" + blake2b(encode_terms((ledger.ledger, terms)), digest_size=8).digest()
+    fact = SetFact(as_id(payment.id), name, msgspec.msgpack.encode(funds))
+    funds = msgspec.msgpack.decode(await call.set_fact(terms.sources[0], fact), type=Funds)
+    if (amount := sum(map(int, funds.parts))) <= 1:  # One minor unit has one leg per source, which can be balancing.
+        return copy_with(template, amount=1), conditions
+    if funds.needs_conditions:
+        pairs = zip(terms.sources, map(int, funds.parts), strict=True)
+        conditions = [*conditions, *(Condition(source, part, available=True) for source, part in pairs if part)]
+    return copy_with(template, amount=amount, flags=template.flags & ~Flag.BALANCING_DEBIT), conditions
+
+
+def _measure_available(account: AccountState | None) -> int:
+    """Return the minor units that a transfer with BALANCING_DEBIT could take from an account."""
+    if account is None:
+        return 0
+    balance = account.balance
+    overdraft = account.overdraft_limit if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in account.flags else 0
+    return max(0, balance.credits_posted - balance.debits_posted - balance.debits_reserved + overdraft)
+
+
+async def _is_stored_as_stated(call: PaymentCall, planned: PlannedPayment, id: bytes) -> bool:
+    """Return whether the ledger has the legs of `_plan_as_stated` under an id, as release 0.5.0 has posted them."""
+    legs = await call.session.read_legs_if_stored(id)
+    stated = planned.transfers[planned.condition_count :]
+    return name_stored_terms(legs) == name_terms(
+        (leg.debit_account, leg.credit_account, unsigned(leg.amount)) for leg in stated
+    )
+
+
+async def _replay_or_reject(call: PaymentCall, request: _Request) -> PlannedPayment:
+    if await _is_stored_as_stated(call, planned := _plan_as_stated(request), as_id(request.payment.id)):
+        call.count_legs(len(planned.transfers))
+        return planned
+    problem = "BALANCING_CREDIT cannot be used with shares or percentages, because the debts need not be in proportion"
+    raise invalid(f"{problem}: list the debts as destinations in order", "flags", "FLAGS_INVALID")
+
+
+class _BalancingPayment(PlannedPayment):
+    """A balancing payment to several destinations, whose first attempt may be stored with the legs of release 0.5.0."""
+
+    def __init__(self, call: PaymentCall, request: _Request, planned: PlannedPayment) -> None:
+        super().__init__(planned.ledger, planned.transfers, planned.condition_count)
+        self._call, self._request = call, request
+
+    async def complete(self, results: Sequence[TransferResult]) -> PaymentResult:
+        """Return the result, or that of the stored attempt if the legs conflict with it."""
+        result, request = await super().complete(results), self._request
+        if result.failed_condition >= len(request.conditions) and result.HasField("failed_condition"):
+            result.ClearField("failed_condition")
+        if is_conflict(result.outcome):
+            stated = _plan_as_stated(request)
+            if stated.transfers != self.transfers and await _is_stored_as_stated(
+                self._call, stated, as_id(request.payment.id)
+            ):
+                return await stated.complete(await self._call.post(stated.transfers))
+        return result

@@ -1,0 +1,150 @@
+"""The terms of a payment: its amount, its sources, and the rule by which its destinations receive money.
+
+The terms are stored, so append fields with defaults and never change one. They hold no text, and survive an erasure.
+Amounts and weights are decimal strings, because msgpack has no integers of 128 bits.
+"""
+
+from collections.abc import Iterable, Sequence
+from fractions import Fraction
+from hashlib import blake2b
+from math import gcd, lcm
+from typing import Final
+
+import msgspec
+
+from engine.payments.stored_legs import Leg
+from postingengine.amounts import AMOUNT_ALL, minor_units
+from postingengine.destinations import Destination
+from postingengine.faults import invalid
+from postingengine.ids import Id, as_id, has_placement_key
+from postingengine.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
+from postingengine.payments import Part, Pay
+from postingengine.shares import id_for, leg_id, weigh_percentages
+from postingengine.transfers import Flag, Kind
+
+SHARE_LABEL: Final = "share"
+PART_LABEL: Final = "part"
+INTO_VIA: Final = -1
+"""The entry of `Terms.leg_destinations` for a leg from a source to the account that the money passes through."""
+_AMOUNT_BYTES: Final = 16
+
+
+class Payee(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """A destination. Without a weight or a cap, it receives its debt, or the rest if it is the last destination."""
+
+    account: bytes
+    weight: str = ""
+    cap: str = ""
+
+
+class Terms(msgspec.Struct, frozen=True, array_like=True):
+    """What a payment has requested. Either all destinations have a weight, or they are filled in order."""
+
+    amount: str
+    sources: tuple[bytes, ...]
+    destinations: tuple[Payee, ...]
+    via: bytes = b""
+    leg_destinations: tuple[int, ...] = ()
+    """For each leg of the payment, the index of the destination that it pays."""
+
+    @property
+    def weights(self) -> list[int] | None:
+        """The weight of each destination, or None if they are filled in order."""
+        return [int(payee.weight) for payee in self.destinations] if self.destinations[0].weight else None
+
+
+encode_terms: Final = msgspec.msgpack.Encoder().encode
+decode_terms: Final = msgspec.msgpack.Decoder(Terms).decode
+
+
+def name_terms(legs: Iterable[tuple[bytes, bytes, int]]) -> bytes:
+    """Return the name of the fact that holds the terms of the legs with these accounts and requested amounts.
+
+    The name depends on the legs, so that a request that has posted nothing under an id does not bind that id.
+    """
+    fields = b"".join([debit + credit + amount.to_bytes(_AMOUNT_BYTES) for debit, credit, amount in legs])
+    return b"t" + blake2b(fields, digest_size=8).digest()
+
+
+def name_stored_terms(legs: Sequence[Leg]) -> bytes:
+    """Return the result of `name_terms` for a stored chain."""
+    return name_terms((leg.debit, leg.credit, leg.amount) for leg in legs)
+
+
+def parse_terms(pay: Pay, amount: int, scale: int) -> Terms:
+    """Return the terms of a new payment of `amount` minor units, without its legs. Raises `InvalidItem`."""
+    accounts = list(map(get_account, pay.destinations))
+    if any(isinstance(item, Part) for item in pay.destinations):
+        weights = zip(accounts, _weigh_parts(pay.destinations, accounts), strict=True)
+        payees = [Payee(account, str(weight)) for account, weight in weights]
+    else:
+        caps = zip(
+            accounts, (item.cap if isinstance(item, Destination) else None for item in pay.destinations), strict=True
+        )
+        payees = [Payee(account, "", "" if cap is None else str(minor_units(cap, scale))) for account, cap in caps]
+    return Terms(str(amount), tuple(map(as_id, pay.sources)), tuple(payees), b"" if pay.via is None else as_id(pay.via))
+
+
+def get_account(destination: Id | Destination | Part) -> bytes:
+    """Return the account of a destination."""
+    return as_id(destination.account if isinstance(destination, Destination | Part) else destination, "destinations")
+
+
+def _weigh_parts(destinations: Sequence[Id | Destination | Part], accounts: Sequence[bytes]) -> list[int]:
+    """Return the smallest whole numbers that are in the proportion of the shares or percentages."""
+    parts = {index: part for index, part in enumerate(destinations) if isinstance(part, Part)}
+    shares = {index: Fraction(part.share) for index, part in parts.items() if part.share is not None}
+    percentages = {index: part.percent for index, part in parts.items() if part.percent is not None}
+    others = [index for index in range(len(destinations)) if index not in parts]
+    has_cap = any(isinstance(item, Destination) and item.cap is not None for item in destinations)
+    if len(percentages) == len(parts) and len(others) <= 1 and not has_cap:
+        shares = weigh_percentages(percentages, accounts.index(accounts[others[0]]) if others else None)
+    elif len(shares) < len(destinations):
+        message = "give every account a weight as its share, or give all accounts but at most one a percentage"
+        raise invalid(message, "destinations")
+    if not any(shares.values()):
+        raise invalid("shares must have at least one value above zero", "shares")
+    factor = lcm(*(share.denominator for share in shares.values()))
+    weights = [int(shares.get(index, 0) * factor) for index in range(len(destinations))]
+    divisor = gcd(*weights)
+    return [weight // divisor for weight in weights]
+
+
+def find_reservation_label(legs: Sequence[Leg]) -> str | None:
+    """Return `SHARE_LABEL` or `PART_LABEL` if a chain's ids mark it as one hold for several destinations."""
+    if len(legs) < 2 or legs[1].kind != Kind.RESERVE:
+        return None
+    derivations = (leg_id, id_for) if has_placement_key(legs[0].id) else (leg_id,)
+    for label in (SHARE_LABEL, PART_LABEL):
+        if any(derive_id(legs[0].id, f"{label}:1").bytes == legs[1].id for derive_id in derivations):
+            return label
+    return None
+
+
+def derive_terms(legs: Sequence[Leg]) -> Terms:
+    """Return the terms of legs that were stored without any, such as a chain from PostTransfers.
+
+    The sources of one destination are consecutive REMAINDER legs. A reservation with shares has its reserved amounts as
+    weights. The amount is empty if the legs do not state it.
+    """
+    indexes = {leg.id: index for index, leg in enumerate(legs)}
+    leg_destinations, accounts, totals = [0] * len(legs), list[bytes](), list[int]()
+    for leg, moved in sort_by_destination([(leg, leg.moved) for leg in legs]):
+        if not (accounts and leg.flags & Flag.REMAINDER and leg.credit == accounts[-1]):
+            accounts.append(leg.credit)
+            totals.append(0)
+        leg_destinations[indexes[leg.id]] = len(accounts) - 1
+        totals[-1] += moved
+    has_shares = any(totals) and len(accounts) > 1 and find_reservation_label(legs) == SHARE_LABEL
+    payees = (Payee(account, str(total) if has_shares else "") for account, total in zip(accounts, totals, strict=True))
+    sources = tuple(dict.fromkeys(leg.debit for leg in legs))
+    return Terms(_derive_amount(legs), sources, tuple(payees), b"", tuple(leg_destinations))
+
+
+def _derive_amount(legs: Sequence[Leg]) -> str:
+    stated = [(leg, leg.amount) for leg in legs if not leg.flags & Flag.REMAINDER and leg.ledger == legs[0].ledger]
+    if any(amount == AMOUNT_ALL for _, amount in stated):
+        return ""
+    ordered = sort_by_money_flow(stated)
+    amounts = [amount for _, amount in ordered]
+    return str(MoneyFlow([leg for leg, _ in ordered], amounts, amounts).total or "")

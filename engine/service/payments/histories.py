@@ -1,0 +1,119 @@
+"""Reads the history of a payment from the search index, and keeps long histories in memory.
+
+Only the first read of a long history after a leader change costs time in proportion to its length. Use this module only
+on the event loop.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from engine.messages.message_codec import ids_to_words
+from engine.payments.history import History, HistoryBuilder
+from engine.payments.stored_legs import Leg, convert_chain, convert_leg
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.chains import find_leg_ids
+from engine.service.reading.statements import StatementReader
+from engine.service.reading.transfers import read_transfers
+from engine.service.replica import Replica
+from engine.storage.views.queries.query_types import TIME_MAX
+from engine.storage.views.views import Views
+
+CACHED_TRANSFERS_MIN: Final = 16
+"""A history of fewer dependent transfers is read again each time."""
+CACHED_TRANSFERS_MAX: Final = 200_000
+"""The dependent transfers of all cached histories, which take about 80 MB. The latest history stays at any length."""
+
+
+class JournalEnd(NamedTuple):
+    """The last applied log record, and the journal position after it."""
+
+    log_index: int
+    position: int
+
+
+class _IndexedDependents(NamedTuple):
+    """Finds the dependent transfers in a range of the journal. Implements `DependentSource`."""
+
+    replica: Replica
+    statements: StatementReader
+    first_position: int
+    end: JournalEnd
+    deadline_s: float
+
+    async def find_dependents(self, original_ids: bytes) -> list[bytes]:
+        ids = np.frombuffer(bytearray(original_ids), np.uint64).reshape(-1, 2)
+
+        def list_ids(views: Views, _: int = 0) -> list[bytes]:
+            return views.list_dependent_ids(ids, self.first_position, self.end.position)
+
+        if await self.statements.catch_up(self.end.log_index):
+            dependent_ids = await self.statements.run_short(list_ids, gives_way=False)
+            if dependent_ids is not None:
+                return dependent_ids
+        return await self.statements.read_views(TIME_MAX - 1, CURRENT_STATE, self.deadline_s, list_ids)
+
+    async def look_up(self, ids: Sequence[bytes]) -> list[Leg]:
+        legs = list[Leg]()
+        for start in range(0, len(ids), IDS_PER_JOB_MAX):
+            words = ids_to_words(ids[start : start + IDS_PER_JOB_MAX])
+            transfers, _ = await read_transfers(self.replica, words, CURRENT_STATE, self.deadline_s)
+            legs += map(convert_leg, filter(None, transfers))
+            if len(ids) > SHORT_IDS_MAX:
+                await asyncio.sleep(0)
+        return legs
+
+    async def read_chain(self, id: bytes) -> list[Leg]:
+        replica = self.replica
+        ids = await replica.read(CURRENT_STATE, self.deadline_s, lambda: find_leg_ids(replica, id), is_short=True)
+        return convert_chain(filter(None, (await read_transfers(replica, ids, CURRENT_STATE, self.deadline_s))[0]))
+
+
+@dataclass(slots=True)
+class _Entry:
+    builder: HistoryBuilder
+    end_position: int = 0
+    counted_size: int = 0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class Histories:
+    """Serves the histories of the payments that this group coordinates."""
+
+    def __init__(self, replica: Replica, statements: StatementReader) -> None:
+        self._replica, self._statements = replica, statements
+        self._entries, self._size = OrderedDict[tuple[bytes, int], _Entry](), 0
+
+    async def read(
+        self, legs: Sequence[Leg], end: JournalEnd, commits_max: int, changes_max: int, deadline_s: float
+    ) -> History | None:
+        """Return a payment's history up to `end`, or None if a concurrent read has taken it further.
+
+        Raises `CallFailed`. The caller must limit the time that this waits for concurrent reads.
+        """
+        key = legs[0].id, changes_max
+        entry = self._entries.get(key) or _Entry(HistoryBuilder(legs, changes_max, self._replica.identity.group))
+        async with entry.lock:
+            if entry.end_position > end.position:
+                return None
+            if entry.end_position < end.position:
+                await entry.builder.advance(
+                    _IndexedDependents(self._replica, self._statements, entry.end_position, end, deadline_s)
+                )
+                entry.end_position = end.position
+            if len(entry.builder) >= CACHED_TRANSFERS_MIN:
+                self._keep(key, entry)
+            return entry.builder.summarize(commits_max)
+
+    def _keep(self, key: tuple[bytes, int], entry: _Entry) -> None:
+        if (previous := self._entries.pop(key, None)) is not None:
+            self._size -= previous.counted_size
+        entry.counted_size, self._entries[key] = len(entry.builder), entry
+        self._size += entry.counted_size
+        while self._size > CACHED_TRANSFERS_MAX and len(self._entries) > 1:
+            self._size -= self._entries.popitem(last=False)[1].counted_size
