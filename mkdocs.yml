@@ -121,6 +121,7 @@ nav:
       - internals/erasure.md
       - internals/reused-ids.md
       - internals/id-claims.md
+      - internals/payments.md
       - internals/formats.md
       - internals/raft.md
       - internals/writes.md

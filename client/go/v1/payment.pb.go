@@ -124,7 +124,8 @@ type Payment struct {
 	// The balances that the request requires, at most 100. An adjustment cannot have conditions.
 	Conditions []*Payment_Condition `protobuf:"bytes,9,rep,name=conditions,proto3" json:"conditions,omitempty"`
 	// The options of every leg: FORCE, LATE and LIMIT_EXEMPT. With BALANCING_DEBIT, `pay` moves as much of the amount as
-	// the sources have. With BALANCING_CREDIT, it moves as much as the destinations owe.
+	// the sources have, and divides that. With BALANCING_CREDIT, it moves as much as the destinations owe, which then
+	// cannot have shares or percentages.
 	Flags []TransferFlag `protobuf:"varint,10,rep,packed,name=flags,proto3,enum=postingengine.v1.TransferFlag" json:"flags,omitempty"`
 	// Transfer.code of every leg.
 	Code uint32 `protobuf:"varint,11,opt,name=code,proto3" json:"code,omitempty"`
@@ -510,7 +511,7 @@ type PaymentResult struct {
 	Amount string `protobuf:"bytes,5,opt,name=amount,proto3" json:"amount,omitempty"`
 	// The ledger's code.
 	Ledger string `protobuf:"bytes,6,opt,name=ledger,proto3" json:"ledger,omitempty"`
-	// The legs, in order.
+	// The legs, in order. A conflict may have none.
 	Legs []*PaymentLeg `protobuf:"bytes,7,rep,name=legs,proto3" json:"legs,omitempty"`
 	// The index of the condition that has refused the payment. Range 0 to 99.
 	FailedCondition *uint32 `protobuf:"varint,8,opt,name=failed_condition,json=failedCondition,proto3,oneof" json:"failed_condition,omitempty"`
@@ -635,7 +636,8 @@ type PostPaymentsRequest struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// 1 to 1000 payments, which succeed or fail independently. A payment can follow an earlier one of the request.
+	// 1 to 1000 payments with at most 10,000 legs in all. They succeed or fail independently. A payment can follow an
+	// earlier one of the request, and is not tried while that one has no outcome.
 	Payments []*Payment `protobuf:"bytes,1,rep,name=payments,proto3" json:"payments,omitempty"`
 	// Whether to return the outcomes and amounts that the payments would have now, and to store nothing. It needs the role
 	// `read` for every account. A payment of a dry run cannot follow another payment of that dry run.
@@ -1506,7 +1508,7 @@ type Payment_Adjust struct {
 
 	// The id of the reserved payment.
 	Payment string `protobuf:"bytes,1,opt,name=payment,proto3" json:"payment,omitempty"`
-	// Seconds from the adjustment until the last source's reservation expires; 0 keeps its deadline.
+	// Seconds from the adjustment until the reservations of all sources expire; 0 keeps their deadlines.
 	ExpiresAfterS uint32 `protobuf:"varint,2,opt,name=expires_after_s,json=expiresAfterS,proto3" json:"expires_after_s,omitempty"`
 	// The payment's current total, without which the adjustment is refused with TOTAL_DIFFERS. It may be empty.
 	ExpectedTotal string `protobuf:"bytes,3,opt,name=expected_total,json=expectedTotal,proto3" json:"expected_total,omitempty"`
@@ -1571,13 +1573,13 @@ type Payment_Refund struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The id of the payment, or of any leg of a chain.
+	// The id of the payment. A chain with several destinations must be named by its first leg.
 	Payment string `protobuf:"bytes,1,opt,name=payment,proto3" json:"payment,omitempty"`
 	// Whether to reverse the last part first, such as the last instalment, instead of every leg in proportion.
 	Backwards bool `protobuf:"varint,2,opt,name=backwards,proto3" json:"backwards,omitempty"`
 	// Up to 15 further payments of the same order, such as the split that followed a commit. The refund covers all.
 	Others []string `protobuf:"bytes,3,rep,name=others,proto3" json:"others,omitempty"`
-	// The sum of the earlier refunds. If it is empty, the server reads it from the ledger, which is enough.
+	// Ignored, because the server reads the sum of the earlier refunds from the ledger.
 	RefundedBefore string `protobuf:"bytes,4,opt,name=refunded_before,json=refundedBefore,proto3" json:"refunded_before,omitempty"`
 	// For a recall of a payment with one leg: whether to return only as much as its destination still has.
 	UpToAvailable bool `protobuf:"varint,5,opt,name=up_to_available,json=upToAvailable,proto3" json:"up_to_available,omitempty"`

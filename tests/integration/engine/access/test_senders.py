@@ -145,6 +145,7 @@ GRPC_METHODS = {
 LINK_METHODS = (
     *("PostTransfers", "Step", "GetAccounts", "GetTransfers", "GetTransferHistory", "GetBalanceAt", "ListEntries"),
     *("ListTransfers", "ListAccounts", "ClaimIds", "Retired", "Retired", "ReadFrame"),
+    *("ReadPayments", "LogPayments"),
 )
 """The methods of a node's `link` port, by number. All are for members only, and a retired number serves nobody."""
 FRAME_METHODS = (
