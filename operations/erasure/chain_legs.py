@@ -11,13 +11,22 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from engine.messages.payment_legs import is_payment
-from operations.common.connection import Server
+from operations.common.connection import Server, read_pages
 from postingengine.v1.event_pb2 import EventKind
+from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from postingengine.v1.posting_service_pb2 import GetChainRequest
-from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferKind
 
 CALLS_IN_FLIGHT: Final = 8
+HISTORY_EVENTS_MAX: Final = 1000
+"""The number of events at which GetTransferHistory stops."""
+_DEPENDENT_KINDS: Final = (
+    TransferKind.TRANSFER_KIND_COMMIT,
+    TransferKind.TRANSFER_KIND_RELEASE,
+    TransferKind.TRANSFER_KIND_REVERSE,
+    TransferKind.TRANSFER_KIND_ADJUST,
+)
 
 type Chain = Sequence[StoredTransfer]
 type _Texts = tuple[str, frozenset[tuple[str, str]]]
@@ -71,7 +80,16 @@ def _find_later_copies(
 
 def _list_dependents(server: Server, leg: StoredTransfer) -> list[bytes]:
     events = server.call(server.posting.GetTransferHistory, GetTransferHistoryRequest(id=leg.transfer.id)).events
-    return [event.transfer_id for event in events if event.kind != EventKind.EVENT_KIND_EXPIRE]
+    if len(events) < HISTORY_EVENTS_MAX:
+        return [event.transfer_id for event in events if event.kind != EventKind.EVENT_KIND_EXPIRE]
+    # The history may be incomplete. A dependent transfer names the accounts of its original.
+    request = ListTransfersRequest(account=leg.transfer.debit_account, kinds=_DEPENDENT_KINDS, with_refusals=True)
+    transfers = (
+        stored.transfer
+        for page in read_pages(server, server.posting.ListTransfers, request)
+        for stored in page.transfers
+    )
+    return [transfer.id for transfer in transfers if transfer.followed == leg.transfer.id]
 
 
 def _read_chains(server: Server, leg_ids: Iterable[bytes]) -> Iterator[Chain]:

@@ -75,7 +75,7 @@ class GroupWriter:
             store.keys.merge((sealer := BatchSealer(self._batch, self._group, self._settings.hash_seed)).ring)
             uses = TextUseSpool(uses_file)
             for rows in map(as_words, read_sections(self._batch.rows)):
-                uses.add(journal.select_stored_rows(rows))
+                uses.add(journal.select_stored_rows(sealer.replace_keys(rows)))  # An account has a copy of its own.
             store.texts.read_all_uses = uses.read
             blocks, stored = self._encode_blocks(journal, sealer, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):

@@ -16,6 +16,7 @@ WHO_ASK: Final = {
     "router/reading/fan_out.py": "reads",
     "router/cross_group/id_claims.py": "claims ids",
     "router/posting/local_posts.py": "posts",
+    "router/posting/text_keys.py": "compares the texts of retries",
     "router/reading/reads.py": "changes accounts",
     "router/split/buckets.py": "creates buckets",
     "router/split/maintenance.py": "reports hot accounts",

@@ -77,7 +77,7 @@ async def annotate_transfers(
     require_valid_changes(request)
     response, plans = await _apply_changes(replica, request, context, deadline_s)
     redactions = [
-        plan
+        (plan, result.replayed)
         for plan, result in zip(plans, response.results, strict=True)
         if plan.starts_chain and plan.change.redacts and plan.change.sides == BANK and result.outcome == _APPLIED
     ]
@@ -98,18 +98,22 @@ async def annotate_transfers(
 
 
 async def _list_leg_redactions(
-    replica: Replica, plans: Sequence[_PlannedChange], deadline_s: float
+    replica: Replica, redactions: Sequence[tuple[_PlannedChange, bool]], deadline_s: float
 ) -> list[AnnotationChange]:
-    """Return a redaction of each further leg of the payments that `plans` have redacted.
+    """Return a redaction of each further leg of some payments. Each of `redactions` says whether it was a replay.
 
-    A leg that an interrupted attempt has redacted is included, so that the retry waits for its other groups.
+    A replay includes the legs that are redacted, because an interrupted attempt may not have reached their groups.
     """
-    changes = list[AnnotationChange]()
-    for plan, legs in zip(
-        plans, await read_legs(replica, [plan.transfer.id for plan in plans], deadline_s), strict=True
-    ):
-        for leg in (stored.transfer for stored in legs) if is_payment(plan.transfer.id, legs) else ():
-            if leg.id != plan.transfer.id and leg.ledger == plan.transfer.ledger:  # The caller's role names ledgers.
+    changes, chains = (
+        list[AnnotationChange](),
+        await read_legs(replica, [plan.transfer.id for plan, _ in redactions], deadline_s),
+    )
+    for (plan, is_replay), legs in zip(redactions, chains, strict=True):
+        first = plan.transfer
+        for stored in legs if is_payment(first.id, legs) else ():
+            leg = stored.transfer
+            # The caller's role may cover only this ledger.
+            if leg.id != first.id and leg.ledger == first.ledger and (is_replay or not stored.redacted):
                 id = blake3(plan.change.id + leg.id).digest(DIGEST_BYTES)
                 changes.append(AnnotationChange(id=id, transfer=leg.id, redact=True))
     return changes

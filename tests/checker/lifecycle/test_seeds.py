@@ -72,7 +72,7 @@ def test_every_response_and_event_matches_the_model_after_an_import(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", list_seeds(1, 40, first=FIRST_ANNOTATION_SEED + 5))
+@pytest.mark.parametrize("seed", [FIRST_ANNOTATION_SEED + 4, *list_seeds(1, 40, first=FIRST_ANNOTATION_SEED + 5)])
 def test_every_response_and_event_matches_the_model_with_annotations_and_redactions(seed):
     assert main(["lifecycle", "--seed", str(seed)]) == 0
 
