@@ -15,7 +15,7 @@ from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.amounts import uint128
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange, AnnotationOutcome
 from postingengine.v1.finding_pb2 import ListTransfersRequest
-from postingengine.v1.payment_pb2 import GetPaymentRequest
+from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment
 from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
     GetChainRequest,
@@ -27,7 +27,7 @@ from tests.equality.cluster import Layout
 from tests.equality.erasure import redact, wait
 from tests.equality.play import Player, id_of, name_of
 from tests.equality.reports import call, run, store_runs
-from tests.support.payments import pay, send, spell
+from tests.support.payments import follow, pay, send, spell
 from tests.support.storage.text_guesses import confirm_guess
 
 pytestmark = pytest.mark.long
@@ -99,6 +99,9 @@ def test_the_right_guess_of_a_redacted_payment_matches_no_hash_or_index(on_clust
         assert await annotate(player, "p", NOTE) == "APPLIED"
         legs = (await call(player, GetChainRequest(id=id_of("p")))).legs
         assert len(await find(player, metadata=TEXTS["metadata"])) == len(legs) > 2
+        (refund := follow("refund", "r", "p", "all")).MergeFrom(Payment(**TEXTS))
+        assert (await send(player, refund))[0].startswith("POSTED 10.00")
+        await redact(player, "r")
         assert await wait(player, 2) == {b"qzphonezq", b"qznumberzq", b"qznotezq"}
         assert (await redact(player, "p")).has_text_hash != is_upgraded
         assert (await call(player, GetPaymentRequest(id=spell("p")))).description == ""
