@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, cast
@@ -90,28 +91,30 @@ class PaymentStateReader:
             return self._read_states(list(reads.values()), SHORT_IDS_MAX) if reads else []
 
         readings = await self._replica.read(_LINEARIZABLE, deadline_s, run_job, is_short=True)
-        until_s = min(deadline_s, asyncio.get_running_loop().time() + SHARED_HISTORY_S_MAX)
-        for (index, item), reading in zip(reads.items(), readings, strict=True):
-            if reading is not None and not reading.locks and await self._try_to_add_history(item, reading, until_s):
+        ready = {
+            index: (item, reading)
+            for (index, item), reading in zip(reads.items(), readings, strict=True)
+            if reading is not None and not reading.locks
+        }
+        if incomplete := [(item, reading) for item, reading in ready.values() if _needs_history(item, reading.state)]:
+            await self._try_to_add_histories(incomplete, deadline_s)
+        for index, (item, reading) in ready.items():
+            if not _needs_history(item, reading.state):
                 results[index] = reading.state
         return encode_message(results)
 
     def _may_read(self, operation: ReadPayment) -> bool:
         return not operation.takes_turn or self._queues.try_take(operation.id, operation.request)
 
-    async def _try_to_add_history(self, operation: ReadPayment, reading: _Reading, until_s: float) -> bool:
-        if not _needs_history(operation, reading.state):
-            return True
-        try:
+    async def _try_to_add_histories(self, reads: Sequence[tuple[ReadPayment, _Reading]], deadline_s: float) -> None:
+        """Add as many histories as `SHARED_HISTORY_S_MAX` allows. The readings must come from one job."""
+        until_s, end = min(deadline_s, asyncio.get_running_loop().time() + SHARED_HISTORY_S_MAX), reads[0][1].end
+        with suppress(CallFailed, TimeoutError):
             async with asyncio.timeout_at(until_s):
-                return await self._add_history(operation, reading, until_s)
-        except CallFailed, TimeoutError:
-            return False
-
-    async def _add_history(self, operation: ReadPayment, reading: _Reading, deadline_s: float) -> bool:
-        state, limits = reading.state, (operation.commits_max, operation.changes_max)
-        state.history = await self._histories.read(state.legs, reading.end, *limits, deadline_s)
-        return state.history is not None
+                payments = [(operation, reading.state.legs) for operation, reading in reads]
+                prefetched = await self._histories.prefetch(payments, end, until_s)
+                for operation, (state, _, _) in reads:
+                    state.history = await self._histories.read(operation, state.legs, end, until_s, prefetched)
 
     async def _read_alone(self, operation: ReadPayment, deadline_s: float) -> PaymentState:
         replica, job = self._replica, partial(self._read_states, [operation], None)
@@ -123,11 +126,11 @@ class PaymentStateReader:
                 if reading.locks:
                     await replica.transaction_waiter.require_finished(np.concatenate(reading.locks), deadline_s)
                     continue
-                async with asyncio.timeout_at(deadline_s):
-                    if not _needs_history(operation, reading.state) or await self._add_history(
-                        operation, reading, deadline_s
-                    ):
-                        return reading.state
+                if _needs_history(operation, state := reading.state):
+                    async with asyncio.timeout_at(deadline_s):
+                        state.history = await self._histories.read(operation, state.legs, reading.end, deadline_s)
+                if not _needs_history(operation, state):
+                    return state
         except TimeoutError:
             raise CallFailed(_TIME_IS_UP) from None
 
@@ -201,6 +204,8 @@ class PaymentStateReader:
 
 
 def _needs_history(operation: ReadPayment, state: PaymentState) -> bool:
+    if state.history is not None:
+        return False
     if operation.changes_max:
         return any(leg.has_changed for leg in state.legs)
     return (
