@@ -506,7 +506,8 @@ class LedgerRules:
 
     def check_variable_leg(self, event: Event, wanted_amount: int) -> tuple[Refusal | None, int]:
         """Validate a balancing or REMAINDER leg of a local chain, and return its refusal or None, and its amount."""
-        if (refusal := self.check_business_day(event) or self._check_accounts(event)) is not None:
+        refusal = self.check_business_day(event) or self._check_accounts(event) or self.check_prevention(event)
+        if refusal is not None:
             return refusal, 0
         measuring_refusal, amount = self.measure_leg(event._replace(amount=wanted_amount))
         return measuring_refusal or self.check_leg_amount(event, amount), amount
