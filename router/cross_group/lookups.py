@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import Final
 
 from engine.commit_driver.items import AccountFlagsItem, LookupItem, Origin, StepItem
 from engine.commit_driver.lanes import Lanes
@@ -13,8 +12,6 @@ from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_responses import StepReply
 from engine.rpc.faults import CallFailed, Fault
 from router.posting.network import BatchContext
-
-_ANY_ACCOUNT: Final = bytes([1]) * 16
 
 
 def send_step(
@@ -64,21 +61,6 @@ async def read_account_flags(context: BatchContext, groups_by_account: Mapping[b
             zip(others, await context.network.splits.read_flags(others, context.deadline_s), strict=True)
         )
     return flags_by_account
-
-
-async def groups_allow(context: BatchContext, groups: Iterable[int], level: int) -> bool:
-    """Return whether all groups may log the formats of `level`. Raises `CallFailed`.
-
-    A group that is not known to allow the level gets a lookup of any id, whose response reports its level.
-    """
-    gates = {group: context.network.lanes[group].sender.gate for group in groups}
-    for group, gate in gates.items():
-        if not gate.allows(level):
-            # Only a combined request reports the level, and such a request cannot carry the caller's trace context.
-            origin = Origin(context.origin.sent_as._replace(caller=()), context.deadline_s)
-            context.network.lanes[group].put(item := AccountFlagsItem(origin, [_ANY_ACCOUNT]))
-            await item.wait()
-    return all(gate.allows(level) for gate in gates.values())
 
 
 def start_lookups(

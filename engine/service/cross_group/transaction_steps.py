@@ -353,6 +353,8 @@ def mask_outdated_chains(replica: Replica, record: StepRecord) -> Mask | None:
     must_cross |= is_dependent & ~may_use_originals.repeat(steps["rows"])
     must_cross[record.amounts["row"][record.amounts["original_coordinator"] != 0]] = True
     is_outdated &= ~np.logical_or.reduceat(must_cross, starts)
+    # Only a withdrawn chain is prepared with all sides in one group, because it must keep its first coordinator.
+    is_outdated &= np.logical_or.reduceat((record.sides != replica.identity.group).any(axis=1), starts)
     return is_outdated if is_outdated.any() else None
 
 
