@@ -32,6 +32,7 @@ OPEN_PLANS: Final = b"o"
 """The prefix of the keys of open plans."""
 OPEN_PLANS_MAX: Final = 1 << 16
 """The number of open plans at which a leader refuses further plans."""
+APPENDED: Final = b"+"
 _VERSION_BYTES: Final = 8
 
 
@@ -44,7 +45,10 @@ class SetFact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class AppendPlan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Appends a request's first plan if the payment is at `version`. Its result is the request's plan, or empty."""
+    """Appends a request's first plan if the payment is at `version`.
+
+    Its result is `APPENDED`, or the plan that the request has already, or empty if the version differs.
+    """
 
     payment: bytes
     version: int
@@ -132,7 +136,7 @@ def apply_entries(payload: bytes, time_ns: int, read: ReadValue) -> tuple[dict[b
             writes[_build_version_key(entry.payment)] = (entry.version + 1).to_bytes(_VERSION_BYTES)
             writes[_build_plan_key(entry.payment, entry.request)] = entry.plan
             writes[OPEN_PLANS + entry.payment] = _encode(OpenPlan(entry.version, entry.request, time_ns))
-            values.append(entry.plan)
+            values.append(APPENDED)
         else:
             values.append(b"")
     return writes, PaymentLogResults(values)

@@ -18,7 +18,7 @@ from engine.messages.texts import select_referenced_texts
 from engine.payments import change_legs, unplanned_requests
 from engine.payments.change_legs import REVERSALS_MAX, ChangeLegs, MoreCommitsNeeded, RefundedPayment
 from engine.payments.group_messages import EndTurn, LogEntry, PaymentState, ReadPayment
-from engine.payments.open_plans import append_plan, drop_plan, finish_plan, is_permanent, report_finished
+from engine.payments.open_plans import Appending, append_plan, drop_plan, finish_plan, is_permanent, report_finished
 from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.payment_state import build_not_ready, list_commits, read_state, read_terms
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
@@ -123,7 +123,7 @@ class PlannedChange(PlannedPayment):
         self._commits_max = USUAL_COMMITS_MAX if isinstance(payment.action, Refund) else 0
         self._turn: tuple[bytes, int] | None = None
         self._only_group: int | None = None
-        self._is_stored = self._is_finished = False
+        self._is_stored = self._is_first_attempt = self._is_finished = False
         self._counted_legs = 0
 
     async def plan(self) -> PlannedChange | PaymentResult:
@@ -135,7 +135,8 @@ class PlannedChange(PlannedPayment):
             self.ledger = ledger = await self._find_ledger()
             change = describe_change(self._payment, ledger)
             if own_plan := next((decode_plan(state.own_plan) for state in logs if state.own_plan), None):
-                if len(own_plan.bases) > 1 and not call.is_dry_run and await append_plan(call, own_plan) is False:
+                may_be_partial = len(own_plan.bases) > 1 and not call.is_dry_run
+                if may_be_partial and await append_plan(call, own_plan) is Appending.OUTDATED:
                     continue
                 if conflict := find_conflict(change, own_plan.change):
                     return build_conflict(conflict, ledger)
@@ -285,9 +286,10 @@ class PlannedChange(PlannedPayment):
             if plan.text_group != bases[0].group:
                 await call.groups.log(plan.text_group, LogEntry(None, texts=texts), call.deadline_s)
                 texts = b""
-        is_appended = await append_plan(call, plan, texts)
-        self._plan, self._is_stored = plan, bool(is_appended)
-        return is_appended is not False
+        appending = await append_plan(call, plan, texts)
+        self._plan, self._is_first_attempt = plan, appending is Appending.NEW
+        self._is_stored = appending in (Appending.NEW, Appending.REPEATED)
+        return appending is not Appending.OUTDATED
 
     async def _find_text_group(self, plan: Plan) -> int:
         """Return a group that will store the plan's chain: the coordinator of the original of its first leg."""
@@ -324,7 +326,11 @@ class PlannedChange(PlannedPayment):
             for transfer, item in zip(self._extensions, extension_results, strict=True):
                 result.legs.append(describe_result(transfer, item, unsigned(item.moved), self.ledger))
         self._is_finished = True
-        return await self._resolve_conflict(result) if is_conflict(result.outcome) else result
+        if is_conflict(result.outcome):
+            return await self._resolve_conflict(result)
+        if self._is_stored:  # Another request may have posted these legs first, so the plan tells a retry.
+            result.replayed = not self._is_first_attempt
+        return result
 
     async def _resolve_conflict(self, conflict: PaymentResult) -> PaymentResult:
         """Return the result of an attempt without a plan that has overtaken this one, if there is such an attempt."""

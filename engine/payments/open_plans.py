@@ -7,9 +7,10 @@ server or by any server that meets it. If one of the versions has changed, the p
 import asyncio
 import logging
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final
 
-from engine.core.payment_log import AppendPlan, Finish
+from engine.core.payment_log import APPENDED, AppendPlan, Finish
 from engine.payments.group_messages import EndTurn, ListOverduePlans, LogEntry, ReadText, Text, Values
 from engine.payments.payment_call import PaymentCall, require_outcomes
 from engine.payments.plans import Plan, decode_plan, encode_plan
@@ -23,24 +24,38 @@ _REPEATED_ATTEMPT: Final = 2
 _PASSING_REASONS: Final = (Reason.CLUSTER_DIFFERS, Reason.STANDBY, Reason.CALL_UNKNOWN)
 
 
-async def append_plan(call: PaymentCall, plan: Plan, texts: bytes = b"") -> bool | None:
-    """Append a plan to all of its payments, and return whether it counts. A repeat is harmless. Raises `CallFailed`.
+class Appending(Enum):
+    """The result of appending a plan."""
 
-    The result is None if no group keeps a payment log yet. `texts` are logged in the first payment's group.
+    NEW = auto()
+    REPEATED = auto()
+    """Another attempt of the request has appended the same plan."""
+    OUTDATED = auto()
+    NO_LOG = auto()
+    """No group keeps a payment log yet, because an upgrade is not final."""
+
+
+async def append_plan(call: PaymentCall, plan: Plan, texts: bytes = b"") -> Appending:
+    """Append a plan to all of its payments. A repeat is harmless. Raises `CallFailed`.
+
+    `texts` are logged in the first payment's group.
     """
-    encoded, is_appended = encode_plan(plan), None
+    encoded, appending = encode_plan(plan), Appending.NO_LOG
     for index, base in enumerate(plan.bases):
         entry = LogEntry(AppendPlan(base.payment, base.version, plan.request, encoded), texts=b"" if index else texts)
         try:
             result = await call.groups.log(base.group, entry, call.deadline_s)
         except CallFailed as error:
             raise CallFailed(after_unknown(error.fault) if index else error.fault) from None
-        if isinstance(result, Values) and result.items != (encoded,):
+        if not isinstance(result, Values):
+            continue
+        if result.items[0] not in (APPENDED, encoded):
             if len(plan.bases) > 1:
                 await drop_plan(call, plan)
-            return False
-        is_appended = is_appended if result is None else True
-    return is_appended
+            return Appending.OUTDATED
+        if appending is Appending.NO_LOG:
+            appending = Appending.NEW if result.items[0] == APPENDED else Appending.REPEATED
+    return appending
 
 
 async def drop_plan(call: PaymentCall, plan: Plan) -> None:
@@ -65,7 +80,7 @@ def is_permanent(fault: Fault) -> bool:
 
 async def finish_plan(call: PaymentCall, plan: Plan) -> None:
     """Post the transfers of another request's plan in the name of its caller. Raises `CallFailed`."""
-    if len(plan.bases) > 1 and await append_plan(call, plan) is False:
+    if len(plan.bases) > 1 and await append_plan(call, plan) is Appending.OUTDATED:
         return
     text = await call.groups.read(plan.text_group, ReadText(plan.text_key), call.deadline_s) if plan.text_key else None
     description, metadata = (text.description, dict(text.metadata)) if isinstance(text, Text) else ("", {})

@@ -6,9 +6,16 @@ from engine.rpc.faults import fault_from_status
 from postingengine.amounts import signed
 from postingengine.spelling import format_id
 from postingengine.v1.outcomes import Outcome
-from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PaymentStatus, PostPaymentsRequest
+from postingengine.v1.payment_pb2 import (
+    GetPaymentRequest,
+    Payment,
+    PaymentStatus,
+    PostPaymentsRequest,
+    PostPaymentsResponse,
+)
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
-from tests.equality.play import Player, id_of
+from tests.equality.cluster import ROUTER
+from tests.equality.play import CALL_S, Player, id_of
 from tests.equality.reports import call
 
 
@@ -50,8 +57,10 @@ def describe(result: Any) -> str:
     return f"{Outcome(result.outcome).name}{'*' * result.replayed} {result.amount}{legs}"
 
 
-async def send(player: Player, *payments: Payment, dry_run: bool = False) -> list[str]:
-    return list(map(describe, (await call(player, PostPaymentsRequest(payments=payments, dry_run=dry_run))).results))
+async def send(player: Player, *payments: Payment, dry_run: bool = False, router: str = ROUTER) -> list[str]:
+    request = PostPaymentsRequest(payments=payments, dry_run=dry_run)
+    response = await player.cluster.call("PostPayments", request, PostPaymentsResponse, CALL_S, router)
+    return list(map(describe, response.results))
 
 
 async def post(player: Player, payment: Payment, *, accepts_any_reason: bool = False) -> str:
