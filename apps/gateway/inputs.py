@@ -449,9 +449,9 @@ class NewRefund(DerivedChainInput, kw_only=True):
     amount: AmountOrAll
     """The part to refund of the money that entered the chain, or `all` that has not been refunded yet."""
     refunded_before: Amount = "0"
-    """The sum of the chain's earlier refunds. With 0, the gateway reads it from the ledger."""
+    """Ignored, because the server reads the sum of the earlier refunds from the ledger."""
     other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []
-    """Any leg of each further chain of the same order, such as the split that followed a capture."""
+    """The first leg of each further chain of the same order, such as the split that followed a capture."""
     backwards: bool = False
     """Whether to reverse the last part first, such as the last instalment, instead of every leg in proportion."""
 

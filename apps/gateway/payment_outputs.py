@@ -86,3 +86,5 @@ class Payment(Struct):
     """The first 100 later requests that took effect, oldest first. The amounts cover all of them."""
     has_more_changes: bool
     """Whether `changes` omits later requests."""
+    requested_amount: Amount | None
+    """The amount that a refused payment stated. It is null for any other payment, for a release, and for `all`."""

@@ -74,10 +74,6 @@ class Session:
         """
         return await self._find_ledger(number, may_exist=may_exist) or Ledger(number, str(number), 0)
 
-    async def find_ledger(self, name: str | int) -> Ledger:
-        """Return the ledger with a code or a number. Raises `ProblemError` or `Fault`."""
-        return await (self.ledger_by_code(name) if isinstance(name, str) else self.ledger_by_number(name))
-
     def describe_fault(self, fault: Fault, role_advice: str = "") -> Problem:
         """Describe a fault of this session's client.
 

@@ -7,18 +7,19 @@ ids until all derived ids hash to the payer's group. Three legs on four equal gr
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Final, TypeAlias
 
 from operations.common.connection import Server
-from postingengine import AsyncClient, Transfer, as_id
+from postingengine import AsyncClient, leg_id
 from postingengine.ids import has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.sending.routes import Routes
 
-BUILT_LEGS_MAX: Final = 20_000
-"""Bounds the legs of all attempts together. Any other id is correct too, but its chain needs other groups."""
+ATTEMPTS_MAX: Final = 10_000
+"""Bounds the search. Any other id is correct too, but its chain needs other groups."""
 
-BuildLegs: TypeAlias = Callable[[bytes], Sequence[Transfer]]
-"""A function that returns a command's legs for a first id."""
+LabelPath: TypeAlias = tuple[str, ...]
+"""The labels that `leg_id` applies in turn to a chain's first id, to derive the id of another leg."""
 
 
 def generate_transfer_id(server: Server, payer: bytes) -> bytes:
@@ -28,21 +29,27 @@ def generate_transfer_id(server: Server, payer: bytes) -> bytes:
     return routes.generate_id(payer)
 
 
-def generate_chain_id(server: Server, payer: bytes, build_legs: BuildLegs) -> bytes:
+def generate_chain_id(server: Server, payer: bytes, list_labels: Callable[[], Sequence[LabelPath]]) -> bytes:
     """Return a new first id for a chain. Raises `EngineStopped` if the server belongs to another cluster."""
     routes = _read_routes(server)
-    return new_id_bytes() if routes is None else find_local_chain_id(routes, payer, build_legs)
+    return new_id_bytes() if routes is None else find_local_chain_id(routes, payer, list_labels())
 
 
-def find_local_chain_id(routes: Routes, payer: bytes, build_legs: BuildLegs) -> bytes:
-    """Return an id whose legs all hash to the payer's group. If the search finds none, only the first leg does."""
-    built_count = 0
-    while True:
-        legs = build_legs(chain_id := routes.generate_id(payer))
-        built_count += max(1, len(legs))
-        is_local = routes.group_of_accounts([payer, *(as_id(leg.id) for leg in legs)]) is not None
-        if is_local or built_count >= BUILT_LEGS_MAX:
+def find_local_chain_id(routes: Routes, payer: bytes, labels: Sequence[LabelPath]) -> bytes:
+    """Return an id that hashes to the payer's group, as do the derived ids of as many leading labels as possible."""
+
+    def is_remote(chain_id: bytes, path: LabelPath) -> bool:
+        derived_id = reduce(lambda id, label: leg_id(id, label).bytes, path, chain_id)
+        return routes.group_of_accounts([payer, derived_id]) is None
+
+    best_count, best_id = -1, b""
+    for _ in range(ATTEMPTS_MAX):
+        chain_id = routes.generate_id(payer)
+        local_count = next((index for index, path in enumerate(labels) if is_remote(chain_id, path)), None)
+        if local_count is None:
             return chain_id
+        best_count, best_id = max((best_count, best_id), (local_count, chain_id))
+    return best_id
 
 
 def _read_routes(server: Server) -> Routes | None:

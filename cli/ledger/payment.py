@@ -33,6 +33,7 @@ def payment(server: Server, payment_id: bytes, as_json: bool) -> None:
             raise EngineStopped(build_read_error(fault).code, fault.message) from fault
     outcome = None if stored.outcome is None else stored.outcome.name
     amounts = {name: f"{getattr(stored, name):f}" for name in _AMOUNTS}
+    requested = None if stored.requested_amount is None else f"{stored.requested_amount:f}"
     changes = [
         {
             "kind": change.kind.name,
@@ -45,9 +46,10 @@ def payment(server: Server, payment_id: bytes, as_json: bool) -> None:
     if as_json:
         state = {"id": id_text(stored.id), "status": stored.status.name, "outcome": outcome, "ledger": stored.ledger}
         lists = {"legs": _describe_legs(stored.legs), "changes": changes, "has_more_changes": stored.has_more_changes}
-        print_json(state | amounts | lists)
+        print_json(state | amounts | {"requested_amount": requested} | lists)
         return
     reason = f" ({outcome})" if outcome not in (None, "POSTED") else ""
+    amounts |= {} if requested is None else {"requested": requested}
     click.echo(f"{stored.status.name}{reason} in {stored.ledger}: " + ", ".join(map(" ".join, amounts.items())))
     _print_rows(_describe_legs(stored.legs))
     _print_rows(changes)

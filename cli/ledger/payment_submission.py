@@ -1,72 +1,59 @@
-"""Plans the payment of a command with the logic that it shares with the servers, and posts or predicts it."""
+"""Posts, predicts or proposes the payment of a command, whose legs the server builds, and prints its result."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple
+from decimal import Decimal
+from typing import Any, Final, NamedTuple
 
 import click
 
 from cli.ledger.conditions import require_conditions_met
+from cli.ledger.leg_labels import list_leg_labels
 from cli.ledger.new_ids import generate_chain_id
 from cli.ledger.payment import print_prediction
 from cli.ledger.submit import (
     build_post_error,
     build_read_error,
     parse_amount_argument,
-    post_legs,
     print_chain_results,
     require_posted,
+    result_to_json,
+    warn_about_missing_balances,
 )
 from cli.security.proposing import Proposing
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_names import format_typed_id
 from operations.common.connection import Server
+from operations.common.output import print_json
 from operations.common.values import id_text
+from operations.options.common import build_transfer_refusal
 from postingengine import (
     AMOUNT_ALL,
-    AccountState,
     Client,
     Commit,
     Fault,
-    Id,
     InvalidItem,
-    Ledger,
+    Kind,
     Pay,
     Payment,
+    PaymentLeg,
+    PaymentResult,
     Refund,
     Release,
+    Result,
     StoredTransfer,
-    TransferHistory,
+    Transfer,
     as_id,
-    with_conditions,
+    minor_units,
 )
-from postingengine.amounts import LedgerName
+from postingengine.conditions import is_condition
 from postingengine.ids import has_placement_key, new_id_without_placement
-from postingengine.payment_plans import PaymentPlan, plan_after_conflict, plan_payment
-from postingengine.sync import run_without_loop
+from postingengine.results import NO_POSITION, REPLAYED, as_reserved, result_of
+from postingengine.spelling import ALL
 
-
-class _BlockingReader(NamedTuple):
-    """Makes the reads of a payment's plan with a blocking client. Implements `LedgerReader`."""
-
-    server: Server
-    client: Client
-
-    async def chain(self, transfer: Id, *, hidden_as_missing: bool = False) -> Sequence[StoredTransfer]:
-        return self.client.chain(transfer, hidden_as_missing=hidden_as_missing)
-
-    async def transfers(self, ids: Iterable[Id], *, hidden_as_missing: bool = False) -> Sequence[StoredTransfer | None]:
-        return self.client.transfers(ids, hidden_as_missing=hidden_as_missing)
-
-    async def history(self, transfer: Id) -> TransferHistory:
-        return self.client.history(transfer)
-
-    async def accounts(self, ids: Iterable[Id], *, hidden_as_missing: bool = False) -> Sequence[AccountState | None]:
-        return self.client.accounts(ids, hidden_as_missing=hidden_as_missing)
-
-    async def find_ledger(self, name: LedgerName) -> Ledger:
-        return Ledger(int(name), self.server.code(int(name)), self.server.scale(int(name)))
+_ARGUMENT_FIELDS: Final = ("amount", "conditions", "destinations", "id", "percentages", "shares", "sources", "via")
+"""The fields of a payment whose faults are usage errors."""
 
 
 class Submission(NamedTuple):
@@ -82,42 +69,44 @@ class Submission(NamedTuple):
     as_json: bool
     proposing: Proposing | None
 
-    def parse_amount(self, text: str | None, earlier_payment: bytes, name: str = "AMOUNT") -> int:
-        """Return the minor units of an amount in an earlier payment's ledger, or `AMOUNT_ALL` for None."""
-        if text is None:
-            return AMOUNT_ALL
-        return parse_amount_argument(text, self.server.scale(self._read_ledger_number(earlier_payment)), name)
+    def pay(self, action: Pay, amount: int, ledger: int, **fields: Any) -> None:
+        """Submit a new payment. Raises `EngineStopped` unless it takes effect, or `InvalidItem` for a usage error."""
+        self._submit(Payment(action, amount, ledger, **self.fields, **fields), as_id(action.sources[0]), ())
 
-    def _read_ledger_number(self, payment: bytes) -> int:
+    def follow(self, action: Commit | Release | Refund, amount_text: str | None, **fields: Any) -> None:
+        """Submit a later request, whose amount is in the ledger of the earlier payment. It raises what `pay` does."""
         with self._connect() as client:
-            return next(int(leg.transfer.ledger) for leg in client.chain(payment) if leg.transfer.id == payment)
+            chain = client.chain(action.payment)
+        ledger = next(int(leg.transfer.ledger) for leg in chain if leg.transfer.id == action.payment)
+        if amount_text in (None, ALL):
+            amount = None if amount_text is None else AMOUNT_ALL
+        else:
+            amount = parse_amount_argument(str(amount_text), self.server.scale(ledger))
+        legs = [leg for leg in chain if not is_condition(leg.transfer)] or chain
+        self._submit(Payment(action, amount, ledger, **self.fields, **fields), as_id(legs[0].transfer.debit), legs)
 
     @contextmanager
     def _connect(self) -> Iterator[Client]:
-        """Yield a client for requests that store nothing. Raises `EngineStopped`, or `InvalidItem` for a usage
-        error."""
+        """Yield a client for requests that store nothing."""
         with closing(self.server.build_client()) as client:
             try:
                 yield client
             except Fault as fault:
-                if isinstance(fault, InvalidItem) and not fault.field.startswith(("payment", "others")):
+                if _is_usage_error(fault):
                     raise
                 raise build_read_error(fault) from fault
 
-    def submit(
-        self, action: Pay | Commit | Release | Refund, amount: int | None, ledger: int | None = None, **fields: Any
-    ) -> None:
-        """Post or predict a payment, and print its results. Raises `EngineStopped` unless it takes effect."""
-        payment = Payment(action, amount, ledger, **self.fields, **fields)
-        payment = payment if self.given_id is None else replace(payment, id=self.given_id)
-        with self._connect() as client:
-            reader = _BlockingReader(self.server, client)
-            plan = run_without_loop(plan_payment(payment, reader, reader.find_ledger))
-        payment = replace(payment, id=self.given_id or self._generate_id(payment, plan), ledger=plan.ledger.ledger)
+    def _submit(self, payment: Payment, payer: bytes, earlier_legs: Sequence[StoredTransfer]) -> None:
+        payment = replace(payment, id=self.given_id or self._generate_id(payment, payer, earlier_legs))
         if self.is_dry_run:
             self._predict(payment)
+            return
+        if self.given_id is None and not self.as_json:
+            click.echo(f"id {id_text(as_id(payment.id))}", err=True)
+        if self.proposing is None:
+            self._report(payment, self._post(payment))
         else:
-            self._post(payment, plan)
+            self.proposing.submit_posting(self.server, payment, as_json=self.as_json)
 
     def _predict(self, payment: Payment) -> None:
         with self._connect() as client:
@@ -127,37 +116,62 @@ class Submission(NamedTuple):
             message = f"the payment would get {prediction.outcome.name}. This was a dry run, so nothing was stored"
             raise EngineStopped(ExitCode.REFUSED, message)
 
-    def _post(self, payment: Payment, plan: PaymentPlan) -> None:
-        payment_id, legs = as_id(payment.id), plan.build_legs(payment.id)
-        if self.given_id is None and not (self.as_json and as_id(legs[0].id) == payment_id):
-            click.echo(f"id {id_text(payment_id)}", err=True)
-        legs = with_conditions(payment.conditions, legs)
-        if self.proposing is not None:
-            self.proposing.submit_chain(self.server, legs, as_json=self.as_json)
-            return
-        results = post_legs(self.server, legs, payment_id, with_balances=self.with_balances)
-        if any(result.conflict for result in results) and (new_plan := self._plan_after_conflict(payment, plan)):
-            legs = with_conditions(payment.conditions, new_plan.build_legs(payment_id))
-            results = post_legs(self.server, legs, payment_id, with_balances=self.with_balances)
-        print_chain_results(self.server, legs, results, as_json=self.as_json)
-        require_conditions_met(payment.conditions, results, payment_id)
-        require_posted(self.server, legs, results)
+    def _post(self, payment: Payment) -> PaymentResult:
+        # A `with` statement would delay Ctrl-C, because closing the client waits for the pending post.
+        client = self.server.build_client()
+        try:
+            result = client.post_payment(payment, balances=self.with_balances)
+        except Fault as fault:
+            client.close()
+            if _is_usage_error(fault):
+                raise
+            raise build_post_error(self.server, fault, as_id(payment.id)) from fault
+        client.close()
+        return result
 
-    def _plan_after_conflict(self, payment: Payment, plan: PaymentPlan) -> PaymentPlan | None:
-        with closing(self.server.build_client()) as client:
-            reader = _BlockingReader(self.server, client)
-            try:
-                return run_without_loop(plan_after_conflict(payment, plan, reader, reader.find_ledger))
-            except Fault as fault:
-                raise build_post_error(self.server, fault, as_id(payment.id)) from fault
+    def _report(self, payment: Payment, result: PaymentResult) -> None:
+        """Print one row per transfer, as `post` does for a chain. Raises `EngineStopped` unless the payment posted."""
+        pairs = [self._convert_leg(leg, result) for leg in (*result.condition_legs, *result.legs)]
+        transfers, results = [transfer for transfer, _ in pairs], [leg_result for _, leg_result in pairs]
+        warn_about_missing_balances(results)
+        if pairs:
+            print_chain_results(self.server, transfers, results, as_json=self.as_json)
+        elif self.as_json:  # A conflict may have no legs.
+            conflict = result_to_json(result_of(result.id, NO_POSITION, 0, result.outcome, 0, 0))
+            unknown_fields = ("timestamp", "group", "kind", "debit_account", "credit_account")
+            print_json([conflict | {"moved": 0} | dict.fromkeys(unknown_fields)])
+        require_conditions_met(payment.conditions, results, result.id)
+        if any(leg.outcome is result.outcome for leg in results):
+            require_posted(self.server, transfers, results)
+        if not result.posted:
+            raise build_transfer_refusal(result.id, result.outcome)
 
-    def _generate_id(self, payment: Payment, plan: PaymentPlan) -> bytes:
+    def _convert_leg(self, leg: PaymentLeg, payment: PaymentResult) -> tuple[Transfer, Result]:
+        """Return a leg in the form of `post_chain`, whose amounts are in minor units."""
+        ledger = self.server.ledger(leg.ledger)
+
+        def convert(amount: Decimal | None) -> int | None:
+            return None if amount is None else minor_units(amount.copy_abs(), ledger.scale) * (-1 if amount < 0 else 1)
+
+        position, outcome = NO_POSITION if leg.position is None else leg.position, leg.outcome or payment.outcome
+        result = result_of(leg.id, position, leg.timestamp, outcome, REPLAYED * payment.replayed, leg.group)
+        result.moved, result.balances_fault = convert(leg.amount), leg.balances_fault
+        result.debit_balance, result.credit_balance = convert(leg.debit_balance), convert(leg.credit_balance)
+        transfer = Transfer(leg.debit, leg.credit, leg.amount, ledger.number, leg.kind, leg.id)
+        return transfer, as_reserved(result) if leg.kind is Kind.RESERVE and result.posted else result
+
+    def _generate_id(self, payment: Payment, payer: bytes, earlier_legs: Sequence[StoredTransfer]) -> bytes:
         """Return a new id that belongs to the payer's group."""
         if not payment.keyed_legs:
-            return generate_chain_id(self.server, plan.payer, plan.build_legs)
-        if not has_placement_key(plan.payer):
+            with self._connect() as client:
+                return generate_chain_id(self.server, payer, lambda: list_leg_labels(client, payment, earlier_legs))
+        if not has_placement_key(payer):
             raise click.UsageError(
-                f"--keyed-legs needs a placement key, but the payer {format_typed_id(plan.payer)} has none: omit the "
+                f"--keyed-legs needs a placement key, but the payer {format_typed_id(payer)} has none: omit the "
                 "option, or pass an --id such as key:alice~order-17"
             )
-        return new_id_without_placement(plan.payer)
+        return new_id_without_placement(payer)
+
+
+def _is_usage_error(fault: Fault) -> bool:
+    return isinstance(fault, InvalidItem) and (not fault.attempts or fault.field.startswith(_ARGUMENT_FIELDS))

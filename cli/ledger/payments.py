@@ -104,7 +104,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         }
         try:
             command(Submission(server, transfer_id, fields, balances, dry_run, as_json, proposing), **arguments)
-        except InvalidItem as fault:  # Only the planning of the legs raises it, before anything is sent.
+        except InvalidItem as fault:  # `Submission` raises it only for an argument that can never be valid.
             raise click.UsageError(fault.message) from fault
 
     decorated: Callable[..., None] = with_server(submit)
@@ -202,7 +202,7 @@ def pay(
     ]
     action = Pay(sources, [*destinations, *recipients], via, reserve, timeout)
     total, flags = parse_amount_argument(amount, ledger.scale), Flag.LATE if late else Flag.NONE
-    submission.submit(action, total, ledger.number, flags=flags, effective_at=effective_at_ns)
+    submission.pay(action, total, ledger.number, flags=flags, effective_at=effective_at_ns)
 
 
 @click.command()
@@ -219,8 +219,8 @@ def commit(submission: Submission, hold: bytes, amount: str | None, keep_rest: b
 
     Example: `posting-engine commit name:ride-7 18.50 --id name:ride-7-paid`
     """
-    submission.submit(
-        Commit(hold, keep_rest), submission.parse_amount(amount, hold), flags=Flag.FORCE if force else Flag.NONE
+    submission.follow(
+        Commit(hold, keep_rest), ALL if amount is None else amount, flags=Flag.FORCE if force else Flag.NONE
     )
 
 
@@ -232,7 +232,7 @@ def release(submission: Submission, hold: bytes) -> None:
 
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
     """
-    submission.submit(Release(hold), None)
+    submission.follow(Release(hold), None)
 
 
 @click.command()
@@ -241,7 +241,8 @@ def release(submission: Submission, hold: bytes) -> None:
 @click.option(
     "--refunded-before",
     metavar="AMOUNT",
-    help="Sum of the earlier refunds of the same transfers. By default, it is read from the ledger.",
+    expose_value=False,
+    help="Ignored, because the server reads the sum of the earlier refunds from the ledger.",
 )
 @click.option(
     "--backwards",
@@ -254,13 +255,12 @@ def refund(
     submission: Submission,
     amount: str,
     originals: tuple[bytes, ...],
-    refunded_before: str | None,
     backwards: bool,
     force: bool,
 ) -> None:
     """Refund part of a chain, in proportion or backwards.
 
-    Each ID is a posted transfer, any leg of a chain, or a reservation whose commits are to be refunded. Give several if
+    Each ID is a payment, a chain's first leg, or a reservation whose commits are to be refunded. Give several if
     an order was paid and split in separate steps. AMOUNT, in major units, is part of the money that entered those
     transfers, or `all` for everything that is left. All reversals take effect or none does. If earlier reversals have
     left a leg too little for its share, the refund is in proportion to the remaining amounts.
@@ -268,7 +268,4 @@ def refund(
     Example: `posting-engine refund 20.00 name:order-17 --id name:refund-77`
     """
     first, *others = originals
-    is_first = refunded_before is None or refunded_before.strip("0.") == ""
-    before = 0 if is_first else submission.parse_amount(refunded_before, first, "--refunded-before")
-    units = submission.parse_amount(None if amount == ALL else amount, first)
-    submission.submit(Refund(first, backwards, others, before), units, flags=Flag.FORCE if force else Flag.NONE)
+    submission.follow(Refund(first, backwards, others), amount, flags=Flag.FORCE if force else Flag.NONE)

@@ -173,7 +173,7 @@ def post(
         click.echo(f"id {id_text(id)}", err=True)
     legs = with_conditions(conditions, [transfer])
     if proposing is not None:
-        proposing.submit_chain(server, legs, as_json=as_json)
+        proposing.submit_posting(server, legs, as_json=as_json)
         return
     results = post_legs(server, legs, id, with_balances=balances)
     result = results[-1]

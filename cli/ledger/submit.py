@@ -111,7 +111,7 @@ def post_legs(server: Server, legs: Sequence[Transfer], retry_id: bytes, *, with
         client.close()
         raise build_post_error(server, fault, retry_id) from fault
     client.close()
-    _warn_about_missing_balances(results)
+    warn_about_missing_balances(results)
     return results
 
 
@@ -136,7 +136,7 @@ def build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineSto
     return EngineStopped(ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {cause}; {advice}")
 
 
-def _warn_about_missing_balances(results: Sequence[Result]) -> None:
+def warn_about_missing_balances(results: Sequence[Result]) -> None:
     """Explain on standard error why balances are missing. The exit code depends only on the outcome."""
     warnings = [
         f"the balances could not be read: {format_status(fault.told)}"

@@ -12,7 +12,7 @@ from operations.common.cluster_reader import ClusterReader, build_cluster_reader
 from operations.common.connection import Server, format_status
 from operations.common.output import print_json, print_line
 from operations.common.values import format_timestamp, id_text
-from postingengine import Fault, InvalidItem, Transfer, new_id
+from postingengine import Fault, InvalidItem, Payment, Transfer, new_id
 from postingengine.v1.admin_service_pb2 import Proposal, ProposedCommand, ProposeRequest
 
 _S_PER_HOUR: Final = 3600
@@ -38,11 +38,11 @@ class Proposing(NamedTuple):
         proposal: Proposal = cluster.call("Propose", request).proposal
         _print_opened(proposal.id, proposal.digest.hex(), proposal.expires_at, as_json=as_json)
 
-    def submit_chain(self, server: Server, legs: Sequence[Transfer], *, as_json: bool) -> None:
-        """Propose one transfer or one chain. Raises `EngineStopped`, or `InvalidItem` for a usage error."""
+    def submit_posting(self, server: Server, command: Sequence[Transfer] | Payment, *, as_json: bool) -> None:
+        """Propose a transfer, a chain or a payment. Raises `EngineStopped`, or `InvalidItem` for a usage error."""
         with server.build_client() as client:
             try:
-                proposal = client.propose(legs, reason=self.reason, expires_after_s=self.hours * _S_PER_HOUR)
+                proposal = client.propose(command, reason=self.reason, expires_after_s=self.hours * _S_PER_HOUR)
             except Fault as fault:
                 if isinstance(fault, InvalidItem) and not fault.attempts:
                     raise

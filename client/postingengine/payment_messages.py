@@ -8,7 +8,7 @@ from postingengine.accounts import Ledger
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units
 from postingengine.conditions import Condition
 from postingengine.destinations import Destination
-from postingengine.faults import InvalidItem, invalid, wrong_type
+from postingengine.faults import InvalidItem, decode_status, fault_of, invalid, wrong_type
 from postingengine.ids import Id, IdBytes, as_id
 from postingengine.ledger_codes import FindLedger
 from postingengine.metadata import check_metadata, decode_metadata
@@ -156,6 +156,7 @@ def decode_payment_result(result: api.PaymentResult) -> PaymentResult:
         result.ledger,
         tuple(map(_decode_leg, result.legs)),
         result.failed_condition if result.HasField("failed_condition") else None,
+        tuple(map(_decode_leg, result.condition_legs)),
     )
 
 
@@ -189,10 +190,12 @@ def decode_stored_payment(payment: api.GetPaymentResponse) -> StoredPayment:
         reference=payment.reference,
         description=payment.description,
         metadata=decode_metadata(payment.metadata),
+        requested_amount=_decode_amount(payment.requested_amount),
     )
 
 
 def _decode_leg(leg: api.PaymentLeg) -> PaymentLeg:
+    status = decode_status(leg.balances_fault)._replace(item=None) if leg.HasField("balances_fault") else None
     return PaymentLeg(
         _decode_id(leg.id),
         Kind(leg.kind),
@@ -205,6 +208,9 @@ def _decode_leg(leg: api.PaymentLeg) -> PaymentLeg:
         _decode_amount(leg.credit_balance),
         Outcome(leg.outcome) if leg.outcome else None,
         leg.timestamp,
+        leg.group,
+        leg.position if leg.HasField("position") else None,
+        None if status is None else fault_of(status, outcome_unknown=False),
     )
 
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from postingengine.amounts import Amount, LedgerName
 from postingengine.conditions import Condition
 from postingengine.destinations import Destination
+from postingengine.faults import Fault
 from postingengine.ids import Id, IdBytes, new_returned_id
 from postingengine.metadata import NO_METADATA
 from postingengine.texts import Reference
@@ -61,7 +62,7 @@ class Release(NamedTuple):
     payment: Id
     """Id of the reserved payment."""
     or_prevent: tuple[Id, Id] | None = None
-    """The only source and the only destination of a reservation that may not have arrived. It needs `Payment.ledger`.
+    """The first source and the first destination of a hold that may not have arrived. It needs `Payment.ledger`.
     If the reservation is missing, the outcome is RESERVATION_PREVENTED, and it is refused when it arrives."""
 
 
@@ -71,7 +72,7 @@ class Adjust(NamedTuple):
     payment: Id
     """Id of the reserved payment, which must have one destination."""
     expires_after_s: int = 0
-    """Seconds from the adjustment until the last source's reservation expires. 0 keeps its deadline."""
+    """Seconds from the adjustment until the reservations of all sources expire. 0 keeps their deadlines."""
     expected_total: Amount | None = None
     """The payment's current total, without which the adjustment is refused with TOTAL_DIFFERS."""
 
@@ -80,13 +81,13 @@ class Refund(NamedTuple):
     """The action that refunds a payment, or the commits of a reserved payment."""
 
     payment: Id
-    """Id of the payment, or of any leg of a chain."""
+    """Id of the payment. A chain with several destinations must be named by its first leg."""
     backwards: bool = False
     """Whether to reverse the last part first, instead of every leg in proportion."""
     others: Sequence[Id] = ()
     """Further payments of the same order, such as the split that followed a commit."""
     refunded_before: Amount = 0
-    """The sum of the earlier refunds. With 0, it is read from the ledger, which is enough."""
+    """Ignored, because the server reads the sum of the earlier refunds from the ledger."""
     up_to_available: bool = False
     """For a recall of a payment with one leg: whether to return only as much as its destination still has."""
 
@@ -149,6 +150,12 @@ class PaymentLeg:
     """The leg's outcome, which is CHAIN_FAILED if the reason lies elsewhere, or None while the payment is pending."""
     timestamp: int
     """The booking time, in nanoseconds since the Unix epoch."""
+    group: int = 0
+    """The group that stored the leg."""
+    position: int | None = None
+    """The position of the leg in the group's journal, or None if nothing was stored."""
+    balances_fault: Fault | None = field(default=None, compare=False)
+    """The reason that requested balances are missing, such as a missing role. It does not affect the outcome."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +176,8 @@ class PaymentResult:
     """The legs, in order."""
     failed_condition: int | None
     """The index of the condition that has refused the payment."""
+    condition_legs: tuple[PaymentLeg, ...] = ()
+    """The transfers that have tested the conditions. They precede `legs` in the stored chain, and move nothing."""
 
     @property
     def posted(self) -> bool:
@@ -251,3 +260,5 @@ class StoredPayment:
     """The description of the first leg."""
     metadata: Mapping[str, str] = field(hash=False)
     """The metadata of the first leg."""
+    requested_amount: Decimal | None = None
+    """The amount that a refused payment stated. A release, and a commit or refund of everything, state none."""

@@ -13,7 +13,7 @@ _FIRST_NUMBERS: Final = range(8)
 
 
 def is_payment(id: bytes, legs: Sequence[StoredTransfer]) -> bool:
-    """Return whether the ids of a chain's further legs derive from `id`, as `postingengine.payment_legs` says."""
+    """Return whether the ids of a chain's further legs derive from `id`, as `engine.payments.new_legs` says."""
     leg_ids = {leg.transfer.id for leg in legs} - {id}
     labels = [label.format(number) for label in _LABELS for number in _FIRST_NUMBERS]
     labels += [format_id(leg.transfer.followed) for leg in legs[: len(_FIRST_NUMBERS)] if leg.transfer.followed]

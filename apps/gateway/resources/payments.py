@@ -1,22 +1,22 @@
-"""Operations on whole payments, whose legs come from the logic that the gateway shares with the servers.
-
-Each operation converts its request to a `Payment`. The gateway then posts its legs, or lets the engine predict the
-result.
-"""
+"""Operations on whole payments. Each converts its request to a `Payment`, whose legs the server builds."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from http import HTTPStatus
+from decimal import Decimal
 from typing import Any, Final, cast
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict
 
 from apps.gateway import inputs, outputs, payment_outputs
+from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, invalid_field
-from apps.gateway.resources.posting import Posting, parse_conditions, parse_flags, post_chain
+from apps.gateway.resources.posting import find_cause, parse_conditions, parse_flags
+from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
+    NO_ID,
     format_id,
     format_time,
     parse_amount,
@@ -30,22 +30,22 @@ from postingengine import (
     Amount,
     Commit,
     Destination,
+    Flag,
     InvalidItem,
     Ledger,
+    Outcome,
     Part,
     Pay,
     Payment,
     PaymentLeg,
+    PaymentResult,
     Refund,
     Release,
+    Result,
+    Transfer,
     as_id,
 )
-from postingengine.payment_plans import PaymentPlan, plan_after_conflict, plan_payment
-from postingengine.payment_turns import PaymentTurns
 from postingengine.spelling import ALL
-
-TURN_WAIT_S_MAX: Final = 10.0
-_turns: Final = PaymentTurns()
 
 type _Parse = Callable[[Call, Any], Awaitable[Payment]]
 """A function that converts a request to a payment without conditions. Its name and docstring describe the operation."""
@@ -131,7 +131,7 @@ async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> Payment
 async def refund_chain(call: Call, body: inputs.NewRefund) -> Payment:
     """Refund a payment or a chain.
 
-    The id in the path can be that of any leg, or of a hold whose commits are to be refunded. Every leg is reversed in
+    The id in the path is that of a payment, of a chain's first leg, or of a hold with commits. Every leg is reversed in
     the same proportion, atomically and in reverse order. If the order was paid and split in separate steps, name the
     other steps in `other_chains`. The first reversal gets the request's id, from which the other ids derive. The
     request also needs the `read` role. If earlier reversals have left a leg too little for its share, the refund is in
@@ -139,7 +139,7 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> Payment:
     that precedes it.
     """
     others = [parse_id(text, f"other_chains[{index}]") for index, text in enumerate(body.other_chains)]
-    refund = Refund(call.path_id, body.backwards, others, parse_decimal(body.refunded_before, "refunded_before"))
+    refund = Refund(call.path_id, body.backwards, others)
     return _build_payment(call.choose_id(body.id), refund, _parse_part(body.amount), None, body)
 
 
@@ -176,7 +176,7 @@ def _build_payment(
 
 
 def _describe_invalid(call: Call, fault: InvalidItem, body: inputs.DerivedChainInput) -> ProblemError:
-    """Describe a fault of the shared logic with the names that the request has for its fields."""
+    """Describe the fault of an invalid payment with the names that the request has for its fields."""
     if fault.field == "id" and body.keyed_legs:
         return invalid_field("id", "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME")
     if isinstance(body, inputs.NewSplit) and fault.field in ("shares", "percentages"):
@@ -189,45 +189,77 @@ def _describe_invalid(call: Call, fault: InvalidItem, body: inputs.DerivedChainI
     return ProblemError(call.session.describe_fault(fault))
 
 
+async def add_ledger(session: Session, payment: Payment) -> tuple[Payment, Ledger]:
+    """Return a payment that names its ledger, and that ledger. A later request reads the earlier payment for it."""
+    if isinstance(payment.action, Pay):
+        number = payment.ledger
+    else:
+        id = payment.action.payment
+        number = next(leg.transfer.ledger for leg in await session.client.chain(id) if leg.transfer.id == id)
+    ledger = await session.ledger_by_number(cast(int, number))
+    return replace(payment, ledger=ledger.ledger), ledger
+
+
+async def _send(call: Call, payment: Payment, body: inputs.DerivedChainInput, *, is_dry_run: bool) -> PaymentResult:
+    """Give a payment the conditions of its request, and post or predict it."""
+    if body.conditions:
+        payment, ledger = await add_ledger(call.session, payment)
+        payment = replace(payment, conditions=parse_conditions(body.conditions, ledger))
+    try:
+        return await call.session.client.post_payment(payment, dry_run=is_dry_run, balances=body.balances)
+    except InvalidItem as fault:
+        raise _describe_invalid(call, fault, body) from None
+
+
+async def _describe_refusal(
+    call: Call, payment: Payment, result: PaymentResult, body: inputs.DerivedChainInput
+) -> ProblemError:
+    """Describe a refusal or a conflict, with the field of the request that has caused it."""
+    condition_count, flags = len(result.condition_legs), int(result.replayed)
+    legs = (*result.condition_legs, *result.legs)
+    results = [Result(leg.id, leg.outcome or result.outcome, leg.timestamp, leg.group, 0, flags) for leg in legs]
+    index = find_cause(results, condition_count) if result.legs else 0
+    if not result.legs or (cause := results[index]).outcome is Outcome.CHAIN_FAILED:
+        cause = Result(result.id, result.outcome, 0, 0, 0, flags)
+    keep_rest = Flag.KEEP_REST if isinstance(payment.action, Commit) and payment.action.keep_rest else Flag.NONE
+    sent = Transfer(NO_ID, NO_ID, 0, 0, flags=keep_rest, description=payment.description, metadata=payment.metadata)
+    (problem,) = await describe_refused_transfers(call.session.client, [(sent, cause)])
+    if index < condition_count:
+        problem.field = f"conditions[{index}]" if index < len(body.conditions) else "amount"
+    elif isinstance(body, inputs.NewPayment) and problem.field == "debit":
+        problem.field = f"sources[{index - condition_count}]"
+    return ProblemError(problem)
+
+
+def _build_receipt(leg: PaymentLeg, result: PaymentResult) -> outputs.Receipt:
+    return outputs.Receipt(
+        **asdict(_format_leg(leg)),
+        outcome=result.outcome.name,
+        replayed=result.replayed,
+        booked_at=format_time(leg.timestamp),
+        debit_balance=_format_optional_amount(leg.debit_balance),
+        credit_balance=_format_optional_amount(leg.credit_balance),
+        balances_error=None if leg.balances_fault is None else leg.balances_fault.message,
+    )
+
+
+def _format_optional_amount(amount: Decimal | None) -> str | None:
+    return None if amount is None else f"{amount:f}"
+
+
 def _build_operations(
     path: str, parse: _Parse, input_type: type[inputs.DerivedChainInput]
 ) -> tuple[Operation, Operation]:
     """Return the operation that posts a kind of payment, and the operation of its dry run."""
 
     async def post(call: Call, body: inputs.DerivedChainInput) -> outputs.ChainReceipt:
-        payment, session = await parse(call, body), call.session
-
-        async def post_plan(plan: PaymentPlan) -> outputs.ChainReceipt:
-            try:
-                legs = plan.build_legs(payment.id)
-            except InvalidItem as fault:
-                raise _describe_invalid(call, fault, body) from None
-            postings = [Posting.from_leg(leg, plan.ledger, wants_balances=body.balances) for leg in legs]
-            has_sources = isinstance(body, inputs.NewPayment)
-            return await post_chain(
-                call, postings, body.conditions, has_listed_legs=False, has_listed_sources=has_sources
-            )
-
-        async with _turns.take([payment], TURN_WAIT_S_MAX):
-            try:
-                plan = await plan_payment(payment, session.client, session.find_ledger)
-            except InvalidItem as fault:
-                raise _describe_invalid(call, fault, body) from None
-            try:
-                return await post_plan(plan)
-            except ProblemError as error:
-                if error.problem.status == HTTPStatus.CONFLICT and (
-                    new_plan := await plan_after_conflict(payment, plan, session.client, session.find_ledger)
-                ):
-                    return await post_plan(new_plan)
-                raise
+        payment = await parse(call, body)
+        if not (result := await _send(call, payment, body, is_dry_run=False)).posted:
+            raise await _describe_refusal(call, payment, result, body)
+        return outputs.ChainReceipt([_build_receipt(leg, result) for leg in result.legs], result.replayed)
 
     async def predict(call: Call, body: inputs.DerivedChainInput) -> payment_outputs.Prediction:
-        payment = replace(await parse(call, body), conditions=parse_conditions(body.conditions, None))
-        try:
-            result = await call.session.client.post_payment(payment, dry_run=True)
-        except InvalidItem as fault:
-            raise _describe_invalid(call, fault, body) from None
+        result = await _send(call, await parse(call, body), body, is_dry_run=True)
         legs = list(map(_format_leg, result.legs))
         return payment_outputs.Prediction(
             result.outcome.name, result.replayed, f"{result.amount:f}", result.ledger, legs, result.failed_condition
@@ -273,6 +305,7 @@ async def get_payment(call: Call, _: inputs.Input) -> payment_outputs.Payment:
         transfers=list(map(_format_leg, payment.legs)),
         changes=changes,
         has_more_changes=payment.has_more_changes,
+        requested_amount=_format_optional_amount(payment.requested_amount),
     )
 
 

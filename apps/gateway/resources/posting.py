@@ -4,8 +4,9 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-from collections.abc import Mapping
-from typing import Final, NamedTuple, cast
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
@@ -29,17 +30,16 @@ from apps.gateway.values import (
     format_time,
     parse_amount,
     parse_balance,
-    parse_decimal,
     parse_id,
     parse_reference,
     parse_time,
 )
 from postingengine import (
     AMOUNT_ALL,
-    Amount,
     Condition,
     Fault,
     Flag,
+    InvalidItem,
     Kind,
     Ledger,
     Metadata,
@@ -49,13 +49,13 @@ from postingengine import (
     StoredTransfer,
     Transfer,
     as_id,
+    id_for,
     is_second_part,
+    leg_id,
     original_of,
     second_source_id,
     with_conditions,
 )
-from postingengine.payment_legs import find_reservation_label
-from postingengine.payment_plans import find_cause
 from postingengine.spelling import ALL
 
 _NO_METADATA: Final = Metadata()
@@ -87,26 +87,6 @@ class Posting(NamedTuple):
     metadata: Mapping[str, str]
     wants_balances: bool
     expected_total: int | None = None
-
-    @classmethod
-    def from_leg(cls, leg: Transfer, ledger: Ledger, *, wants_balances: bool) -> Posting:
-        """Convert a leg of a payment, which has minor units."""
-        return cls(
-            as_id(leg.id),
-            leg.kind,
-            Parties(as_id(leg.debit), as_id(leg.credit), ledger),
-            int(leg.amount),
-            leg.flags,
-            as_id(leg.followed),
-            cast(bytes | str, leg.reference),
-            leg.code,
-            leg.expires_after_s,
-            cast(int, leg.effective_at),
-            leg.description,
-            leg.metadata,
-            wants_balances,
-            cast(int | None, leg.expected_total),
-        )
 
     def to_transfer(self) -> Transfer:
         """Return the transfer in the client's form."""
@@ -231,21 +211,13 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
 
     Either all transfers take effect or none does. If the chain is refused, `field` names the transfer that caused this.
     """
-    return await post_chain(call, await _prepare_legs(call, body.transfers), body.conditions, has_listed_legs=True)
+    return await _post_chain(call, await _prepare_legs(call, body.transfers), body.conditions, has_listed_legs=True)
 
 
-async def post_chain(
-    call: Call,
-    postings: list[Posting],
-    conditions: list[inputs.Condition],
-    *,
-    has_listed_legs: bool,
-    has_listed_sources: bool = False,
+async def _post_chain(
+    call: Call, postings: list[Posting], conditions: list[inputs.Condition], *, has_listed_legs: bool
 ) -> outputs.ChainReceipt:
-    """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer.
-
-    `has_listed_sources` says whether the request has a list `sources` with the debit account of each leg.
-    """
+    """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer."""
     transfers, balances = _convert_all(postings)
     if conditions:
         transfers = with_conditions(parse_conditions(conditions, postings[0].parties.ledger), transfers)
@@ -257,19 +229,30 @@ async def post_chain(
         if has_listed_legs:
             raise _locate_fault(call, fault, len(conditions)) from None
         raise
-    results, cause = all_results[len(conditions) :], find_cause([result.outcome for result in all_results])
-    if all_results[cause].refused:
-        # A changed payment changes its conditions too, so the payment's own field is the more useful one.
-        own_cause = find_cause([result.outcome for result in results])
-        if cause < len(conditions) and results[own_cause].outcome in _CAUSED_BY_ANOTHER_LEG:
+    results = all_results[len(conditions) :]
+    if not all(result.posted for result in all_results):
+        if (cause := find_cause(all_results, len(conditions))) < len(conditions):
             raise _locate_condition(problem_of_refusal(all_results[cause]), cause)
-        cause = own_cause
+        cause -= len(conditions)
         (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
-        if has_listed_sources and problem.field == "debit":
-            problem.field = f"sources[{cause}]"
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
+
+
+def find_cause(results: Sequence[Result], condition_count: int) -> int:
+    """Return the index of the result that explains the refusal of a chain, which starts with some conditions.
+
+    A conflict comes first, because it means that an earlier request with that id may have moved money.
+    """
+
+    def rank(index: int) -> tuple[bool, bool, bool]:
+        result = results[index]
+        return result.posted, not result.conflict, result.outcome in _CAUSED_BY_ANOTHER_LEG
+
+    # A changed payment changes its conditions too, so the payment's own field is the more useful one.
+    own_cause = min(range(condition_count, len(results)), key=rank)
+    return min(range(len(results)), key=rank) if results[own_cause].outcome in _CAUSED_BY_ANOTHER_LEG else own_cause
 
 
 async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchReceipt:
@@ -329,17 +312,13 @@ def _locate_condition(problem: outputs.Problem, index: int) -> ProblemError:
     return ProblemError(problem)
 
 
-def parse_conditions(conditions: list[inputs.Condition], ledger: Ledger | None) -> list[Condition]:
-    """Return the conditions of a request, in minor units if their ledger is known."""
-
-    def parse_bound(text: str, field: str) -> Amount:
-        return parse_decimal(text, field, is_signed=True) if ledger is None else parse_balance(text, ledger, field)
-
+def parse_conditions(conditions: list[inputs.Condition], ledger: Ledger) -> list[Condition]:
+    """Return the conditions of a request in minor units."""
     parsed = []
     for index, condition in enumerate(conditions):
         field = f"conditions[{index}]"
         at_least, at_most = (
-            None if text is None else parse_bound(text, f"{field}.{name}")
+            None if text is None else parse_balance(text, ledger, f"{field}.{name}")
             for name, text in (("at_least", condition.at_least), ("at_most", condition.at_most))
         )
         parsed.append(
@@ -400,7 +379,7 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
             f" /v1/transfers/{id}/chain lists the ids of the other sources"
         )
         raise invalid_field(noun, message)
-    if not names_credit and any(find_reservation_label(call.path_id, leg) for leg in next_legs):
+    if not names_credit and any(_is_second_reserved_part(call.path_id, leg) for leg in next_legs):
         advice = f"commit or release them all under /v1/payments/{id}, or send `debit` and `credit` for the first part"
         raise invalid_field(noun, f"has several destinations: {advice}")
     has_parts = noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs)
@@ -410,6 +389,15 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
             f" reverse only the first part. /v1/transfers/{id}/chain lists the ids of the other parts"
         )
         raise invalid_field(noun, message)
+
+
+def _is_second_reserved_part(payment: bytes, leg: Transfer) -> bool:
+    """Return whether a leg's id marks it as the second reservation of a payment to several destinations."""
+    labels = ("share:1", "part:1")
+    ids = [leg_id(payment, label).bytes for label in labels]
+    with suppress(InvalidItem):  # Only an id with a placement key has keyed legs.
+        ids += [id_for(payment, label).bytes for label in labels]
+    return leg.kind == Kind.RESERVE and as_id(leg.id) in ids
 
 
 async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
@@ -487,7 +475,7 @@ def parse_flags(body: inputs.TransferInput) -> Flag:
 
 async def _post(call: Call, posting: Posting, conditions: list[inputs.Condition] | None = None) -> outputs.Receipt:
     if conditions:
-        return (await post_chain(call, [posting], conditions, has_listed_legs=False)).transfers[0]
+        return (await _post_chain(call, [posting], conditions, has_listed_legs=False)).transfers[0]
     result = await call.session.client.post_transfer(posting.to_transfer(), balances=posting.wants_balances)
     return await _require_posted(call, posting, result)
 

@@ -1,7 +1,7 @@
 """Operations on proposals, which are requests that wait for a second caller's approval.
 
-A proposal contains an ordinary request. That request's own handler parses it and builds its legs, but with a client
-that stops the handler at its write, so that every write has only one parser.
+A proposal contains an ordinary request. That request's own handler parses it, but with a client that stops
+the handler at its write, so that every write has only one parser.
 """
 
 import copy
@@ -18,7 +18,7 @@ from apps.gateway.operations import Call, Operation, parse_path_id
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value
 from apps.gateway.resources import accounts, books, payments, posting
 from apps.gateway.values import format_id, format_time
-from postingengine import AsyncClient, Proposal, ProposalState, Transfer, Unlock
+from postingengine import AsyncClient, Payment, Proposal, ProposalState, Transfer, Unlock
 
 _PROPOSABLE: Final = [
     (compile_path(operation.path)[0], operation)
@@ -26,7 +26,7 @@ _PROPOSABLE: Final = [
     for operation in module.OPERATIONS
     if operation.role in ("post", "accounts", "unlock") and not operation.path.startswith("/v1/dry-runs/")
 ]
-_READS: Final = frozenset({"accounts", "book_settings", "chain", "history", "ledgers", "transfers"})
+_READS: Final = frozenset({"accounts", "book_settings", "chain", "ledgers", "transfers"})
 
 
 class _WriteReached(Exception):
@@ -61,18 +61,20 @@ class _StoppingClient:
     async def post_chain(self, command: object, **_: object) -> NoReturn:
         raise _WriteReached(command)
 
-    post_transfer = create_account = create_accounts = update_account = post_chain
+    post_transfer = post_payment = create_account = create_accounts = update_account = post_chain
 
 
 async def create_proposal(call: Call, body: proposal_types.NewProposal) -> proposal_types.Proposal:
     """Propose a request.
 
     Nothing changes until another caller approves the proposal. The caller needs the request's roles, with or without
-    approval. A payment or refund is stored as the transfers that it would post now.
+    approval. A payment, commit, release or refund gets its transfers when it is approved.
     """
     id = call.choose_id(body.id)
     try:
         write = await _parse_request(call, body.path, msgspec.json.encode(body.body))
+        if isinstance(write.command, Payment):  # Without its ledger, a proposal needs the roles for all ledgers.
+            write.command, _ = await payments.add_ledger(call.session, write.command)
     except ProblemError as error:
         if error.problem.field != "path":
             error.problem.field = f"body.{error.problem.field}" if error.problem.field else "body"

@@ -154,7 +154,7 @@ class Payment(_message.Message):
     def __init__(self, id: _Optional[str] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., pay: _Optional[_Union[Payment.Pay, _Mapping]] = ..., commit: _Optional[_Union[Payment.Commit, _Mapping]] = ..., release: _Optional[_Union[Payment.Release, _Mapping]] = ..., adjust: _Optional[_Union[Payment.Adjust, _Mapping]] = ..., refund: _Optional[_Union[Payment.Refund, _Mapping]] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., effective_at: _Optional[str] = ..., keyed_legs: _Optional[bool] = ...) -> None: ...
 
 class PaymentLeg(_message.Message):
-    __slots__ = ("id", "kind", "debit", "credit", "amount", "ledger", "original", "debit_balance", "credit_balance", "outcome", "timestamp", "group", "position")
+    __slots__ = ("id", "kind", "debit", "credit", "amount", "ledger", "original", "debit_balance", "credit_balance", "outcome", "timestamp", "group", "position", "balances_fault")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     DEBIT_FIELD_NUMBER: _ClassVar[int]
@@ -168,6 +168,7 @@ class PaymentLeg(_message.Message):
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    BALANCES_FAULT_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: _transfer_pb2.TransferKind
     debit: str
@@ -181,10 +182,11 @@ class PaymentLeg(_message.Message):
     timestamp: int
     group: int
     position: int
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., debit: _Optional[str] = ..., credit: _Optional[str] = ..., amount: _Optional[str] = ..., ledger: _Optional[str] = ..., original: _Optional[str] = ..., debit_balance: _Optional[str] = ..., credit_balance: _Optional[str] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+    balances_fault: _status_pb2.Status
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., debit: _Optional[str] = ..., credit: _Optional[str] = ..., amount: _Optional[str] = ..., ledger: _Optional[str] = ..., original: _Optional[str] = ..., debit_balance: _Optional[str] = ..., credit_balance: _Optional[str] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., balances_fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class PaymentResult(_message.Message):
-    __slots__ = ("outcome", "fault", "id", "replayed", "amount", "ledger", "legs", "failed_condition")
+    __slots__ = ("outcome", "fault", "id", "replayed", "amount", "ledger", "legs", "failed_condition", "condition_legs")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -193,6 +195,7 @@ class PaymentResult(_message.Message):
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     LEGS_FIELD_NUMBER: _ClassVar[int]
     FAILED_CONDITION_FIELD_NUMBER: _ClassVar[int]
+    CONDITION_LEGS_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     id: str
@@ -201,7 +204,8 @@ class PaymentResult(_message.Message):
     ledger: str
     legs: _containers.RepeatedCompositeFieldContainer[PaymentLeg]
     failed_condition: int
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., id: _Optional[str] = ..., replayed: _Optional[bool] = ..., amount: _Optional[str] = ..., ledger: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., failed_condition: _Optional[int] = ...) -> None: ...
+    condition_legs: _containers.RepeatedCompositeFieldContainer[PaymentLeg]
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., id: _Optional[str] = ..., replayed: _Optional[bool] = ..., amount: _Optional[str] = ..., ledger: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., condition_legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ...) -> None: ...
 
 class PostPaymentsRequest(_message.Message):
     __slots__ = ("payments", "dry_run", "with_balances", "attempt")

@@ -132,6 +132,8 @@ export interface StoredPayment {
   released: string;
   refunded: string;
   refundable: string;
+  /** The amount that a refused payment stated. A release, and a commit or refund of "all", state none. */
+  requestedAmount?: string;
   legs: PaymentLeg[];
   /** The first 100 later requests that took effect, oldest first. The amounts cover all of them. */
   changes: PaymentChange[];
@@ -183,6 +185,7 @@ export function decodeStoredPayment(message: StoredPaymentMessage): StoredPaymen
     ...{ id, ledger, amount, reserved, posted, released, refunded, refundable, hasMoreChanges, code, reference, description, metadata },
     status: memberOf(message.status, "PAYMENT_STATUS_") as StoredPayment["status"],
     ...decodeOutcome(message.outcome),
+    ...(message.requestedAmount ? { requestedAmount: message.requestedAmount } : {}),
     legs: message.legs.map(decodeLeg),
     changes: message.changes.map(({ id, kind, amount, timestamp }) => ({ id, kind: decodeKind(kind), amount, bookedAt: dateOf(timestamp) })),
     conditions: message.conditions.map(({ account, atLeast, atMost, available = false }) => {

@@ -350,7 +350,9 @@ def test_http_retry_of_a_modified_split_payment_or_refund_conflicts_and_names_th
     path, refund = f"/v1/transfers/{books.id('order')}/refunds", {"id": books.id("refund"), "amount": "5"}
     assert [leg["amount"] for leg in books.post(path, refund)["transfers"]] == ["0.50", "4.50"]
     assert books.post(path, refund | {"amount": "4"}, 409)["field"] == "amount"
-    assert books.post(f"/v1/transfers/{books.id('big')}/refunds", refund, 400)["field"] == "transfer"
+    refused_path = f"/v1/transfers/{books.id('big')}/refunds"
+    assert books.post(refused_path, refund, 409)["field"] == "original"
+    assert books.post(refused_path, refund | {"id": books.id("other")}, 400)["field"] == "transfer"
     books.post(f"/v1/transfers/{books.id('missing')}/refunds", refund, 404)
     assert books.balances() == ("95.00", "95.00")
 
@@ -389,6 +391,43 @@ def test_concurrent_backward_refunds_of_one_chain_end_like_one_refund_of_their_s
         "80.00",
         "0.00",
     ]
+
+
+def test_a_balancing_split_divides_the_amount_that_moves(books: Books) -> None:
+    split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "1000", "ledger": "EUR"}
+    split |= {"parts": [{"credit": books.id("bank"), "share": "10"}], "remainder_to": books.id("shop")}
+    split |= {"by": "percentages", "flags": ["balancing_debit"], "balances": True}
+    for is_replayed in (False, True):
+        receipt = books.post("/v1/splits", split)
+        legs = [(leg["amount"], leg["debit_balance"], leg["replayed"]) for leg in receipt["transfers"]]
+        assert legs == [("10.00", "90.00", is_replayed), ("90.00", "0.00", is_replayed)]
+
+
+def test_a_refund_is_replayed_after_a_further_commit_and_a_conflict_names_its_field(books: Books) -> None:
+    hold = {"id": books.id("hold"), "kind": "reserve", "credit": books.id("shop"), "ledger": "EUR", "amount": "130"}
+    books.post("/v1/payments", hold | {"sources": [books.id("customer"), books.id("bank")]})
+    commit_path, refund_path = f"/v1/payments/{hold['id']}/commit", f"/v1/transfers/{hold['id']}/refunds"
+    commit = {"id": books.id("first"), "amount": "60", "keep_rest": True}
+    refund = {"id": books.id("refund"), "amount": "40", "metadata": {"case": "7"}}
+    books.post(commit_path, commit)
+    books.post(refund_path, refund)
+    books.post(commit_path, commit | {"id": books.id("second")})
+    assert books.post(refund_path, refund)["replayed"]
+    assert books.post(refund_path, refund | {"metadata": {"case": "8"}}, 409)["field"] == "metadata"
+    assert books.post(commit_path, commit | {"keep_rest": False}, 409)["field"] == "keep_rest"
+    assert books.balances("shop")[0] == "80.00"
+
+
+def test_a_payment_names_the_condition_that_is_invalid_or_has_refused_it(books: Books) -> None:
+    books.post("/v1/transfers", books.payment("sale", "10"))
+    path, met = f"/v1/transfers/{books.id('sale')}/refunds", {"account": books.id("shop"), "at_least": "10"}
+    for name, change, status, field in (
+        ("unmet", {"at_least": "11"}, 422, "conditions[1]"),
+        ("unknown", {"account": books.id("missing")}, 422, "conditions[1]"),
+        ("inexact", {"at_least": "0.001"}, 400, "conditions[1].at_least"),
+    ):
+        refund = {"id": books.id(name), "amount": "1", "conditions": [met, met | change]}
+        assert books.post(path, refund, status)["field"] == field
 
 
 def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(books: Books) -> None:

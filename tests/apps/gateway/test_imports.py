@@ -1,7 +1,6 @@
 """Tests that the gateway uses only the client's public interface. Import contracts cannot check individual names.
 
-The only exceptions are the modules that the gateway shares with the servers, so that a payment has the same legs in
-both.
+The only exception is the module that spells ids, amounts and times, so that HTTP and gRPC accept the same texts.
 """
 
 import ast
@@ -11,7 +10,7 @@ from pathlib import Path
 import postingengine
 from apps import gateway
 
-SHARED_MODULES = ("spelling", "payment_legs", "payment_plans", "payment_turns")
+SHARED_MODULES = ("spelling",)
 
 
 def find_private_uses(source: str) -> list[str]:

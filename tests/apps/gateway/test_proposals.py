@@ -108,6 +108,24 @@ async def test_every_proposable_example_takes_effect_after_its_approval(callers)
     await callers.send("operator", "/v1/accounts/name:dana/updates", thaw, 201)
 
 
+async def test_two_proposed_commits_get_their_legs_at_their_approval(callers):
+    for name in ("voucher", "wallet", "till", "issuer"):
+        await callers.send("operator", "/v1/accounts", {"id": f"name:{name}", "ledger": "EUR"}, 201)
+    funding = {"id": "name:funding", "debit": "name:issuer", "credit": "name:voucher", "amount": "40", "ledger": "EUR"}
+    await callers.send("operator", "/v1/transfers", funding, 201)
+    hold = {"id": "name:basket", "kind": "reserve", "credit": "name:till", "amount": "100", "ledger": "EUR"}
+    await callers.send("operator", "/v1/payments", hold | {"sources": ["name:voucher", "name:wallet"]}, 201)
+    commit = {"amount": "30", "keep_rest": True}
+    proposals = [
+        await callers.propose(name, "/v1/payments/name:basket/commit", commit | {"id": f"name:{name}-parcel"})
+        for name in ("first", "second")
+    ]
+    for proposal in proposals:
+        assert (proposal["kind"], (await callers.decide(proposal))["state"]) == ("payments", "done")
+    accounts = [await callers.send("operator", f"/v1/accounts/name:{name}") for name in ("voucher", "wallet")]
+    assert [account["balance"] for account in accounts] == ["0.00", "-20.00"]
+
+
 async def test_errors_name_the_next_step(callers):
     payment = PAYMENT | {"id": "name:errors"}
     denial = await callers.send("maker", "/v1/transfers", payment, 403)

@@ -59,7 +59,7 @@
   steps:
     - *fund
     - {post_payment: {payment: &large {<<: *pay, amount: 33.34}}, expect: &refused {id: $pay, outcome: INSUFFICIENT_FUNDS}}
-    - {get_payment: {id: $pay}, expect: {status: REFUSED, outcome: INSUFFICIENT_FUNDS, posted: 0.00}}
+    - {get_payment: {id: $pay}, expect: {status: REFUSED, outcome: INSUFFICIENT_FUNDS, posted: 0.00, requested_amount: 33.34}}
     - post_payment:
         payment: &guarded {<<: *pay, id: $guarded, conditions: [{account: $alice, at_least: 1.00}, {account: $promo, at_most: 1.00}]}
       expect: {id: $guarded, outcome: CONDITION_FAILED}

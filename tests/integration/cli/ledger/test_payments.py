@@ -84,7 +84,8 @@ def test_cli_pays_from_several_accounts_to_several_payees_and_refunds_proportion
     assert shell.moved("refund 10 @order --id @first") == [975, 25, 750, 250]
     assert shell.moved(payment) == [1000, 3000, 100, 3900]
     assert shell.balances() == {"promo": 250, "cash": 2750, "ann": 2925, "fees": 75}
-    assert shell.run("refund 30.01 @order --refunded-before 10").exit_code == ExitCode.USAGE
+    assert shell.run("refund 40.01 @order").exit_code == ExitCode.USAGE
+    assert "AMOUNT_EXCEEDS_ORIGINAL" in str(shell.run("refund 30.01 @order --refunded-before 10").exception)
     assert "REVERSE" in shell.run("refund 30 @order --refunded-before 10 --balances").stdout
     assert shell.balances() == {"promo": 1000, "cash": 5000}
     assert shell.moved("pay 0.10 --from @cash --to @ann=1 --to @ben=1 --to @fees=1 --id @thirds") == [4, 3, 3]
@@ -159,7 +160,7 @@ def test_cli_reports_why_a_payment_was_refused_and_refuses_to_refund_it(shell: S
         ("pay 1 --from @cash --to @ann --to @ben", "every account a weight"),
         ("pay 1 --from @cash --to @ann=60% --to @ben=50%", "add up to 100"),
         ("pay 1 --from @cash --to @ann=half", "is not a share"),
-        ("pay 1 --from @cash --to @ann=nan --to @ben=1", "numbers"),
+        ("pay 1 --from @cash --to @ann=nan --to @ben=1", "must be a decimal"),
         ("pay 1 --from @cash --to @ann --via @escrow --reserve", "cannot use via"),
         ("post @cash @ann 1 --metadata order", "KEY=VALUE"),
         ("post @cash @ann 1 --metadata a=1 --metadata a=2", "two values"),
@@ -306,3 +307,46 @@ def test_a_dry_run_stores_nothing_and_the_payment_command_shows_commits_and_refu
     shell.json("refund all @order")
     assert shell.run("payment @order").output.startswith("REFUNDED in EUR: amount 30.00, reserved 0.00, posted 20.00")
     assert shell.balances() == {"promo": 1000, "cash": 5000}
+
+
+def test_a_partial_commit_fills_a_debt_and_a_cap_in_order(shell: Shell) -> None:
+    shell.client.create_account(Account(shell.id("loan"), 1))
+    shell.client.post(shell.id("loan"), shell.id("bank"), 3000, ledger=1)
+    shell.json("pay 100 --from @bank --fill @loan --fill @fees=20 --to @ann --reserve --id @hold")
+    shell.json("commit @hold 50")
+    assert shell.client.balance(shell.id("loan")).posted == 0
+    assert shell.balances() == {"promo": 1000, "cash": 5000, "fees": 2000}
+
+
+def test_a_refund_is_replayed_after_a_further_commit_and_conflicts_with_another_amount(shell: Shell) -> None:
+    shell.json("pay 40 --from @promo --from @cash --to @ann --reserve --id @hold")
+    shell.json("commit @hold 6 --keep-rest")
+    first = shell.json("refund 4 @hold --id @refund")
+    shell.json("commit @hold 20 --keep-rest")
+    assert shell.json("refund 4 @hold --id @refund") == [leg | {"replayed": True} for leg in first]
+    conflict = shell.run("refund 5 @hold --id @refund --json")
+    assert conflict.exception.code == ExitCode.REFUSED
+    (row,) = json.loads(conflict.stdout)
+    assert (row.keys(), row["outcome"]) == (first[0].keys(), "ID_REUSED_WITH_DIFFERENT_AMOUNT")
+    assert shell.balances()["ann"] == 2200
+
+
+def test_the_id_of_one_sellers_leg_moves_no_money_of_another_seller(shell: Shell) -> None:
+    _, leg = shell.json("pay 10 --from @cash --to @ann=1 --to @ben=1 --reserve")
+    error = shell.run(f"commit {leg['id']} 5").exception
+    assert (error.code, "whole payment" in str(error)) == (ExitCode.REFUSED, True)
+    assert shell.balances() == {"promo": 1000, "cash": 4000}
+
+
+def test_pay_prints_the_stored_position_and_the_balances_of_each_leg(shell: Shell) -> None:
+    rows = shell.json("pay 1 --from @bank --to @ann --if @ann:balance<=0 --balances --id @order")
+    stored = [(str(UUID(bytes=leg.transfer.id)), leg.position) for leg in shell.client.chain(shell.id("order"))]
+    assert [(row["id"], row["position"]) for row in rows] == stored
+    assert (rows[1]["debit_balance"], rows[1]["credit_balance"]) == (-6100, 100)
+    assert "RESERVED" in shell.run("pay 1 --from @bank --to @ann --reserve").stdout
+
+
+def test_the_payment_command_shows_the_amount_of_a_refused_payment(shell: Shell) -> None:
+    shell.run("pay 60.01 --from @promo --from @cash --to @ann=1 --to @ben=2 --id @big")
+    assert shell.json("payment @big")["requested_amount"] == "60.01"
+    assert "requested 60.01" in shell.run("payment @big").stdout

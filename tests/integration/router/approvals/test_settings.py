@@ -143,7 +143,7 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
         (("post", "name:a", "name:b", "12.50", "--force"), "name:b"),
         (("pay", "5", "--from", "name:a", "--to", "name:b", "--reserve", *hold), "reserve"),
         (("commit", "name:hold", "3"), "3.00"),
-        (("refund", "1", "name:hold"), "moves the money back"),
+        (("refund", "1", "name:hold"), "refund.payment"),
         (("accounts", "update", "name:a", "--freeze"), "frozen"),
         (("period", "unlock", "2026-06-01"), "2026-06-01"),
         (("roles", "grant", "client/shop", "force", "--needs-approval"), "force:needs-approval"),
@@ -159,8 +159,12 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
     for command in (("post", "name:b", "name:a", "1"), ("pay", "1", "--from", "name:b", "--to", "name:a")):
         await run("maker", *command, "--if", "name:b:balance>=20", "--if", "name:a:available<=-0.5", "--propose")
         (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
-        effects = [item.get("effect", "").partition("account's ")[2] for item in listed["items"]]
-        assert effects == ["balance is at least 20.00", "available balance is at most -0.50", ""]
+        if command[0] == "pay":
+            (item,) = listed["items"]
+            assert (item["conditions[0].at_least"], item["conditions[1].at_most"]) == ("20.00", "-0.50")
+        else:
+            effects = [item.get("effect", "").partition("account's ")[2] for item in listed["items"]]
+            assert effects == ["balance is at least 20.00", "available balance is at most -0.50", ""]
         refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
         assert "is refused: CONDITION_FAILED" in refusal
     await run("maker", "pay", "5", "--from", "name:a", "--to", "name:b", "--reserve", *hold, "--propose")
