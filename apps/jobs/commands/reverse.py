@@ -79,8 +79,8 @@ def reverse(
     """Reverse all payments that a search finds.
 
     Start with --dry-run, which prints the count and the total. The real run requires both, and posts nothing if either
-    differs. It reverses what is left of each post and commit, one by one, even if they are legs of a chain. After an
-    interruption or a refusal, run the same command again to continue.
+    differs. It reverses what is left of each post and commit. The legs of a chain are reversed together or not at all.
+    After an interruption or a refusal, run the same command again to continue.
 
     Jobs mark their transfers with the metadata run=KIND-DAY, or run=KIND-DAY-NAME if they have a name.
 
