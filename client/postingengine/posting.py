@@ -6,6 +6,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -16,15 +17,17 @@ from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.backoff import Backoff
 from postingengine.debts import check_debts
 from postingengine.destinations import Destination, fill_in_order, parse_destinations
-from postingengine.faults import Fault, InvalidItem, wrong_type
+from postingengine.faults import Fault, InvalidItem, NotFound, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
 from postingengine.queries import Queries
+from postingengine.refunds import BackwardRefund
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
 from postingengine.sending.routes import Routes
 from postingengine.shares import key_legs
 from postingengine.sources import legs_from_sources, new_chain_id
+from postingengine.statements import StoredTransfer
 from postingengine.texts import Reference
 from postingengine.transfers import (
     Flag,
@@ -65,6 +68,12 @@ class Posting(ABC):
     @abstractmethod
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         """Post the packed transfers of one chain and return their results."""
+
+    @abstractmethod
+    async def _read_chain(
+        self, deadline_s: float, any_leg: Id, *, hidden_as_missing: bool = False
+    ) -> Sequence[StoredTransfer]:
+        """Do the work of `chain` before a deadline."""
 
     @abstractmethod
     async def _pause(self, pause_s: float, deadline_s: float) -> bool:
@@ -183,10 +192,21 @@ class Posting(ABC):
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
         deadline_s = self._admit_post(timeout_s)
+        results = await self._post_legs(transfers, deadline_s, with_balances=balances)
+        if isinstance(transfers, BackwardRefund) and any(result.conflict for result in results):
+            with suppress(NotFound):
+                earlier_attempt = await self._read_chain(deadline_s, transfers[0].id, hidden_as_missing=True)
+                if reversals := transfers.repeat(earlier_attempt):
+                    return await self._post_legs(reversals, deadline_s, with_balances=balances)
+        return results
+
+    async def _post_legs(
+        self, transfers: Sequence[Transfer], deadline_s: float, *, with_balances: bool
+    ) -> list[Result]:
         records = chain_records(*await self._resolve_transfers(transfers, deadline_s))
         require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
-        await self._complete(records, results, deadline_s, with_balances=balances)
+        await self._complete(records, results, deadline_s, with_balances=with_balances)
         return [
             as_reserved(result) if leg.kind == Kind.RESERVE and result.posted else result
             for leg, result in zip(transfers, results, strict=True)

@@ -40,6 +40,7 @@ from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAt
 from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.retry import SHORT_ATTEMPT_S
 from postingengine.sending.routes import Routes
+from postingengine.statements import StoredTransfer
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
 
@@ -598,6 +599,12 @@ class _BlockingCalls(Posting, Queries):
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         return self._client._post_and_wait(records, deadline_s)
+
+    async def _read_chain(
+        self, deadline_s: float, any_leg: Id, *, hidden_as_missing: bool = False
+    ) -> Sequence[StoredTransfer]:
+        left_s = max(deadline_s - real_time.monotonic(), SHORT_ATTEMPT_S)
+        return await self.chain(any_leg, timeout_s=left_s, hidden_as_missing=hidden_as_missing)
 
     async def _pause(self, pause_s: float, deadline_s: float) -> bool:
         if has_time := real_time.monotonic() + pause_s < deadline_s and not self._client._is_closed:
