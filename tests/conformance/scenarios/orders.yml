@@ -81,7 +81,9 @@
       by: reference
     - {commit_from: {id: $new, hold: $fee}, expect: {error: invalid}}
     - {commit_from: {id: $capture, hold: $hold}, parts: [3.00, 2.00]}
-    - {commit_from: {id: $capture, hold: $second}, parts: [3.00, 2.00], replayed: true}
+    - {commit_from: {id: $capture, hold: $second}, parts: [3.00, 2.00], replayed: true, except: [http]}
+    # The server compares the request, and not its legs.
+    - {commit_from: {id: $capture, hold: $second}, cause: ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID, only: [http]}
     - {release_from: {id: $new, hold: $other}, parts: [7.00]}
     - balances: {$shop: 5.10}
 
@@ -90,7 +92,9 @@
     - *hold
     - {commit_from: {id: $capture, hold: $hold, amount: 6.00}, by: reference, cause: POSTED}
     - {refund: {id: $refund, leg: $capture, amount: 0.01, refunded_before: "0"}, parts: [0.01]}
-    - {refund: {id: $refund, leg: $capture, amount: 0.01, refunded_before: 0.01}, cause: ~ID_REUSED}
+    - {refund: {id: $refund, leg: $capture, amount: 0.01, refunded_before: 0.01}, cause: ~ID_REUSED, except: [http]}
+    # The server ignores the stated total.
+    - {refund: {id: $refund, leg: $capture, amount: 0.01, refunded_before: 0.01}, parts: [0.01], replayed: true, only: [http]}
     - balances: {$shop: 5.99}
 
 - name: the end of a hold stores metadata and returns balances
@@ -112,7 +116,7 @@
     - *hold
     - {commit_from: {id: $capture, hold: $hold}, by: reference, cause: POSTED}
     - &sellers [{create_account: {id: $ann}}, {create_account: {id: $ben}}]
-    - {chain: {transfers: [[$new, $shop, $ann, 6.00], [$share, $shop, $ben, 2.00]]}, by: reference}
+    - {chain: {transfers: [[$share, $shop, $ann, 6.00], [$new, $shop, $ben, 2.00]]}, by: reference}
     - refund: {<<: *order, id: $new, leg: $capture, amount: 2.00, refunded_before: "0", other_chains: [$share]}
       expect: {results: [{moved: 0.50}, {moved: 1.50}, {moved: 1.25}, {moved: 0.75}]}
       retry: true
@@ -160,10 +164,10 @@
 - name: a refund that names a chain twice never refunds a leg twice
   steps:
     - chain: {transfers: [[$first, $bank, $shop, 6.00], [$second, $bank, $alice, 2.00]]}
-    - refund: &twice {id: $new, leg: $first, amount: 4.00, refunded_before: "0", other_chains: [$second]}
+    - refund: &twice {id: $new, leg: $first, amount: 4.00, refunded_before: "0", other_chains: [$first]}
       expect: {error: invalid}
       except: [http]
     - {balances: {$shop: 6.00}}
-    # The gateway reads the chains, and drops repeats.
+    # The server reads the chains, and drops repeats.
     - {refund: *twice, expect: {results: [{moved: 1.00}, {moved: 3.00}]}, only: [http]}
     - {balances: {$shop: 3.00}, only: [http]}
