@@ -1,10 +1,10 @@
 """Helps the two-phase commit steps that are in doubt to proceed (`engine.service.in_doubt.deadlocks`).
 
-An *early reversal* is in doubt too, until this group has applied its original, so that entries show both in order.
-A payment is acknowledged before its participant has committed it, and the ledger rules accept a reversal of a prepared
-transfer. The COMMIT of an immediate refund could therefore overtake the delayed COMMIT of its payment. The leader
-reports the refund's first step as in doubt instead, without logging it. The router then sends its delayed steps, and
-repeats the refund. If the payment came from another router, the recovery worker finishes it.
+A dependent transfer is *early* if this group has only prepared its original, which the coordinator may have posted. The
+ledger rules would refuse a commit, release or adjustment permanently as FOLLOWED_MISSING. They would accept a reversal,
+whose entries could then overtake those of its payment. The leader reports the first step of an early transfer as in
+doubt instead, without logging it. The router then sends its delayed steps, and repeats the transfer. If the original
+came from another router, the recovery worker finishes it.
 """
 
 from functools import partial
@@ -18,7 +18,7 @@ from engine.core.cross_group.kernel.open_transactions import PLAN, POSITION
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
-from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, KIND_BYTE, Kind, Words, as_records
+from engine.core.formats.records import CREDIT, DEBIT, DEPENDENT_KINDS, FOLLOWED, ID, KIND_BYTE, Kind, Words, as_records
 from engine.core.formats.words import LOW_16_MASK
 from engine.core.outcomes import Outcome
 from engine.rpc.groups.outages import DOWN_GROUP_BASE
@@ -45,7 +45,8 @@ ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
 """Maximum number of account pairs for which one apply-thread job looks up blocking transactions."""
 BLOCKERS_MAX: Final = 32
 """Maximum number of overdue reservations that a request expires, and of blockers that it checks for an outage."""
-_REVERSE: Final = int(Kind.REVERSE)
+_DEPENDENT_KINDS: Final = tuple(sorted(DEPENDENT_KINDS))
+_INDEPENDENT_KINDS: Final = bytes((Kind.POST, Kind.RESERVE))
 _FIRST_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 
 
@@ -156,22 +157,23 @@ def _list_blockers(machine: StateMachine, ids: Words) -> list[tuple[list[int], l
     return results
 
 
-def may_have_early_reversal(replica: Replica, steps: StepRecord) -> bool:
-    """Return, without waiting, whether the steps must pass `hold_early_reversals`."""
-    if _REVERSE not in _list_kinds(steps.rows).tobytes() or not len(reversals := steps.rows[_find_reversals(steps)]):
+def may_have_early_dependent(replica: Replica, steps: StepRecord) -> bool:
+    """Return, without waiting, whether the steps must pass `hold_early_dependents`."""
+    may_depend = _list_kinds(steps.rows).tobytes().strip(_INDEPENDENT_KINDS)
+    if not may_depend or not len(dependents := steps.rows[_find_dependents(steps)]):
         return False
     return not (
-        len(reversals) <= INLINE_ROWS_MAX
+        len(dependents) <= INLINE_ROWS_MAX
         and _has_applied_own_term(replica)
-        and replica.applier.check_at_once(partial(_are_originals_applied, replica.machine, reversals))
+        and replica.applier.check_at_once(partial(_are_originals_applied, replica.machine, dependents))
     )
 
 
-async def hold_early_reversals(
+async def hold_early_dependents(
     replica: Replica, record: StepRecord, caller: Caller, deadline_s: float
 ) -> StepResponses:
     """Return a response per step, which has the flag `IN_DOUBT` if the step must not be logged. Raises `CallFailed`."""
-    rows, machine, responses = _find_reversals(record), replica.machine, blank_step_responses(len(record.steps))
+    rows, machine, responses = _find_dependents(record), replica.machine, blank_step_responses(len(record.steps))
     job, is_new_leader = (
         partial(_find_prepared_originals, machine, record.rows[rows]),
         not _has_applied_own_term(replica),
@@ -197,26 +199,26 @@ def _list_kinds(rows: Words) -> npt.NDArray[np.uint8]:
     return rows.view(np.uint8)[:, KIND_BYTE]
 
 
-def _find_reversals(record: StepRecord) -> npt.NDArray[np.int64]:
-    """Return the indexes of the rows that reverse a transfer in a transaction's first step in this group."""
+def _find_dependents(record: StepRecord) -> npt.NDArray[np.int64]:
+    """Return the indexes of the rows that have an original, in a transaction's first step in this group."""
     is_first_step = is_one_of(record.steps["step"], _FIRST_STEPS).repeat(record.steps["rows"])
-    return np.flatnonzero(is_first_step & (_list_kinds(record.rows) == _REVERSE))
+    return np.flatnonzero(is_first_step & is_one_of(_list_kinds(record.rows), _DEPENDENT_KINDS))
 
 
-def _are_originals_applied(machine: StateMachine, reversals: Words) -> bool:
-    """Return whether a quick check shows that no reversal has an original that is only prepared.
+def _are_originals_applied(machine: StateMachine, dependents: Words) -> bool:
+    """Return whether a quick check shows that no dependent transfer has an original that is only prepared.
 
     The accounts alone would not show that, because a fee account nearly always has some open transaction.
     """
     try:
         with limit_fetching({}):
-            references = _find_open_transactions(machine, reversals)
+            references = _find_open_transactions(machine, dependents)
             if not 0 < len(references) <= INLINE_ROWS_MAX:
                 return not len(references)
             prepared_rows, _ = _read_prepared_rows(machine, references)
     except ChunksMissing:
         return False
-    return set(reversals[:, FOLLOWED].tolist()).isdisjoint(prepared_rows[:, ID].tolist())
+    return set(dependents[:, FOLLOWED].tolist()).isdisjoint(prepared_rows[:, ID].tolist())
 
 
 def _find_open_transactions(machine: StateMachine, transfers: Words) -> OpenReferences:
@@ -234,14 +236,14 @@ def _read_prepared_rows(machine: StateMachine, references: OpenReferences) -> tu
     return machine.loader.stored_rows_at(positions.astype(np.uint64)).rows, owners
 
 
-def _find_prepared_originals(machine: StateMachine, reversals: Words) -> tuple[Mask, OpenReferences]:
-    """Return which reversals have an original that is only prepared, and its transaction. Runs on the apply thread.
+def _find_prepared_originals(machine: StateMachine, dependents: Words) -> tuple[Mask, OpenReferences]:
+    """Return which transfers have an original that is only prepared, and its transaction. Runs on the apply thread.
 
-    A reversal that is itself prepared is left out, because its original may be an earlier leg of its own chain.
+    A transfer that is itself prepared is left out, because its original may be an earlier leg of its own chain.
     """
-    references = _find_open_transactions(machine, reversals)
+    references = _find_open_transactions(machine, dependents)
     prepared_rows, owners = _read_prepared_rows(machine, references)
     prepared_ids = as_records(prepared_rows)["id"]
-    fields = as_records(reversals)
+    fields = as_records(dependents)
     is_early = np.isin(fields["followed"], prepared_ids) & ~np.isin(fields["id"], prepared_ids)
     return is_early, references[np.unique(owners[np.isin(prepared_ids, fields["followed"][is_early])])]

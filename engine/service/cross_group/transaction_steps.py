@@ -43,7 +43,11 @@ from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.callers import get_chain_routing
-from engine.service.cross_group.blocked_steps import handle_blocked_steps, hold_early_reversals, may_have_early_reversal
+from engine.service.cross_group.blocked_steps import (
+    handle_blocked_steps,
+    hold_early_dependents,
+    may_have_early_dependent,
+)
 from engine.service.in_doubt.controls import mask_forced_on_limits
 from engine.service.in_doubt.deadlocks import UNKNOWN_BLOCKER, write_blocker_report
 from engine.service.in_doubt.prepare_gate import Mask
@@ -95,7 +99,7 @@ def has_obstacle(replica: Replica, write: Steps) -> bool:
             return True
     if caller.never_waits and _is_probable_retry(replica, record):
         return True
-    return may_have_early_reversal(replica, record)
+    return may_have_early_dependent(replica, record)
 
 
 async def handle_steps(
@@ -206,13 +210,13 @@ def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
 
 
 async def _pass_gate(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
-    """Log the steps, unless they must let waiting requests (`PrepareGate`) or a reversal's original go first."""
-    may_be_early = may_have_early_reversal(replica, record)
+    """Log the steps, unless they must let waiting requests (`PrepareGate`) or a prepared original go first."""
+    may_be_early = may_have_early_dependent(replica, record)
     if not may_be_early and not replica.prepare_gate.has_waiters:
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
     outcomes = StepBatchResult(blank_step_responses(len(record.steps)), 0)
     if may_be_early:
-        outcomes = StepBatchResult(await hold_early_reversals(replica, record, caller, deadline_s), 0)
+        outcomes = StepBatchResult(await hold_early_dependents(replica, record, caller, deadline_s), 0)
     flags = outcomes.answers.entries["flags"]
     flags[replica.prepare_gate.mask_held_steps(record)] = IN_DOUBT
     if (is_logged := flags == 0).any():
