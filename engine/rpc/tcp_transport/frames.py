@@ -47,7 +47,7 @@ METHODS: Final = (
 )
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 ANNOUNCEMENT_CALL: Final = 0
-"""The call number of an unsolicited response that a replica of 0.5.0 sends after its greeting. Callers ignore it."""
+"""The call number of the response after a replica's greeting, whose one byte is the number of its `METHODS`."""
 CANCEL: Final = 255
 """The method number that cancels a call because its caller no longer waits for the response."""
 FRAME_BYTES_MAX: Final = 4 << 20

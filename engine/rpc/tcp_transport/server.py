@@ -11,6 +11,7 @@ from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason, fault_t
 from engine.rpc.grpc.server import CallLimiter, UnaryHandler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (
+    ANNOUNCEMENT_CALL,
     CANCEL,
     FRAME_BYTES_MAX,
     METHODS,
@@ -123,6 +124,12 @@ class _PeerConnection(AcceptedConnection):
             )
             self._is_refused = True
             self.abort()
+
+    def on_greeting(self) -> None:
+        """Announce how many methods this replica supports."""
+        super().on_greeting()
+        methods = bytes([len(self._server.methods)])
+        self.write(encode_response(ANNOUNCEMENT_CALL, ResponseKind.ANSWER, methods), methods)
 
     def on_disconnect(self) -> None:
         """Cancel the running calls."""

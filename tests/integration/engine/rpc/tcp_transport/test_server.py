@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from engine.config import split_address
 from engine.messages.batch import read_batch
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Logged, Reason
@@ -19,6 +20,7 @@ from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.tcp_transport import server as link_server
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import (
+    ANNOUNCEMENT_CALL,
     CANCEL,
     COALESCE_PASSES_MAX,
     FRAME_BYTES_MAX,
@@ -30,8 +32,10 @@ from engine.rpc.tcp_transport.frames import (
     READ_METHODS,
     STEP,
     FrameProtocol,
+    ResponseKind,
     encode_greeting,
     encode_request,
+    encode_response,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, PostTransfersRequest, PostTransfersResponse
@@ -41,6 +45,8 @@ from tests.support.ports import free_address
 API = "127.0.0.1:1"
 """Nobody answers there: what comes back came by link."""
 HELLO = encode_greeting(CLUSTER_ID, 0)
+ANNOUNCED = encode_response(ANNOUNCEMENT_CALL, ResponseKind.ANSWER, b"?") + bytes([len(METHODS)])
+"""What a replica says behind its greeting."""
 
 Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
 
@@ -296,7 +302,7 @@ async def test_invalid_or_foreign_connection_is_closed_without_affecting_others(
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(said)
         async with asyncio.timeout(5):
-            assert await reader.read() in {HELLO, b""}
+            assert await reader.read() in {HELLO, HELLO + ANNOUNCED, b""}
         writer.close()
         assert await client.call(POST_TRANSFERS, b"x", soon()) == b"x"
 
@@ -333,6 +339,15 @@ async def test_reads_use_a_separate_connection_from_writes() -> None:
             is not links.get_ready_connection(API, POST_TRANSFERS)
         )
         assert (await client.request(READ_METHODS[0], b"x", soon())).data == b"x"
+
+
+async def test_replica_announces_its_methods_because_the_previous_release_has_fewer() -> None:
+    async with serving() as address:
+        reader, writer = await asyncio.open_connection(*split_address(address))
+        writer.write(HELLO)
+        expected = HELLO + bytes([6, 0, 0, 0, 0, 0, 0, 0, 0, len(METHODS)])
+        assert await reader.readexactly(len(expected)) == expected
+        writer.close()
 
 
 async def test_oversized_response_fails_only_its_own_call() -> None:
