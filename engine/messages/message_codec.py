@@ -5,7 +5,7 @@ checks.
 """
 
 from collections.abc import Callable, Container, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 
@@ -27,6 +27,8 @@ _FLAGS_BYTE_MAX: Final = 0xFF
 _RESERVE: Final = int(Kind.RESERVE)
 _REVERSE: Final = int(Kind.REVERSE)
 _TRANSFER_FLAGS: Final = frozenset(TransferFlag.values())
+_MetadataKeys: TypeAlias = dict[tuple[bytes, str, str, frozenset[tuple[str, str]]], bytes]
+"""The reference field of the rows with a reference, a text reference, a description and metadata."""
 
 
 class UnencodableField(Exception):
@@ -43,7 +45,8 @@ def transfers_to_rows(transfers: Sequence[Transfer], texts: Texts) -> tuple[Word
 
     The rows have shape (n, 16). Descriptions and text references are added to `texts`.
     """
-    return items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts), _linked_flag)
+    keys = _MetadataKeys()
+    return items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts, keys), _linked_flag)
 
 
 def ids_to_words(ids: Sequence[bytes]) -> Words:
@@ -78,7 +81,15 @@ def items_to_rows[Item](
     return as_words(row_bytes), faults
 
 
-def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:
+def _encode_metadata_reference(transfer: Transfer, texts: Texts, keys: _MetadataKeys) -> bytes:
+    """Do the work of `encode_reference` once for all legs of a payment, because checking metadata is slow."""
+    fields = transfer.reference, transfer.reference_text, transfer.description, frozenset(transfer.metadata.items())
+    if (key := keys.get(fields)) is None:
+        key = keys[fields] = encode_reference(transfer, texts)
+    return key
+
+
+def _encode_transfer(transfer: Transfer, texts: Texts, keys: _MetadataKeys) -> bytes:
     amount, kind = transfer.amount, transfer.kind
     flags, high, timeout_s = encode_flags(transfer.flags, _TRANSFER_FLAGS), amount.high, transfer.timeout_s
     if kind > _RESERVE or flags > _FLAGS_BYTE_MAX or transfer.HasField("expected_total"):
@@ -90,7 +101,7 @@ def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:
         amount.low,
         high,
         optional_id(transfer.followed, "followed"),
-        encode_reference(transfer, texts),
+        _encode_metadata_reference(transfer, texts, keys) if transfer.metadata else encode_reference(transfer, texts),
         transfer.effective_at,
         0,
         transfer.ledger,

@@ -13,6 +13,7 @@ from engine.payments.history import Commit, CommitTotals
 from engine.payments.stored_legs import Leg
 from engine.payments.terms import Terms
 from postingengine.amounts import AMOUNT_ALL
+from postingengine.faults import invalid
 from postingengine.money_flow import FlowLeg, MoneyFlow, sort_by_money_flow
 from postingengine.transfers import Kind
 
@@ -59,7 +60,8 @@ def allocate_commit(terms: Terms, hold: Sequence[Leg], amount: int, *, is_forced
 
     A reservation whose money has expired or was released keeps its part, so that the ledger refuses the commit instead
     of charging another source. The last reservation with money gets any excess, for the same reason. With `is_forced`,
-    the ledger accepts an excess, which is then divided like the rest and paid by the last source.
+    the ledger accepts an excess, which is then divided like the rest and paid by the last source. Raises `InvalidItem`
+    if a part of it is due to a destination without a reservation.
     """
     legs_by_destination = [list[int]() for _ in terms.destinations]
     for index, destination in enumerate(terms.leg_destinations):
@@ -75,11 +77,14 @@ def allocate_commit(terms: Terms, hold: Sequence[Leg], amount: int, *, is_forced
         parts[last_leg] = parts[last_leg] if any(parts) else AMOUNT_ALL
         return parts
     rooms = [sum(hold[index].uncommitted for index in indexes) for indexes in legs_by_destination]
-    if is_forced and terms.weights is not None and amount > sum(rooms):
-        rooms = [amount if indexes else 0 for indexes in legs_by_destination]
     committed = [sum(hold[index].committed for index in indexes) for indexes in legs_by_destination]
+    if is_forced and amount > sum(rooms):
+        rooms = _widen_rooms(terms, amount, rooms, committed)
     parts = [0] * len(hold)
     for indexes, share in zip(legs_by_destination, allocate(amount, rooms, terms.weights, committed), strict=True):
+        if share and not indexes:
+            problem = "amount exceeds the reservation, and would pay a destination for which nothing is reserved"
+            raise invalid(f'{problem}: commit "all", and send the excess as a new payment', "amount")
         if share:
             for index, part in zip(
                 indexes, allocate(share, [hold[index].uncommitted for index in indexes]), strict=True
@@ -88,6 +93,15 @@ def allocate_commit(terms: Terms, hold: Sequence[Leg], amount: int, *, is_forced
             parts[find_last(indexes)] += share - sum(parts[index] for index in indexes)
     parts[last_leg] += amount - sum(parts)
     return parts
+
+
+def _widen_rooms(terms: Terms, amount: int, rooms: Sequence[int], committed: Sequence[int]) -> list[int]:
+    """Return what each destination may receive from a forced commit above the reservation. A debt does not grow."""
+    if terms.weights is not None:
+        return [amount] * len(rooms)
+    destinations = zip(terms.destinations, rooms, committed, strict=True)
+    widened = [max(room, int(payee.cap or 0) - paid) for payee, room, paid in destinations]
+    return [*widened[:-1], amount]
 
 
 def choose_adjusted_leg(hold: Sequence[Leg], total: int) -> Leg:

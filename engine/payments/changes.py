@@ -24,7 +24,7 @@ from engine.payments.payment_state import build_not_ready, list_commits, read_st
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
 from engine.payments.request_fields import build_chain, check_texts, convert_conditions
 from engine.payments.results import build_conflict, build_result, describe_result
-from engine.payments.stored_legs import Leg
+from engine.payments.stored_legs import Leg, has_several_payees
 from engine.payments.terms import Terms, derive_terms
 from engine.rpc.faults import (
     MONEY_MAY_HAVE_MOVED,
@@ -42,7 +42,7 @@ from postingengine.ids import as_id
 from postingengine.messages import transfer_message
 from postingengine.payments import Adjust, Commit, Payment, Refund
 from postingengine.spelling import format_id
-from postingengine.transfers import Kind
+from postingengine.transfers import Flag, Kind
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
@@ -132,6 +132,7 @@ class PlannedChange(PlannedPayment):
         check_texts(self._payment)
         while True:
             logs = await self._read()
+            await call.give_way(sum(len(state.legs) for state in self._states))
             self.ledger = ledger = await self._find_ledger()
             change = describe_change(self._payment, ledger)
             if own_plan := next((decode_plan(state.own_plan) for state in logs if state.own_plan), None):
@@ -217,7 +218,10 @@ class PlannedChange(PlannedPayment):
     async def _read_terms(self, state: PaymentState, legs: Sequence[Leg]) -> Terms:
         if len(legs) < len(state.legs):
             return derive_terms(legs)
-        return await read_terms(self._call, legs, state.terms, is_read=self._only_group is not None)
+        if state.terms is None and self._payment.flags & Flag.FORCE:  # An excess may be due to a further destination.
+            return await read_terms(self._call, legs)
+        is_read = self._only_group is not None or not has_several_payees(legs)
+        return await read_terms(self._call, legs, state.terms, is_read=is_read)
 
     async def _build_legs(self) -> ChangeLegs:
         payment, action, ids = self._payment, self._payment.action, list_followed_ids(self._payment)
@@ -272,7 +276,9 @@ class PlannedChange(PlannedPayment):
         """Check a new plan and append it. Return False if another plan was first."""
         call, payment = self._call, self._payment
         self._count_legs(plan)
-        batch = await call.check(plan.add_texts(plan.chain + plan.extensions, payment.description, payment.metadata))
+        texted_count = plan.condition_count + 1  # The other legs have the same texts.
+        transfers = plan.add_texts(plan.chain[:texted_count], payment.description, payment.metadata)
+        batch = await call.check(transfers + plan.add_texts(plan.chain[texted_count:] + plan.extensions, "", {}))
         if any(state.version is None for state in logs):
             return True
         bases = tuple(Base(state.legs[0].id, state.legs[0].coordinator, state.version or 0) for state in logs)

@@ -39,8 +39,11 @@ class Funds(msgspec.Struct, frozen=True, array_like=True):
     """The stored fact of what each source contributes to a balancing payment with shares, in minor units."""
 
     parts: tuple[str, ...]
-    needs_conditions: bool
-    """Whether no balance limit keeps the last source from paying more than it has."""
+    tested_sources: tuple[int, ...]
+    """The sources whose parts conditions must confirm, because no balance limit stops the last source.
+
+    A split account is left out, because it allows no condition.
+    """
 
 
 class _Request(NamedTuple):
@@ -75,6 +78,7 @@ async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> Pla
     terms, conditions = parse_terms(pay, amount, ledger.scale), convert_conditions(payment, ledger)
     if len(terms.sources) > 1 or len(terms.destinations) > 1 or terms.via:
         check_texts(payment)
+        await call.give_way(len(terms.sources) * len(terms.destinations))
     request = _Request(payment, ledger, terms, template, conditions)
     if len(terms.destinations) > 1 or terms.via:
         return await _plan_with_terms(call, request)
@@ -122,15 +126,17 @@ async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, l
     accounts = await call.own_session.accounts(terms.sources)
     parts = allocate(int(terms.amount), list(map(_measure_available, accounts)))
     has_limit = accounts[-1] is not None and AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in accounts[-1].flags
-    funds = Funds(tuple(map(str, parts)), not has_limit or Flag.FORCE in payment.flags)
+    testable = [
+        index for index, item in enumerate(accounts) if parts[index] and item and AccountFlag.BUCKET not in item.flags
+    ]
+    funds = Funds(tuple(map(str, parts)), () if has_limit and Flag.FORCE not in payment.flags else tuple(testable))
     name = b"a" + blake2b(encode_terms((ledger.ledger, terms)), digest_size=8).digest()
     fact = SetFact(as_id(payment.id), name, msgspec.msgpack.encode(funds))
     funds = msgspec.msgpack.decode(await call.set_fact(terms.sources[0], fact), type=Funds)
     if (amount := sum(map(int, funds.parts))) <= 1:  # One minor unit has one leg per source, which can be balancing.
         return copy_with(template, amount=1), conditions
-    if funds.needs_conditions:
-        pairs = zip(terms.sources, map(int, funds.parts), strict=True)
-        conditions = [*conditions, *(Condition(source, part, available=True) for source, part in pairs if part)]
+    tests = (Condition(terms.sources[index], int(funds.parts[index]), available=True) for index in funds.tested_sources)
+    conditions = [*conditions, *tests]
     return copy_with(template, amount=amount, flags=template.flags & ~Flag.BALANCING_DEBIT), conditions
 
 

@@ -1,5 +1,6 @@
 """The context of one call of PostPayments or GetPayment, and the base class of a payment that is ready to be posted."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Final, cast
@@ -26,6 +27,8 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 
 REQUEST_LEGS_MAX: Final = 10_000
 """The most legs and conditions of one request. Its response then stays below gRPC's limit on messages."""
+UNPAUSED_LEGS_MAX: Final = 256
+PAUSE_S: Final = 0.002
 TOO_MANY_LEGS: Final = invalid(
     Reason.BATCH_TOO_LARGE,
     f"the payments of a request must have at most {REQUEST_LEGS_MAX:,} legs in all: send fewer payments per request",
@@ -54,6 +57,7 @@ class PaymentCall:
         self.session = CallerSession(server.secured_handlers, context, deadline_s)
         self.is_dry_run, self.with_balances, self._attempt = options.dry_run, options.with_balances, options.attempt
         self.log_indexes, self._legs_left = list[GroupLogIndex](), REQUEST_LEGS_MAX
+        self._unpaused_legs, self._pause_lock = 0, asyncio.Lock()
 
     @cached_property
     def caller(self) -> str:
@@ -88,6 +92,14 @@ class PaymentCall:
         if count > self._legs_left:
             raise CallFailed(TOO_MANY_LEGS)
         self._legs_left -= count
+
+    async def give_way(self, leg_count: int) -> None:
+        """Let other callers run before this call works on some legs, if it has worked on many since its last pause."""
+        async with self._pause_lock:
+            if self._unpaused_legs + leg_count > UNPAUSED_LEGS_MAX:
+                self._unpaused_legs = 0
+                await asyncio.sleep(PAUSE_S)
+            self._unpaused_legs += leg_count
 
     async def check(self, transfers: Sequence[Transfer]) -> Batch:
         """Fail unless the transfers are valid and the caller may post them, and return their rows."""

@@ -9,7 +9,7 @@ from engine.payments.caller_session import LedgerReads
 from engine.payments.group_messages import PaymentState, ReadPayment
 from engine.payments.history import ChangeSummary, Commit, CommitTotals, History, HistoryBuilder, summarize_change
 from engine.payments.payment_call import PaymentCall
-from engine.payments.stored_legs import Leg, has_several_payees
+from engine.payments.stored_legs import Leg
 from engine.payments.terms import Terms, decode_terms, derive_terms, name_stored_terms
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from postingengine.transfers import Kind
@@ -64,8 +64,8 @@ async def _add_foreign_transfers(call: PaymentCall, history: History, operation:
 async def read_terms(
     call: PaymentCall, legs: Sequence[Leg], stored: bytes | None = None, *, is_read: bool = False
 ) -> Terms:
-    """Return the terms of a payment's legs. `is_read` says that `stored` comes from the group that must have them."""
-    if stored is None and not is_read and has_several_payees(legs):
+    """Return the terms of a payment's legs. With `is_read`, they are derived unless they are `stored`."""
+    if stored is None and not is_read:
         stored = await call.read_fact(legs[0].debit, legs[0].id, name_stored_terms(legs))
     return derive_terms(legs) if stored is None else decode_terms(stored)
 

@@ -38,7 +38,7 @@ async def serve_payment(call: PaymentCall, id: bytes) -> api.GetPaymentResponse:
         call.session,
         call.find_ledger,
         lambda legs, operation: read_state(call, legs[0].coordinator, operation),
-        lambda legs: read_terms(call, legs),
+        lambda legs: read_terms(call, legs, is_read=len(legs) == 1),
     )
 
 

@@ -13,6 +13,7 @@ ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/admin/administration.py": "has replicas change",
     "router/annotations.py": "annotates transfers",
+    "router/payments.py": "reads and appends to payment logs",
     "router/reading/fan_out.py": "reads",
     "router/cross_group/id_claims.py": "claims ids",
     "router/posting/local_posts.py": "posts",

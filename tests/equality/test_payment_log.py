@@ -12,7 +12,11 @@ from engine.core.cross_group.states import Step
 from engine.payments.payment_call import REQUEST_LEGS_MAX
 from engine.service.payments.histories import _IndexedDependents
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPaymentsRequest
-from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_BALANCING_CREDIT, TRANSFER_FLAG_BALANCING_DEBIT
+from postingengine.v1.transfer_pb2 import (
+    TRANSFER_FLAG_BALANCING_CREDIT,
+    TRANSFER_FLAG_BALANCING_DEBIT,
+    TRANSFER_FLAG_FORCE,
+)
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import Player
 from tests.equality.reports import call, play, read_reason
@@ -307,5 +311,44 @@ def test_a_withdrawn_payment_posts_although_its_accounts_were_split_before_its_r
         assert await send(player, payment) == ["POSTED 90.00 = 9.00 0.00 31.00 50.00"]
         assert await send(player, payment, router=OTHER_ROUTER) == ["POSTED* 90.00 = 9.00 0.00 31.00 50.00"]
         assert await read_balances(player, "gift wallet fees shop") == [0, 1000, 900, 8100]
+
+    run_on(3, scenario)
+
+
+def test_a_split_account_without_a_limit_can_be_swept_into_shares() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        await cluster.send("split shop")
+        await play(player, "post bank shop 4500 id=sales")
+        sweep = pay("p", "100", "shop", "fees:share=1 bank:share=2", flags=BALANCING)
+        assert await post(player, sweep) == "POSTED 45.00 = 15.00 30.00"
+
+    run_on(3, scenario)
+
+
+@pytest.mark.parametrize(
+    ("destinations", "amount", "result"),
+    [
+        ("fees:cap=6 shop", "5", "POSTED 5.00 = 5.00"),
+        ("fees:cap=6 shop", "9", "VALUE_OUT_OF_RANGE amount"),
+        ("fees:cap=3 shop", "9", "POSTED 9.00 = 3.00 6.00"),
+        ("fees:percent=0.1 shop", "50", "VALUE_OUT_OF_RANGE amount"),
+    ],
+)
+def test_the_excess_of_a_forced_commit_never_goes_to_the_wrong_destination(
+    destinations: str, amount: str, result: str
+) -> None:
+    async def scenario(_: SplitCluster, player: Player) -> None:
+        await post(player, pay("h", "4", "gift", destinations, reserve=True))
+        assert await post(player, follow("commit", "c", "h", amount, flags=[TRANSFER_FLAG_FORCE])) == result
+
+    run_on(1, scenario)
+
+
+def test_a_release_waits_for_a_group_that_has_only_prepared_the_hold() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        cluster.crash_router_before(lambda call: call.has_step(Step.HOLD, "h"))
+        assert await try_to_send(player, HOLD) == []
+        result = await send(player, follow("release", "end", "h"), router=OTHER_ROUTER)
+        assert result == ["POSTED 100.00 = 40.00 60.00"]
 
     run_on(3, scenario)

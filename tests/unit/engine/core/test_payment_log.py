@@ -47,9 +47,7 @@ def test_a_dropped_plan_frees_its_request_but_never_its_version() -> None:
 
 def test_the_entries_and_the_table_keep_their_released_bytes() -> None:
     table, entries = {}, [SetFact(b"P", b"t", b"a"), AppendPlan(b"P", 0, b"R", b"b"), Finish(b"P", 1, b"R")]
-    assert (
-        payment_log.encode_entries(entries).hex()
-        == "939401c40150c40174c401619502c4015000c40152c401629503c4015001c40152c400"
-    )
+    payload = bytes.fromhex("93 9401c40150c40174c40161 9502c4015000c40152c40162 9503c4015001c40152c400")
+    assert payment_log.encode_entries(entries) == payload
     apply(table, *entries)
     assert table == {b"pPft": b"a", b"pPv": bytes(7) + b"\x01", b"pPrR": b"b", b"oP": b"\x93\x00\xc4\x01R\x07"}
