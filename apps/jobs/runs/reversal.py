@@ -18,6 +18,7 @@ returns those 20 from the clearing account.
 import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -33,6 +34,7 @@ from postingengine import (
     Fault,
     Flag,
     Kind,
+    NotAllowed,
     Result,
     StoredTransfer,
     Transfer,
@@ -117,12 +119,19 @@ async def find_payments(client: AsyncClient, searches: Sequence[Search]) -> list
             if stored.moved:
                 matches[as_id(stored.transfer.id)] = stored
     payments = dict[bytes, FoundPayment]()
-    for id, stored in sorted(matches.items(), key=lambda entry: entry[1].timestamp)[::-1]:
+    for id, stored in sorted(matches.items(), key=lambda entry: (entry[1].timestamp, entry[1].leg))[::-1]:
         if id not in payments:
-            is_linked = stored.leg or Flag.LINKED in stored.transfer.flags
-            chain = await client.chain(id) if is_linked else [stored]
+            chain = await _read_chain(client, stored)
             payments.update((payment.id, payment) for payment in _select_legs(chain, matches))
     return list(payments.values())
+
+
+async def _read_chain(client: AsyncClient, stored: StoredTransfer) -> Sequence[StoredTransfer]:
+    """Return a transfer's chain, or the transfer alone if the caller may not read the ledgers of all legs."""
+    if stored.leg or Flag.LINKED in stored.transfer.flags:
+        with suppress(NotAllowed):
+            return await client.chain(stored.transfer.id)
+    return [stored]
 
 
 def _select_legs(chain: Sequence[StoredTransfer], matches: Mapping[bytes, StoredTransfer]) -> list[FoundPayment]:

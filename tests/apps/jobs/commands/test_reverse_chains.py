@@ -2,11 +2,13 @@
 
 import json
 
+import grpc
 import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine as command
-from postingengine import Account, AccountFlag, Client, Commit, Part, Pay, Payment, new_id
+from postingengine import Account, AccountFlag, AsyncClient, Client, Commit, Part, Pay, Payment, new_id
+from postingengine.faults import ErrorStatus, fault_of
 
 NAMES = ("employer", "clearing", "ann", "ben", "bank")
 
@@ -89,5 +91,16 @@ def test_separate_transfers_do_not_overdraw_the_account_between_them(batch):
     for payee in (batch.ann, batch.ben):
         batch.pay(Pay([batch.employer], [batch.clearing]), 100)
         batch.pay(Pay([batch.clearing], [payee]), 100)
+    batch.move(batch.ann, batch.bank, 80)
+    assert batch.reverse()[0] == [-100, 0, 20, 0]
+
+
+def test_a_chain_that_the_caller_may_not_read_overdraws_no_clearing_account(batch, monkeypatch):
+    async def deny(*_):
+        raise fault_of(ErrorStatus(grpc.StatusCode.PERMISSION_DENIED, "denied"), outcome_unknown=False)
+
+    monkeypatch.setattr(AsyncClient, "chain", deny)
+    for payee in (batch.ann, batch.ben):
+        batch.pay(Pay([batch.employer], [payee], via=batch.clearing), 100)
     batch.move(batch.ann, batch.bank, 80)
     assert batch.reverse()[0] == [-100, 0, 20, 0]
