@@ -90,6 +90,8 @@ def _pay_destinations(terms: Terms, payment: Transfer, legs_max: int) -> Numbere
     if (weights := terms.weights) is not None:
         parts = enumerate(allocate(amount, [amount] * len(weights), weights))
         return [(index, copy_with(payment, credit=accounts[index], amount=part)) for index, part in parts if part]
+    if len(accounts) == 1 and not terms.destinations[0].cap:
+        return [(0, copy_with(payment, credit=accounts[0]))]
     legs = fill_in_order(list_ordered_destinations(terms), payment, legs_max)
     return [(accounts.index(as_id(leg.credit)), leg) for leg in legs]
 

@@ -113,6 +113,9 @@ async def finish_overdue_plans(call: PaymentCall, group: int) -> bool:
         except CallFailed as error:
             LOG.warning("the payment request %s has no outcome yet, and will be retried: %s", plan.request.hex(), error)
             return False
+        if all(base.group != group for base in plan.bases):  # A new group has copied the plan from its source group.
+            finishes = tuple(Finish(base.payment, base.version, plan.request) for base in plan.bases)
+            call.groups.end_turn(group, EndTurn(b"", plan.request, finishes))
         return True
 
     try:

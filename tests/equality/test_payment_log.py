@@ -259,6 +259,21 @@ def test_terms_and_plans_are_found_after_a_new_group_has_taken_accounts() -> Non
     run_on(1, scenario, grows=(0,))
 
 
+def test_a_new_group_closes_its_copy_of_a_plan_that_was_open_at_the_cutover() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        await post(player, HOLD)
+        cluster.crash_router_before(is_posting)
+        assert await try_to_send(player, commit := follow("commit", "c", "h", "30")) == []
+        await cluster.simulated.grow()
+        stores = [node.replica.machine.store.payments for node in cluster.simulated.nodes]
+        assert [len(store.open_plans) for store in stores] == [1, 1]
+        await asyncio.sleep(10)
+        assert [len(store.open_plans) for store in stores] == [0, 0]
+        assert await send(player, commit, router=OTHER_ROUTER) == ["POSTED* 30.00 = 30.00 60.00"]
+
+    run_on(1, scenario, grows=(0,))
+
+
 def test_a_request_with_too_many_legs_is_rejected_before_anything_is_logged() -> None:
     async def scenario(cluster: SplitCluster, player: Player) -> None:
         shares = " ".join(f"payee{number}:share=1" for number in range(1000))
