@@ -4,6 +4,7 @@ Nothing is rounded. Each parser takes the name of the field, and raises `Misspel
 """
 
 import re
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -28,6 +29,7 @@ TEXT_PREFIX: Final = "text:"
 QUOTED_CHARACTERS_MAX: Final = 80
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MIDNIGHT: Final = "T00:00:00.000000000Z"
 _EPOCH_ORDINAL: Final = _EPOCH.toordinal()
 _UUID: Final = re.compile(UUID_PATTERN)
 _AMOUNT: Final = re.compile(AMOUNT_PATTERN)
@@ -160,10 +162,19 @@ def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) ->
     return time_ns
 
 
+def parse_value_date(text: str | None, field: str) -> int:
+    """Do the work of `parse_time`, and also accept a date before 1970 as `format_time` spells it."""
+    if text is not None and text[_DATE_CHARACTERS:] == _MIDNIGHT:
+        with suppress(ValueError):
+            if (ordinal := date.fromisoformat(text[:_DATE_CHARACTERS]).toordinal()) <= _EPOCH_ORDINAL:
+                return ordinal
+    return parse_time(text, field)
+
+
 def format_time(time_ns: int) -> str:
     """Format a time in RFC 3339, in UTC and with all nine decimal places, so that it can be sent back unchanged."""
     if 0 < time_ns <= _EPOCH_ORDINAL:  # The engine stores a value date before 1970 as its ordinal number.
-        return f"{date.fromordinal(time_ns).isoformat()}T00:00:00.000000000Z"
+        return f"{date.fromordinal(time_ns).isoformat()}{_MIDNIGHT}"
     seconds, nanoseconds = divmod(time_ns, NS_PER_S)
     return f"{_format_seconds(seconds)}.{nanoseconds:09}Z"
 

@@ -92,7 +92,9 @@ def require_whole_payment(legs: Sequence[Leg], named_id: bytes, field: str) -> N
         problem = (
             f"{field} must be the id of the whole payment, {format_id(legs[0].id)}, which has several destinations"
         )
-        raise invalid(f"{problem}; got the id of one leg: use PostTransfers to change that leg alone", field)
+        raise invalid(
+            f"{problem}; got the id of one leg: to change that leg alone, post a transfer that follows it", field
+        )
 
 
 def select_hold(legs: Sequence[Leg], named_id: bytes) -> Sequence[Leg]:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from datetime import date
 from typing import Any
 from unittest import mock
 
@@ -11,14 +12,16 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.payments.payment_call import REQUEST_LEGS_MAX
 from engine.service.payments.histories import _IndexedDependents
+from postingengine.spelling import format_time
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPaymentsRequest
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import (
     TRANSFER_FLAG_BALANCING_CREDIT,
     TRANSFER_FLAG_BALANCING_DEBIT,
     TRANSFER_FLAG_FORCE,
 )
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
-from tests.equality.play import Player
+from tests.equality.play import Player, id_of
 from tests.equality.reports import call, play, read_reason
 from tests.simulation.groups.wire import failed
 from tests.support.payments import follow, pay, post, read_balances, read_state, send, spell
@@ -367,3 +370,13 @@ def test_a_release_waits_for_a_group_that_has_only_prepared_the_hold() -> None:
         assert result == ["POSTED 100.00 = 40.00 60.00"]
 
     run_on(3, scenario)
+
+
+def test_a_payment_can_have_a_value_date_before_1970() -> None:
+    async def scenario(_: SplitCluster, player: Player) -> None:
+        payment = pay("p", "1", "bank", "shop", effective_at=format_time(ordinal := date(1965, 3, 4).toordinal()))
+        assert await post(player, payment) == "POSTED 1.00 = 1.00"
+        (item,) = (await call(player, GetTransfersRequest(ids=[id_of("p")]))).transfers
+        assert item.stored.transfer.effective_at == ordinal
+
+    run_on(1, scenario)

@@ -89,20 +89,20 @@ class _PrefetchedDependents(NamedTuple):
     """A `DependentSource` that uses the index only for what is not prefetched."""
 
     prefetched: Prefetched
-    index: _IndexedDependents
+    indexed: _IndexedDependents
 
     async def find_dependents(self, original_ids: bytes) -> list[bytes]:
         lists = [self.prefetched.ids_by_original.get(bytes(id)) for id in batched(original_ids, ID_BYTES, strict=True)]
         if None in lists:
-            return await self.index.find_dependents(original_ids)
+            return await self.indexed.find_dependents(original_ids)
         return [id for ids in lists for id in ids or ()]
 
     async def look_up(self, ids: Sequence[bytes]) -> list[Leg]:
         legs = self.prefetched.legs
-        return [legs[id] for id in ids] if all(id in legs for id in ids) else await self.index.look_up(ids)
+        return [legs[id] for id in ids] if all(id in legs for id in ids) else await self.indexed.look_up(ids)
 
     async def read_chain(self, id: bytes) -> list[Leg]:
-        return await self.index.read_chain(id)
+        return await self.indexed.read_chain(id)
 
 
 @dataclass(slots=True)
