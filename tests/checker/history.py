@@ -53,6 +53,10 @@ class Step:
     response: str | None = None
     booked_s: float | None = None
     """The booking time of a write. The search for an order tries these times first, but does not rely on them."""
+    after: tuple[Step, ...] = ()
+    """The steps of earlier requests in the history that must take effect first, although they are concurrent."""
+    accounts: frozenset[str] = frozenset()
+    """The accounts outside the chain on which the response depends."""
 
     @property
     def chain(self) -> Chain:

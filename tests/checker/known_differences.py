@@ -139,12 +139,6 @@ KNOWN_DIFFERENCES: Final = (
         "",
         _has_split,
     ),
-    KnownDifference(
-        "a-crashed-attempt-keeps-the-id-of-a-change",
-        r"(request is late|PostPayments fails): .*an attempt with other legs has taken the id.*",
-        "",
-        lambda _: True,
-    ),
 )
 
 

@@ -23,6 +23,7 @@ from tests.checker.batch_contract import are_ordered, list_limited_resources
 from tests.checker.history import CheckedRead, History, Step, StepItem, to_command
 from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.model import INVALID, REFUSED, LedgerModel, Snapshot
+from tests.checker.payments.commands import PaymentCommand
 from tests.checker.period_locks import is_locked
 from tests.checker.responses import FAULT, ID_REUSED, NOT_FOUND, POSTED, agrees, predict_response
 from tests.checker.scenario import Command
@@ -153,6 +154,7 @@ def _list_races(steps: list[Step], step: Step) -> list[tuple[Command, Command]]:
 def _build_spans(history: History) -> Iterator[Span[Step]]:
     limited = list_limited_resources(history.scenario.commands())
     ids = {step: _list_ids(step) for step in history.steps if step.response is not None}
+    span_by_step = dict[Step, Span[Step]]()
     for request in history.requests:
         spans: list[Span[Step]] = []
         # A batch promises no order to a caller who has given up, and whose items the audit has resent one by one.
@@ -170,8 +172,10 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
                 if is_ordered
                 and are_ordered(limited, span.operation.chain, step.chain, is_later_posted=step.response == POSTED)
             )
+            earlier += tuple(span_by_step[other] for other in step.after)
             # Only a step that names the id of a refusal can observe that refusal.
-            is_read_only = isinstance(step.item, CheckedRead) or bool(step.chain and not is_posted and not sharing_ids)
+            is_read_only = isinstance(step.item, CheckedRead | PaymentCommand)
+            is_read_only |= bool(step.chain and not is_posted and not sharing_ids)
             # In virtual time, a caller's next request starts at the very instant of the last response.
             start_s = max([math.nextafter(step.start_s, math.inf), *(span.start for span in earlier)])
             # A lookup can show a refusal long before a retry gives that refusal its booking time. A posted transfer
@@ -181,6 +185,7 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
             if _is_undisputed_refusal(step, sharing_ids):
                 rank = start_s
             spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier, rank=rank))
+            span_by_step[step] = spans[-1]
         yield from spans
 
 
@@ -210,5 +215,5 @@ def _list_keys(step: Step) -> frozenset[str] | None:
     if hasattr(step.item, "name"):
         return frozenset({*step.item.name.split(","), *_list_ids(step)})
     if step.chain or isinstance(step.item, Transfer | operations.History):
-        return frozenset({*(name for leg in step.chain for name in (leg.debit, leg.credit)), *_list_ids(step)})
+        return step.accounts | {*(name for leg in step.chain for name in (leg.debit, leg.credit)), *_list_ids(step)}
     return None

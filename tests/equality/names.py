@@ -33,7 +33,8 @@ def name_of(data: bytes) -> str:
     if (name := name_by_generated_id.get(bytes(data))) is not None:
         return name
     if data[6:9] == KEY_MARKER:
-        return f"{name_of(data[:4] + data[9:])}_{data[4:6].decode()}"
+        name = name_of(data[:4] + data[9:])
+        return f"~{data.hex()}" if name.startswith("~") else f"{name}_{data[4:6].decode()}"
     try:
         return data.rstrip(b"\0").decode()
     except UnicodeDecodeError:

@@ -3,6 +3,8 @@
 payments pay p1 amount=9 sources=promo,cash to=loan:debt,fees:cap=2,shop via=escrow conditions=cash:at_least=5
 payments reserve p2 amount=9 sources=cash to=shop:share=2,fees:share=1 timeout=1000
 payments commit c1 amount=4 of=p2 keep_rest flags=FORCE ; refund r1 amount=all of=p2     # one request
+payments release x of=p2 prevent=cash,shop ; refund r2 amount=1 of=p1 others=p3 description=late
+payments refund r3_k1 amount=1 of=p1 leg=source:1 keyed_legs                             # names a further leg of p1
 dry-run adjust a1 amount=12 of=p2 expects=9
 payment p1                                                                               # GetPayment
 """
@@ -11,11 +13,11 @@ from dataclasses import dataclass, fields
 from decimal import Decimal
 from typing import Final, TypeAlias
 
-from postingengine import Flag
+from postingengine import Flag, id_of_name
 from postingengine.spelling import format_amount, format_id
 from postingengine.v1 import payment_pb2 as api
 from tests.equality.acts import _named, _options
-from tests.equality.names import id_of
+from tests.equality.names import id_of, name_of
 
 ALL: Final = "all"
 SCALE: Final = 2
@@ -42,6 +44,21 @@ class Payment:
     backwards: bool = False
     expects: int = 0
     """The total that an adjustment expects, or 0 for any."""
+    leg: int | str = ""
+    """The label of the leg by whose id the request names the earlier payment."""
+    others: str = ""
+    prevent: str = ""
+    """The first source and the first destination of a hold that may not have arrived."""
+    keyed_legs: bool = False
+    description: str = ""
+
+    @property
+    def followed_ids(self) -> list[str]:
+        return [id for id in (self.of, *self.others.split(",")) if id]
+
+    @property
+    def named_id(self) -> str:
+        return derive_id(self.of, self.leg) if self.leg else self.of
 
     def __str__(self) -> str:
         return " ".join([self.action, self.id, *_options(self, [field.name for field in fields(self)[2:]])])
@@ -86,6 +103,12 @@ def parse_parts(text: str) -> list[tuple[str, str, int]]:
     return [(account, rule, int(number or 0)) for account, rule, number, *_ in items]
 
 
+def derive_id(name: str, label: int | str, *, keeps_key: bool = False) -> str:
+    """Return the name of the id that `leg_id` derives, or with `keeps_key` the one that `id_for` derives."""
+    id = id_of_name(f"{_spell(name)}/{label}").bytes
+    return name_of(id[:4] + id_of(name)[4:9] + id[9:] if keeps_key else id)
+
+
 def parse_amount(text: str) -> int:
     """Return the minor units of an amount in a response."""
     return int(Decimal(text).scaleb(SCALE))
@@ -108,14 +131,20 @@ def _format(amount: int | str) -> str:
 
 def _build_payment(payment: Payment) -> api.Payment:
     message = api.Payment(id=_spell(payment.id), ledger="EUR", amount=_format(payment.amount))
+    message.keyed_legs, message.description = payment.keyed_legs, payment.description
     message.flags.extend(map(int, payment.flags))
     for account, bound, amount in parse_parts(payment.conditions):
         message.conditions.add(account=_spell(account), **{bound: format_amount(amount, SCALE)})
     if payment.of:
         action = getattr(message, payment.action)
         options = {"keep_rest": payment.keep_rest, "backwards": payment.backwards}
-        options["expected_total"] = _format(payment.expects)
-        action.MergeFrom(type(action)(payment=_spell(payment.of), **{key: on for key, on in options.items() if on}))
+        options |= {"expected_total": _format(payment.expects), "expires_after_s": payment.timeout}
+        options["others"] = list(map(_spell, payment.followed_ids[1:]))
+        if payment.prevent:
+            source, destination = map(_spell, payment.prevent.split(","))
+            options["or_prevent"] = api.Payment.Prevention(source=source, destination=destination)
+        options = {name: value for name, value in options.items() if value}
+        action.MergeFrom(type(action)(payment=_spell(payment.named_id), **options))
         return message
     pay = message.pay
     pay.sources.extend(map(_spell, payment.sources.split(",")))

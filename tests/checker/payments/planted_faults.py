@@ -4,14 +4,43 @@ from collections.abc import Mapping
 from typing import Final
 
 from engine.payments.allocation import measure_refunds
+from engine.payments.change_legs import build_adjustment
+from engine.payments.terms import Payee, Terms
 from postingengine.money_flow import MoneyFlow
 
+
+async def _do_nothing(*_):
+    return None
+
+
+async def _give_each_leg_a_destination(_change, _state, legs):
+    return Terms("", (legs[0].debit,), tuple(Payee(leg.credit) for leg in legs), b"", tuple(range(len(legs))))
+
+
+async def _keep_stated_amount(_call, request):
+    return request.template, request.conditions
+
+
+_STATE_READER: Final = "engine.service.payments.state_reader.PaymentStateReader"
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
-    "retry-ignores-its-first-attempt": {
-        "engine.payments.changes.PlannedChange._match_stored_legs": lambda _: _find_nothing(),
-        "engine.service.payments.state_reader.PaymentStateReader._read_plan": lambda *_: None,
-        "engine.core.payment_log.read_plan": lambda *_: None,
+    "commit-fills-legs-in-their-order": {
+        "engine.payments.changes.PlannedChange._read_terms": _give_each_leg_a_destination
     },
+    "balancing-divides-the-stated-amount": {"engine.payments.new_payments._fix_amount": _keep_stated_amount},
+    "open-plans-are-ignored": {f"{_STATE_READER}._read_open_plan": lambda *_: None},
+    "plans-are-not-stored": {"engine.payments.changes.append_plan": _do_nothing},
+    "retry-ignores-its-first-attempt": {
+        "engine.payments.changes.PlannedChange._match_stored_legs": _do_nothing,
+        "engine.payments.changes.append_plan": _do_nothing,
+    },
+    "request-overtakes-one-without-outcome": {"engine.payments.handlers._FOLLOWS_FAULT": None},
+    "prevention-releases-one-leg": {"engine.payments.preventions._Prevention._release_rest": _do_nothing},
+    "hold-misses-its-prevention": {"engine.payments.new_payments.honor_prevention": _do_nothing},
+    "extension-covers-one-source": {
+        "engine.payments.change_legs.build_adjustment": lambda *args: build_adjustment(*args)._replace(extensions=())
+    },
+    "leg-id-names-every-destination": {"engine.payments.change_legs.require_whole_payment": lambda *_: None},
+    "routers-finish-no-plans": {"engine.payments.handlers.finish_overdue_plans": _do_nothing},
     "each-refund-rounds-by-itself": {
         "postingengine.money_flow.MoneyFlow.distribute_further": lambda flow, _, refund, is_backward: (
             MoneyFlow.distribute(flow, refund, is_backward)
@@ -23,7 +52,3 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     },
 }
 """The replacements that plant each fault, by the dotted name of their target."""
-
-
-async def _find_nothing() -> None:
-    return None

@@ -11,11 +11,14 @@ from engine.rpc.faults import Fault, fault_from_status
 from postingengine import Flag, Kind
 from tests.checker.caller import FINAL_CODES, Attempt
 from tests.checker.payments.commands import ALL, Payment, PostPayments, parse_amount, parse_parts
+from tests.checker.payments.model import divide_payment
 from tests.checker.responses import ID_REUSED, POSTED
 from tests.checker.violations import Violation
 from tests.equality.names import name_of
 
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
+_STATE_FIELDS: Final = ("payment", "amount", "expected_total", "others[0]")
+"""The fields of a later request whose validity depends on the earlier payments."""
 
 
 class PaymentResult(NamedTuple):
@@ -75,10 +78,14 @@ def sum_by_account(legs: Iterable[Leg]) -> Counter[str]:
 def _may_reject(payment: Payment, fault: Fault) -> bool:
     """Return whether the manual has this fault for a well-formed payment."""
     if payment.of:
-        return fault.reason == "TRANSFER_NOT_FOUND" or fault.field in ("payment", "amount")
+        return fault.reason == "TRANSFER_NOT_FOUND" or fault.field in _STATE_FIELDS
     if fault.reason == "BALANCING_IN_CHAIN":
         return len(parse_parts(payment.to)) > 1 or bool(payment.via)
     return "would receive more than its debt" in fault.message
+
+
+def _is_divided(payment: Payment, result: PaymentResult) -> bool:
+    return +sum_by_account(result.legs) == divide_payment(payment, result.amount, {})
 
 
 def _check_result(payment: Payment, result: PaymentResult) -> None:
@@ -96,6 +103,8 @@ def _check_result(payment: Payment, result: PaymentResult) -> None:
         problem = "has another amount than its legs"
     elif result.amount != (payment.amount if is_stated else result.amount) * result.is_posted:
         problem = "has another amount than its request"
+    elif result.is_posted and not payment.of and ":debt" not in payment.to and not _is_divided(payment, result):
+        problem = "does not divide the amount that it has moved"
     else:
         return
     raise Violation(f"payment {problem}", f"`{payment}` got {result}")

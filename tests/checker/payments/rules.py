@@ -1,25 +1,44 @@
-"""The manual's rules for payments, applied to the serial model. This module shares no code with the payment logic.
+"""Judges each payment at its place in the serial order, with the arithmetic of `model`.
 
-The model applies the chain that a payment has stored. These rules then say whether that chain was the right one. The
-legs of a commit or a refund come from reads that precede its chain, so the manual promises less for a *contested*
-request, which ran concurrently with another change of its payment.
+The ledger's model applies the chain that a payment has stored, which shows that the ledger has booked that chain
+correctly. These rules say whether it was the right chain:
+
+1. A posted request must move what `model` computes from the terms and from the state that the request finds.
+2. A refused request is repeated with the amounts of `model`, on a copy of the ledger. That copy must refuse it too.
+3. A rejected request must be invalid in some state between its start and its response.
+
+A race between requests of PostPayments excuses nothing. Only a transfer from PostTransfers can excuse a refusal.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
-from chaos.generator.operations import Chain
-from engine.core.outcomes import Outcome
+from chaos.generator.operations import Chain, Leg
 from postingengine import Flag, Kind
 from tests.checker.history import StepItem
-from tests.checker.model import LedgerModel, ModelTransfer
-from tests.checker.payments.commands import ALL, GetPayment, Payment, parse_parts
+from tests.checker.model import LedgerModel
+from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments, parse_parts
+from tests.checker.payments.model import (
+    Part,
+    charge_sources,
+    divide_commit,
+    divide_payment,
+    divide_refund,
+    fill,
+    list_destinations,
+    list_entering,
+    sum_by_destination,
+)
 from tests.checker.payments.results import PaymentResult, sum_by_account
-from tests.checker.responses import predict_response
+from tests.checker.responses import POSTED, predict_response
 from tests.equality.names import id_of
 
-_TOO_LITTLE_LEFT: Final = ("AMOUNT_EXCEEDS", Outcome.TOTAL_DIFFERS.name)
+REJECTED: Final = "rejected"
+_AMOUNT_REFUSALS: Final = ("AMOUNT_EXCEEDS_ORIGINAL", "AMOUNT_EXCEEDS_RESERVATION", "TOTAL_DIFFERS")
+_BALANCE_REFUSALS: Final = ("INSUFFICIENT_FUNDS", "CREDIT_LIMIT_EXCEEDED", "CONDITION_FAILED")
+"""The refusals of a new payment that no leg of zero can cause."""
 
 
 class StoredPayment(NamedTuple):
@@ -27,9 +46,12 @@ class StoredPayment(NamedTuple):
 
     request: Payment
     result: PaymentResult
+    conditions: Chain
+    """The legs of the conditions that the request states."""
+    side_legs: Chain
+    """The posted transfers of the request outside its chain, such as the other sources of an extension."""
     is_contested: bool
-    has_contested_legs: bool
-    """Whether a concurrent plain transfer has changed a single leg, which not even `expected_total` can notice."""
+    """Whether a concurrent transfer can have outdated what the server has read, as the manual allows."""
 
 
 class PaymentState(NamedTuple):
@@ -47,146 +69,263 @@ class PaymentRules:
     """Predicts the responses of a history with payments."""
 
     def __init__(self, payments: Mapping[Chain, StoredPayment]) -> None:
+        """`payments` has each payment under the chain with which it takes effect."""
         self._payments = payments
         self._by_id = {payment.request.id: payment for payment in payments.values()}
 
-    def predict(self, model: LedgerModel, item: StepItem | GetPayment) -> str:
+    def predict(self, model: LedgerModel, item: StepItem | GetPayment | PostPayments) -> str:
         """Apply an item to the model, and return the response of one group or the rule that a payment breaks."""
         if isinstance(item, GetPayment):
             return str(self._measure(model, item.of))
+        if isinstance(item, PostPayments):
+            return REJECTED if self._may_reject(model, *item.payments) else "with an outcome"
         if (payment := self._payments.get(item) if isinstance(item, tuple) else None) is None:
             return predict_response(model, item)
-        request, before = payment.request, self._measure(model, payment.request.of)
-        problems = [*_check_conditions(model, payment), *(() if request.of else _check_division(model, payment))]
+        request, before = payment.request, self._list_followed_parts(model, payment.request)
+        problems = [*_check_conditions(model, payment), *(() if request.of else _check_new_payment(model, payment))]
+        if request.of and not payment.result.is_posted and not payment.is_contested:
+            problems += self._check_refusal(model, payment, before)
         response = predict_response(model, item)
-        if request.of and payment.result.is_posted:
-            problems += self._check_change(model, payment, before)
-        elif request.of and not payment.is_contested:
-            problems += _check_refusal(payment, before)
+        if request.of and payment.result.is_posted and response.startswith(POSTED):
+            problems += self._check_change(payment, before, self._list_followed_parts(model, request))
         return f"that `{request}` must {problems[0]}, but it got {payment.result}" if problems else response
 
-    def _list_legs(self, model: LedgerModel, id: str) -> list[ModelTransfer]:
-        legs = self._by_id[id].result.legs if id in model.transfers and model.transfers[id].is_posted else ()
-        return [model.transfers[leg.id] for leg in legs]
+    def _list_parts(self, model: LedgerModel, id: str) -> list[Part]:
+        """Return the parts of a payment or a commit, which are none unless it has taken effect."""
+        is_posted, parts = id in model.transfers and model.transfers[id].is_posted, list[Part]()
+        for leg in self._by_id[id].result.legs if is_posted else ():
+            stored = model.transfers[leg.id]
+            record, commits = stored.record, model.list_dependents(leg.id) if leg.kind == Kind.RESERVE else [stored]
+            commits = [commit for commit in commits if commit.leg.kind in (Kind.POST, Kind.COMMIT)]
+            paid, refunded = sum(commit.moved for commit in commits), sum(commit.record.reversed for commit in commits)
+            if leg.kind != Kind.RELEASE:
+                amounts = record.total if leg.kind == Kind.RESERVE else paid, record.open_amount, paid, refunded
+                parts.append(Part(leg.id, leg.debit, leg.credit, *amounts, record.ended is not None))
+        return parts
+
+    def _get_terms(self, id: str) -> Payment:
+        request = self._by_id[id].request
+        return self._get_terms(request.of) if request.of else request
+
+    def _list_followed_parts(self, model: LedgerModel, request: Payment) -> list[Part]:
+        parts = list[Part]()
+        for id in request.followed_ids:
+            own_parts = self._list_parts(model, id)
+            if request.backwards and own_parts:
+                order = [self._get_terms(id).via, *list_destinations(self._get_terms(id))]
+                own_parts.sort(key=lambda part, order=order: order.index(part.destination))
+            parts += own_parts
+        return parts
 
     def _measure(self, model: LedgerModel, id: str) -> PaymentState:
-        legs = self._list_legs(model, id)
-        followers = [other for leg in legs for other in model.list_dependents(leg.leg.id)]
+        parts = self._list_parts(model, id)
+        followers = [other for part in parts for other in model.list_dependents(part.id)]
         followers += [other for follower in followers for other in model.list_dependents(follower.leg.id)]
-        entering = [leg for leg in legs + followers if leg.leg.debit != self._by_id[id].request.via]
-        paid = [leg for leg in entering if leg.leg.kind in (Kind.POST, Kind.COMMIT)]
-        reservations = [leg.record for leg in legs if leg.leg.kind == Kind.RESERVE]
-        posted, refunded = sum(leg.moved for leg in paid), sum(leg.record.reversed for leg in paid)
-        followers = [other for other in followers if other.moved]  # GetPayment omits the release of an empty source.
+        followers = [other for other in followers if other.moved]
         first_legs = (
             next(leg for leg in other.chain if not model.transfers[leg.id].is_condition) for other in followers
         )
-        return PaymentState(
-            sum(record.total for record in reservations) if reservations else posted,
-            sum(record.remaining for record in reservations),
-            posted,
-            refunded,
-            posted - refunded,
-            tuple(sorted({leg.id for leg in first_legs})),
-        )
+        fields = ("total", "reserved", "paid", "refunded")
+        total, reserved, paid, refunded = (sum_by_destination(list_entering(parts), name).total() for name in fields)
+        changes = tuple(sorted({leg.id for leg in first_legs}))
+        return PaymentState(total, reserved, paid, refunded, paid - refunded, changes)
 
-    def _check_change(self, model: LedgerModel, payment: StoredPayment, before: PaymentState) -> Iterator[str]:
-        request, amount, after = payment.request, payment.result.amount, self._measure(model, payment.request.of)
-        if request.action == "adjust":
-            is_right = after.amount == request.amount and request.expects in (0, before.amount)
-            if not (is_right or payment.has_contested_legs):
-                yield f"not change the total from {before.amount} to {after.amount}"
-        elif request.action == "refund":
-            if after.refunded != before.refunded + amount:
-                yield f"refund its amount, and not {after.refunded - before.refunded}"
-            if request.amount == ALL and after.refundable and not payment.is_contested:
-                yield f"not leave {after.refundable}"
-            yield from self._check_refunded_parts(model, request, after)
-        elif after.posted != before.posted + amount * (request.action == "commit"):
-            yield f"not commit {after.posted - before.posted}"
-        elif request.amount in (0, ALL) and amount != before.reserved:
-            yield f"take all of {before.reserved}"
-        elif after.reserved and not request.keep_rest:
-            yield f"not leave {after.reserved} reserved"
-        elif request.keep_rest and after.reserved != before.reserved - amount and not request.flags & Flag.FORCE:
-            yield f"keep the rest of {before.reserved} reserved"
+    def _may_reject(self, model: LedgerModel, request: Payment) -> bool:
+        """Return whether the manual has a final fault for a later request in this state."""
+        named = [self._list_parts(model, id) for id in request.followed_ids]
+        if not all(named):
+            return not (request.prevent and request.of not in model.transfers)
+        parts = [part for own_parts in named for part in own_parts]
+        if request.leg and (_has_several_payees(named[0]) or all(part.id != request.named_id for part in parts)):
+            return True
+        if request.action == "refund":
+            paid = sum(part.paid for part in list_entering(parts))
+            is_unpaid = not all(any(part.paid for part in own_parts) for own_parts in named)
+            return is_unpaid or (request.amount != ALL and request.amount > paid)
+        if request.action != "adjust":
+            return False
+        total, earlier_total = sum(part.total for part in parts), sum(part.total for part in parts[:-1])
+        if request.amount == total:
+            return 0 < request.expects < total
+        return _has_several_payees(parts) or request.amount <= earlier_total or 0 < request.expects < earlier_total
 
-    def _check_refunded_parts(self, model: LedgerModel, refund: Payment, state: PaymentState) -> Iterator[str]:
-        """Require that uncontested refunds of one kind have ended like one refund of their sum."""
-        original, legs = self._by_id[refund.of].request, self._list_legs(model, refund.of)
-        refunds = [self._by_id.get(id) for id in state.changes]
-        if original.action != "pay" or not all(
-            other and not other.is_contested and other.request.backwards == refund.backwards for other in refunds
-        ):
-            return
-        sources, destinations = original.sources.split(","), [name for name, _, _ in parse_parts(original.to)]
-        if not refund.backwards:
-            sides = [[[leg] for leg in legs if (leg.leg.debit == original.via) == is_onward] for is_onward in (0, 1)]
-        elif original.via or 1 in (len(sources), len(destinations)):
-            sides = [
-                [[leg for leg in legs if name in (leg.leg.debit, leg.leg.credit)] for name in reversed(names)]
-                for names in (sources, destinations)
-            ]
+    def _check_refusal(self, model: LedgerModel, payment: StoredPayment, parts: Sequence[Part]) -> Iterator[str]:
+        request, outcome = payment.request, payment.result.outcome
+        if request.action == "refund":
+            left = sum(part.paid - part.refunded for part in list_entering(parts))
         else:
-            return
-        for parts in sides:
-            amount_left, refund_left = state.posted, state.refunded
-            for part in parts:
-                moved, reversed_amount = sum(leg.moved for leg in part), sum(leg.record.reversed for leg in part)
-                proportional = (2 * refund_left * moved + amount_left) // (2 * amount_left) if moved else 0
-                if reversed_amount != (share := min(moved, refund_left) if refund.backwards else proportional):
-                    yield f"end with {share} of {part[0].leg.debit}>{part[0].leg.credit} reversed"
-                amount_left, refund_left = amount_left - moved, refund_left - share
+            left = sum(part.reserved for part in parts) * (request.action == "commit")
+        if outcome in _AMOUNT_REFUSALS and left >= (1 if request.amount == ALL else request.amount) > 0:
+            yield f"get its part of the {left} that are left"
+        elif parts and _would_post(model, payment, list(self._build_legs(model, request, parts))):
+            yield "be posted"
+
+    def _build_legs(self, model: LedgerModel, request: Payment, parts: Sequence[Part]) -> Iterator[Leg]:
+        """Yield legs that carry out a later request, or none if the manual leaves their amounts open."""
+
+        def follow(kind: Kind, part: Part, amount: int, id: str = "") -> Leg:
+            flags = request.flags | Flag.KEEP_REST * (kind == Kind.COMMIT)
+            return Leg(kind, part.source, part.destination, amount, "", id or part.id, flags)
+
+        total, open_parts = sum(part.total for part in parts), [part for part in parts if part.reserved]
+        if request.action == "release":
+            yield from (follow(Kind.RELEASE, part, 0) for part in open_parts)
+        elif request.action == "commit":
+            missing = divide_commit(self._get_terms(request.of), parts, _read_commit_amount(request, parts))
+            amounts = charge_sources(parts, missing)
+            if min(missing.values()) >= 0 and sum(amounts) == missing.total():
+                yield from (follow(Kind.COMMIT, *pair) for pair in zip(parts, amounts, strict=True) if pair[1])
+        elif request.action == "adjust" and request.expects in (0, total) and not _has_lost_money(parts):
+            for part in open_parts[-1:] if request.amount == total else parts[-1:]:
+                yield follow(Kind.ADJUST, part, max(0, part.total + request.amount - total))
+        elif request.action == "refund":
+            for part, amount in reversed(list(zip(parts, _predict_refund(request, parts) or (), strict=False))):
+                commits = [other for other in model.list_dependents(part.id) if other.leg.kind == Kind.COMMIT]
+                commits = commits or [model.transfers[part.id]]
+                shares = fill(amount, [commit.moved - commit.record.reversed for commit in commits])
+                pairs = zip(commits, shares, strict=True)
+                yield from (follow(Kind.REVERSE, part, share, commit.leg.id) for commit, share in pairs if share)
+
+    def _check_change(self, payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:
+        request, reserved = payment.request, sum(part.reserved for part in after)
+        if request.leg and len({leg.credit for leg in self._by_id[request.of].result.legs}) > 1:
+            yield "be rejected, because it names one leg of several destinations"
+        elif request.action == "adjust":
+            yield from _check_adjustment(payment, before, after)
+        elif request.action == "refund":
+            yield from _check_refund(payment, before, after)
+        elif reserved and not request.keep_rest:
+            yield f"not leave {reserved} reserved"
+        elif request.action == "commit":
+            yield from _check_commit(self._get_terms(request.of), payment, before, after)
+        elif any(_subtract(after, before, "paid")):
+            yield "move no money"
 
 
-def _check_refusal(payment: StoredPayment, before: PaymentState) -> Iterator[str]:
-    request = payment.request
-    left = {"refund": before.refundable, "commit": before.reserved}.get(request.action, 0)
-    if (
-        payment.result.outcome.startswith(_TOO_LITTLE_LEFT)
-        and left >= (1 if request.amount == ALL else request.amount) > 0
-    ):
-        yield f"get its part of the {left} that are left"
+def _has_several_payees(parts: Sequence[Part]) -> bool:
+    return len({part.destination for part in parts}) > 1
+
+
+def _has_lost_money(parts: Sequence[Part]) -> bool:
+    return any(part.has_ended and part.uncommitted for part in parts)
+
+
+def _read_commit_amount(request: Payment, parts: Sequence[Part]) -> int:
+    return sum(part.uncommitted for part in parts) if request.amount == ALL else request.amount
+
+
+def _subtract(after: Sequence[Part], before: Sequence[Part], field: str) -> list[int]:
+    return [getattr(new, field) - getattr(old, field) for new, old in zip(after, before, strict=True)]
+
+
+def _sum_flows(parts: Sequence[Part], amounts: Sequence[int]) -> dict[str, int]:
+    flows = Counter[str]()
+    for part, amount in zip(parts, amounts, strict=True):
+        flows[f"{part.source}>{part.destination}"] += amount
+    return dict(+flows)
+
+
+def _would_post(model: LedgerModel, payment: StoredPayment, legs: Sequence[Leg]) -> bool:
+    """Return whether the ledger would post some legs without ids under the conditions of a payment."""
+    if not legs:
+        return False
+    snapshot = model.take_snapshot()
+    chain = (replace(leg, id=f"trial{index}") for index, leg in enumerate(legs))
+    outcome = model.apply((*payment.conditions, *chain)).outcome
+    model.restore(snapshot)
+    return outcome == POSTED
 
 
 def _check_conditions(model: LedgerModel, payment: StoredPayment) -> Iterator[str]:
     conditions = parse_parts(payment.request.conditions)
-    if all(id_of(name) in model.ledger.accounts for name, _, _ in conditions):
+    if payment.result.is_posted and all(id_of(name) in model.ledger.accounts for name, _, _ in conditions):
         margins = ((model.estimate_account(name).balance - amount, bound) for name, bound, amount in conditions)
-        are_met = all(margin >= 0 if bound == "at_least" else margin <= 0 for margin, bound in margins)
-        if payment.result.outcome == (Outcome.CONDITION_FAILED if are_met else Outcome.POSTED).name:
-            yield f"find its conditions {'met' if are_met else 'unmet'}"
+        if not all(margin >= 0 if bound == "at_least" else margin <= 0 for margin, bound in margins):
+            yield "find its conditions unmet"
 
 
-def _check_division(model: LedgerModel, payment: StoredPayment) -> Iterator[str]:
-    """Require that the sources have paid in order, and that each destination has its part."""
-    request, accounts = payment.request, model.ledger.accounts
-    sources, destinations = request.sources.split(","), parse_parts(request.to)
-    names = [*sources, *(name for name, _, _ in destinations)]
-    if not payment.result.is_posted or not all(id_of(name) in accounts for name in names):
+def _check_new_payment(model: LedgerModel, payment: StoredPayment) -> Iterator[str]:
+    """Require that the sources pay in order, and that the destinations divide the amount that moves."""
+    request, result, accounts = payment.request, payment.result, model.ledger.accounts
+    sources, destinations = request.sources.split(","), list_destinations(request)
+    if not all(id_of(name) in accounts for name in (*sources, *destinations)):
         return
     funds = [max(0, accounts[id_of(name)].available_to_debit()) for name in sources]
     amount = min(request.amount, sum(funds)) if request.flags & Flag.BALANCING_DEBIT else request.amount
-    if destinations[0][1] in ("share", "percent"):
-        weights = [number or 100 - sum(other for _, _, other in destinations) for _, _, number in destinations]
-        parts = _divide_by_weights(amount, weights)
-    else:
-        caps = [cap or max(0, accounts[id_of(name)].available_to_credit()) for name, _, cap in destinations]
-        parts = _fill(amount, caps)
-    expected = Counter(dict(zip(names, [*(-part for part in _fill(amount, funds)), *parts], strict=True)))
-    if sum_by_account(payment.result.legs) != expected:
-        yield f"move {dict(expected)}"
+    amount = min(amount, result.amount) if payment.is_contested else amount
+    paid = Counter(dict(zip(sources, fill(amount, funds), strict=True)))
+    debts = {name: max(0, accounts[id_of(name)].available_to_credit()) for name in destinations}
+    received = divide_payment(request, amount, debts)
+    if result.is_posted:
+        received.subtract(paid)
+        if sum_by_account(result.legs) != received:
+            yield f"move {dict(received)}"
+    elif result.outcome in _BALANCE_REFUSALS:
+        kind, legs = Kind.RESERVE if request.action == "reserve" else Kind.POST, list[Leg]()
+        for source, destination in ((source, name) for name in destinations for source in sources):
+            if part := min(paid[source], received[destination]):
+                legs.append(Leg(kind, source, destination, part, ""))
+                paid[source], received[destination] = paid[source] - part, received[destination] - part
+        if not request.via and _would_post(model, payment, legs):
+            yield "be posted"
 
 
-def _fill(amount: int, caps: Sequence[int]) -> list[int]:
-    """Fill the caps in order. The last part takes the rest, whatever its cap is."""
-    parts = list[int]()
-    for cap in caps[:-1]:
-        parts.append(min(cap, amount - sum(parts)))
-    return [*parts, amount - sum(parts)]
+def _check_commit(
+    terms: Payment, payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]
+) -> Iterator[str]:
+    request, amounts = payment.request, _subtract(after, before, "paid")
+    amount, received = _read_commit_amount(request, before), sum_by_destination(after, "paid")
+    received.subtract(sum_by_destination(before, "paid"))
+    missing, rooms = divide_commit(terms, before, amount), sum_by_destination(before, "uncommitted")
+    is_excess = amount > rooms.total()
+    # A commit can neither take money back nor exceed a part, so rounding can leave a destination one unit off.
+    is_reachable = all(part >= 0 and (is_excess or part <= rooms[name]) for name, part in missing.items())
+    if sum(amounts) != amount:
+        yield f"commit {amount}"
+    elif any(abs(received[name] - part) > (not is_reachable) for name, part in missing.items()):
+        yield f"give the destinations {dict(missing)}"
+    elif (flows := _sum_flows(before, charge_sources(before, received))) != _sum_flows(before, amounts):
+        yield f"move {flows}"
+    elif request.keep_rest and any(
+        new.reserved != max(0, old.reserved - part) for old, new, part in zip(before, after, amounts, strict=True)
+    ):
+        yield "keep the rest reserved"
 
 
-def _divide_by_weights(amount: int, weights: Sequence[int]) -> list[int]:
-    parts, losses = zip(*(divmod(amount * weight, sum(weights)) for weight in weights), strict=True)
-    rounded_up = sorted(range(len(parts)), key=lambda index: -losses[index])[: amount - sum(parts)]
-    return [part + (index in rounded_up) for index, part in enumerate(parts)]
+def _check_adjustment(payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:
+    request, total = payment.request, sum(part.total for part in before)
+    extended_ids = {leg.of for leg in (payment.result.legs[0], *payment.side_legs)}
+    if request.expects not in (0, total):
+        yield f"be refused, because the total is {total}"
+    elif _subtract(after, before, "total") != [*[0] * len(before[1:]), request.amount - total]:
+        yield f"change the total of {total} only through the last source"
+    elif payment.is_contested:
+        return
+    elif _has_lost_money(before):
+        yield "be refused, because a part is no longer reserved"
+    elif request.timeout and any(part.reserved and part.id not in extended_ids for part in after):
+        yield "extend every source"
+
+
+def _predict_refund(request: Payment, parts: Sequence[Part]) -> list[int] | None:
+    """Return what a refund reverses of each part, or None if the earlier refunds were of another kind."""
+    if request.amount == ALL:
+        return [part.paid - part.refunded for part in parts]
+    paid, refunded = (sum_by_destination(list_entering(parts), field).total() for field in ("paid", "refunded"))
+    if refunded + request.amount > paid:
+        return None
+    old, new = (divide_refund(parts, refunded + part, is_backward=request.backwards) for part in (0, request.amount))
+    if old != [part.refunded for part in parts]:
+        return None
+    return [amount - part.refunded for part, amount in zip(parts, new, strict=True)]
+
+
+def _check_refund(payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:
+    amounts, entering = _subtract(after, before, "refunded"), list_entering(before)
+    returned = sum(amount for part, amount in zip(before, amounts, strict=True) if part in entering)
+    if returned != payment.result.amount:
+        yield f"return its amount to the sources, and not {returned}"
+    elif sum(part.paid for part in before) == 2 * sum(part.paid for part in entering) and sum(amounts) != 2 * returned:
+        yield "leave nothing in the account that has passed everything on"
+    elif (expected := _predict_refund(payment.request, before)) not in (None, amounts):
+        yield f"reverse {_sum_flows(before, expected)}"

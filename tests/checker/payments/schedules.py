@@ -11,6 +11,7 @@ from chaos.generator.transfers import EXPIRY_PERIOD_S
 from postingengine import Flag, Kind
 from tests.checker.contention.schedules import JITTERS_MS, SHORT_TIMES_MS
 from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments
+from tests.checker.payments.model import divide_payment, list_destinations
 from tests.checker.scenario import Action, Command, Import, Interruption, Operation, Scenario, Start
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 
@@ -18,8 +19,8 @@ ROUTERS: Final = (ROUTER, OTHER_ROUTER)
 EPISODES: Final = 3
 LIMITS: Final = dict.fromkeys(("bank", "shop", "fees"), "") | dict.fromkeys(("promo", "cash", "escrow"), "debits")
 LIMITS["loan"] = "credits"
-CALL_NUMBERS: Final = (*range(1, 15), *range(6, 12))
-"""The positions of interruptions. A change usually sends its legs between its sixth and its eleventh call."""
+CALL_NUMBERS: Final = (*range(1, 17), *range(8, 14))
+"""The positions of interruptions. A change usually stores its plan and sends its legs in its calls 8 to 13."""
 HOLDING_ACTIONS: Final = (Action.DELAY, Action.STOP, Action.DELIVER_LATE, Action.LOSE_RESPONSE)
 """The interruptions after which a first attempt continues, so that a retry can overtake it."""
 
@@ -49,9 +50,9 @@ class _PaymentGenerator:
             payment = replace(payment, via=via)
         elif rng.random() < 0.55:
             payment = replace(payment, action="reserve")
-        elif not firsts and rng.random() < 0.2:
-            payment = replace(payment, flags=Flag.BALANCING_DEBIT)
-        return self._add_condition(payment, [*sources, *destinations])
+        if not payment.via and rng.random() < 0.25:
+            payment = replace(payment, amount=payment.amount * rng.choice((1, 3)), flags=Flag.BALANCING_DEBIT)
+        return self._add_condition(self._add_options(payment), [*sources, *destinations])
 
     def draw_change(self, original: Payment, earlier: Sequence[Payment]) -> Payment:
         """Return a commit, release, adjustment or refund of a payment that has had the `earlier` changes."""
@@ -59,27 +60,55 @@ class _PaymentGenerator:
         if original.action == "reserve":
             actions *= 4 * any(change.action == "commit" for change in earlier)
             actions += ["commit"] * 6 + ["release"] + ["adjust"] * 2 * ("," not in original.to)
+            actions += ["extend"] * 4 * bool(original.timeout)
         amount = rng.choice((1, 1, 2, 3, rng.randint(1, original.amount), original.amount // 2, ALL))
         change = Payment(rng.choice(actions), self.new_id(), amount, original.id)
         match change.action:
+            case "extend":
+                amount = original.amount + rng.choice((0, 0, 2)) * ("," not in original.to)
+                return replace(change, action="adjust", amount=amount, timeout=2 * EXPIRY_PERIOD_S)
             case "adjust":
                 expects = original.amount * (rng.random() < 0.3)
                 return replace(change, amount=original.amount + rng.randint(-2, 5), expects=expects)
             case "release":
                 change = replace(change, amount=0)
-            case "commit" if amount != ALL and rng.random() < 0.2:
+            case "commit" if amount != ALL and rng.random() < 0.2 and _reserves_for_everyone(original):
                 change = replace(change, amount=rng.choice((amount, original.amount + 2)), flags=Flag.FORCE)
             case "commit":
                 change = replace(change, keep_rest=rng.random() < 0.75)
             case _:  # Most refunds of one payment have the same kind, because only then is their sum checked.
                 change = replace(change, backwards=(original.amount % 3 == 0) != (rng.random() < 0.1))
-        return self._add_condition(change, original.sources.split(","))
+        if commits := [other for other in earlier if other.action == "commit" and rng.random() < 0.15]:
+            change = replace(change, of=commits[0].id) if change.action == "refund" else change
+        elif not original.keyed_legs and rng.random() < 0.1:
+            change = replace(change, leg=_label_second_leg(original))
+        return self._add_condition(self._add_options(change), original.sources.split(","))
+
+    def _add_options(self, payment: Payment) -> Payment:
+        if self._rng.random() < 0.15:
+            payment = replace(payment, id=f"{payment.id}_k1", keyed_legs=True)
+        return replace(payment, description=f"text-{payment.id}") if self._rng.random() < 0.3 else payment
 
     def _add_condition(self, payment: Payment, names: Sequence[str]) -> Payment:
         if (name := self._rng.choice(names)) in self._split_names or self._rng.random() > 0.2:
             return payment
         bound = self._rng.choice(("at_least=-40", "at_least=0", "at_least=3", "at_most=-1", "at_most=5", "at_most=40"))
         return replace(payment, conditions=f"{name}:{bound}")
+
+
+def _reserves_for_everyone(hold: Payment) -> bool:
+    """Return whether a hold reserves money for each destination, which a forced commit needs to divide an excess."""
+    is_stated = Flag.BALANCING_DEBIT not in hold.flags
+    debts = dict.fromkeys(list_destinations(hold), 1)
+    return "," not in hold.to or (is_stated and all(divide_payment(hold, hold.amount, debts).values()))
+
+
+def _label_second_leg(payment: Payment) -> int | str:
+    if "," not in payment.to or payment.via:
+        return "source:1"
+    if payment.action == "pay":
+        return 1
+    return "share:1" if ":share" in payment.to or ":percent" in payment.to else "part:1"
 
 
 def _post(*payments: Payment, is_dry_run: bool = False) -> PostPayments:
@@ -91,7 +120,8 @@ def generate_scenario(seed: int) -> Scenario:
     rng = random.Random(f"payments {seed}")
     groups = rng.choice((2, 3, 3))
     operations = tuple(_ScheduleGenerator(rng, groups).draw_operations())
-    return Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
+    scenario = Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
+    return replace(scenario, overload_percent=rng.choice((0, 0, 0, 15)))
 
 
 class _ScheduleGenerator:
@@ -99,8 +129,8 @@ class _ScheduleGenerator:
         self._rng, self._groups, self._has_faults = rng, groups, rng.random() < 0.8
         self._split_names = rng.sample(("shop", "fees", "cash", "bank"), rng.choice((0, 0, 1, 2)))
         self._payments = _PaymentGenerator(rng, self._split_names)
-        self._changes, self._is_uncontested = list[Payment](), False
-        """The changes of the current payment, and whether only their own retries may run at the same time."""
+        self._changes, self._split = list[Payment](), ""
+        """The changes of the current payment, and the id of the payment that has passed its money on, if any."""
         self._events: list[Command] = [*map(Split, self._split_names)]
         self._events += [Grow(str(rng.randrange(groups)))] * (rng.random() < 0.25)
         self._events += [Update("promo", "block", 1, credit_block="review")] * (rng.random() < 0.15)
@@ -114,33 +144,68 @@ class _ScheduleGenerator:
             sources = rng.choice((("promo", "cash"), ("promo", "bank"), ("promo", "cash", "bank")))
             destinations = rng.choice((("loan", "fees", "shop"), ("fees", "loan", "shop"), ("fees", "shop")))
             original = self._payments.draw_payment(sources, destinations, "escrow")
-            if original.action == "reserve" and rng.random() < 0.25:
+            if original.action == "reserve" and rng.random() < 0.35:
                 original = replace(original, timeout=EXPIRY_PERIOD_S)
-            self._changes, self._is_uncontested = [], rng.random() < (0.6 if original.action == "pay" else 0.15)
-            yield from self._draw_round(original, original)
+            self._changes, self._split, choice = [], "", rng.random()
+            if choice < 0.12:
+                original = Payment("pay", original.id, original.amount, sources=original.sources, to="escrow")
+                yield from self._draw_order(original)
+            elif choice < 0.3 and original.action == "reserve" and len(self._split_names) < 2:
+                original = replace(original, to="fees:percent=2,shop") if rng.random() < 0.5 else original
+                yield from self._draw_prevention(original)
+                continue
+            else:
+                yield from self._draw_round(original, original)
             for _ in range(rng.randint(2, 4)):
-                yield from self._draw_round(original, self._draw_change(original))
+                yield from self._draw_round(original, *self._draw_changes(original))
                 yield from [Operation(Expire())] * (original.timeout and rng.random() < 0.3)
 
+    def _draw_order(self, original: Payment) -> Iterator[Operation]:
+        """Pay into the escrow account, and pass all or most of that money on in a second payment."""
+        self._split, amount = self._payments.new_id(), original.amount - self._rng.choice((0, 0, 2))
+        split = Payment("pay", self._split, amount, sources="escrow", to="fees:share=1,shop:share=2")
+        yield Operation(_post(original, split))
+
+    def _draw_prevention(self, hold: Payment) -> Iterator[Operation]:
+        """Let a release with `or_prevent` precede or race its hold."""
+        accounts = f"{hold.sources.split(',')[0]},{list_destinations(hold)[0]}"
+        release = Payment("release", self._payments.new_id(), of=hold.id, prevent=accounts)
+        first, second = map(_post, self._rng.sample((release, hold), 2))
+        if self._has_faults and self._rng.random() < 0.7:
+            action, call_number = self._rng.choice((*Action, *HOLDING_ACTIONS)), self._rng.choice(CALL_NUMBERS)
+            yield Operation(first, interruption=Interruption(action, call_number, (Operation(second, OTHER_ROUTER),)))
+        else:
+            yield Operation(first)
+            yield Operation(second, OTHER_ROUTER, start=self._rng.choice((Start.NEW_ROUND, Start.NEW_CALLER)))
+
     def _draw_change(self, original: Payment) -> Payment:
-        self._changes.append(self._payments.draw_change(original, self._changes))
+        change = self._payments.draw_change(original, self._changes)
+        self._changes.append(replace(change, others=self._split))
         return self._changes[-1]
 
-    def _draw_round(self, original: Payment, payment: Payment) -> Iterator[Operation]:
-        """Send a payment alone after its dry run, or with concurrent callers, or with an interruption."""
+    def _draw_changes(self, original: Payment) -> list[Payment]:
+        """Return the requests of one call, which is sometimes a commit and a release."""
+        if original.action == "reserve" and self._rng.random() < 0.15:
+            commit = Payment("commit", self._payments.new_id(), self._rng.randint(1, 3), original.id, keep_rest=True)
+            self._changes += [commit, Payment("release", self._payments.new_id(), of=original.id)]
+            return self._changes[-2:]
+        return [self._draw_change(original) for _ in range(self._rng.choice((1, 1, 1, 1, 2)))]
+
+    def _draw_round(self, original: Payment, *payments: Payment) -> Iterator[Operation]:
+        """Send a call alone after its dry run, or with concurrent callers, or with an interruption."""
         rng = self._rng
         router, other_router = rng.sample(ROUTERS, 2)
-        operation, choice = Operation(_post(payment), router), rng.random()
-        if choice < 0.35:
-            yield from (Operation(_post(payment, is_dry_run=True), other_router), operation)
+        operation, choice = Operation(_post(*payments), router), rng.random()
+        if choice < 0.3 and len(payments) == 1:
+            yield from (Operation(_post(*payments, is_dry_run=True), other_router), operation)
             yield Operation(GetPayment(original.id), other_router)
             return
         rivals = [self._draw_rival(original) for _ in range(rng.randint(1, 2))]
-        if rng.random() < 0.8:
+        if is_retried := rng.random() < 0.7:
             rivals.insert(rng.choice((0, len(rivals), len(rivals))), operation.command)
         if self._events and rng.random() < 0.4:
             rivals.insert(0, self._events.pop(0))
-        if choice < 0.6 or not self._has_faults:
+        if choice < 0.55 or not self._has_faults:
             is_impatient = self._has_faults and rng.random() < 0.5
             yield replace(
                 operation, **{rng.choice(("timeout_ms", "cancel_ms")): rng.choice(SHORT_TIMES_MS) * is_impatient}
@@ -148,22 +213,26 @@ class _ScheduleGenerator:
             yield from (Operation(rival, rng.choice(ROUTERS), start=Start.NEW_CALLER) for rival in rivals)
         else:
             action = rng.choice((*Action, *HOLDING_ACTIONS))
+            if not is_retried and original not in payments and rng.random() < 0.6:
+                # Nothing follows the crash, so only another request or the routers can finish the plan.
+                action, operation, rivals = Action.KILL, replace(operation, is_sent_once=True), []
             rival_operations = tuple(Operation(rival, other_router) for rival in rivals)
             yield replace(operation, interruption=Interruption(action, rng.choice(CALL_NUMBERS), rival_operations))
 
     def _draw_rival(self, original: Payment) -> Command:
         rng, new_id = self._rng, self._payments.new_id
         source, has_one_payee = original.sources.split(",")[0], not original.via and "," not in original.to
-        match rng.randrange(4 if self._is_uncontested else 12):
+        match rng.randrange(10):
             case 0:
                 return rng.choice((GetPayment(original.id), Read(",".join(LIMITS))))
             case 1:
                 return build_request(Leg(Kind.POST, *rng.sample(sorted(LIMITS), 2), rng.randint(1, 6), new_id()))
             case 2:
-                return _post(self._payments.draw_change(original, self._changes), is_dry_run=True)
+                change = self._payments.draw_change(original, self._changes)
+                return _post(replace(change, others=self._split), is_dry_run=True)
             case 3:
                 return _post(rng.choice((original, *self._changes)), is_dry_run=rng.random() < 0.3)
-            case 4 | 5 if has_one_payee:  # Another caller changes the first leg on its own.
+            case 4 if has_one_payee and not self._split:  # Another caller changes the first leg on its own.
                 kind = (
                     rng.choice((Kind.COMMIT, Kind.RELEASE, Kind.ADJUST))
                     if original.action == "reserve"
@@ -171,7 +240,7 @@ class _ScheduleGenerator:
                 )
                 amount = rng.randint(1, 4) * (kind != Kind.RELEASE)
                 return build_request(Leg(kind, source, original.to, amount, new_id(), original.id))
-        return _post(*(self._draw_change(original) for _ in range(rng.choice((1, 1, 1, 1, 2)))))
+        return _post(*self._draw_changes(original))
 
 
 def add_payments(generate: Callable[[int], Scenario], seed: int) -> Scenario:

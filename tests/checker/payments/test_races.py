@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.checker.modes import MODES
+from tests.checker.history import History
+from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 
 ACCOUNTS = """
@@ -22,28 +23,54 @@ RACES = {
 """A payment, and a change of it that has other legs after another change like it."""
 
 
-def play(script: str, call_number: int = 0) -> None:
-    history = MODES["payments"].check(parse_script(ACCOUNTS + script).at_call(call_number), seed=1)
+CALL_NUMBERS = range(7, 16)
+"""The calls from the last lookup of the payment to the last step of its legs."""
+
+
+def check(script: str, call_number: int = 0, seed: int = 1) -> History:
+    return MODES["payments"].check(parse_script(ACCOUNTS + script).at_call(call_number), seed)
+
+
+def play(script: str, call_number: int = 0, seed: int = 1) -> History:
+    history = check(script, call_number, seed)
     assert (history.violation, history.known) == (None, set()), f"{history.violation}\n{history.format()}"
+    return history
 
 
-@pytest.mark.quick_cases(2)
-@pytest.mark.parametrize("call_number", range(8, 13))
-@pytest.mark.parametrize("race", RACES)
-@pytest.mark.parametrize("setting", ["unique-ids", ""])
-def test_an_attempt_that_its_retry_overtakes_gets_the_outcome_of_that_retry(
-    setting: str, race: str, call_number: int
-) -> None:
-    """The first seven calls read the payment, and the later ones claim the id and post the legs."""
+def build_race(race: str, setting: str, action: str) -> str:
     payment, change = RACES[race]
-    script = f"""
+    return f"""
     {setting}
     payments {payment}
-    payments {change} ! delay
+    payments {change} ! {action}
     & payments {change.replace(" y ", " rival ")} @other
     & payments {change} @other
     """
-    play(script, call_number)
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("call_number", CALL_NUMBERS)
+@pytest.mark.parametrize("race", RACES)
+@pytest.mark.parametrize(("setting", "action"), [("unique-ids", "delay"), ("", "delay"), ("unique-ids", "kill")])
+def test_an_attempt_that_its_retry_overtakes_gets_the_outcome_of_that_retry(
+    setting: str, action: str, race: str, call_number: int
+) -> None:
+    play(build_race(race, setting, action), call_number)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("race", RACES)
+def test_the_call_numbers_cover_every_step_of_a_request(race: str) -> None:
+    histories = [check(build_race(race, "unique-ids", "delay"), number) for number in CALL_NUMBERS]
+    calls = [request.interrupted_call for history in histories for request in history.requests]
+    assert {call.split()[-1] for call in calls if call} >= {"ReadPayments", "LogPayments", "ClaimIds", "Step"}
+
+
+@pytest.mark.long
+@pytest.mark.full_run
+def test_the_races_need_stored_plans() -> None:
+    with plant("plans-are-not-stored"):
+        assert any(check(build_race("commit", "unique-ids", "kill"), number).violation for number in CALL_NUMBERS)
 
 
 def test_an_adjustment_is_replayed_after_an_earlier_source_was_adjusted_on_its_own() -> None:

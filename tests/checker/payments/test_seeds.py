@@ -1,21 +1,13 @@
-"""Runs the modes with whole payments on fixed seeds, and checks that seeds alone find each planted fault."""
+"""Runs the modes with whole payments on fixed seeds."""
 
 import pytest
 
 from postingengine import Flag
 from tests.checker.__main__ import main
-from tests.checker.modes import MODES, plant
+from tests.checker.modes import MODES
 from tests.checker.payments.commands import ALL, PostPayments
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
-
-FINDING_SEEDS = {
-    "retry-ignores-its-first-attempt": (1, "payment conflicts with its own attempt"),
-    "each-refund-rounds-by-itself": (9, "write fits no serial order"),
-    "payment-reports-its-first-leg": (2, "payment conflicts with its own attempt"),
-    "read-omits-refunds-of-commits": (1, "payment fits no serial order"),
-}
-"""A seed that finds each fault, and its violation."""
 
 
 def test_seeds_generate_every_kind_of_payment_and_their_scripts_replay_them() -> None:
@@ -35,12 +27,19 @@ def test_seeds_generate_every_kind_of_payment_and_their_scripts_replay_them() ->
         "conditions=",
         "keep_rest",
         "backwards",
+        "leg=",
+        "others=",
+        "prevent=",
+        "keyed_legs",
+        "description=",
+        "timeout=2000",
     )
     assert [word for word in (*words, "expects=", "split", "grow", "expire") if word not in text.lower()] == []
     assert {(payment.action, payment.amount == ALL, payment.flags) for payment in payments} >= {
         *((action, False, Flag.NONE) for action in ("pay", "reserve", "commit", "release", "adjust", "refund")),
         *((action, True, Flag.NONE) for action in ("commit", "refund")),
         ("commit", False, Flag.FORCE),
+        *((action, False, Flag.BALANCING_DEBIT) for action in ("pay", "reserve")),
     }
 
 
@@ -55,15 +54,3 @@ def test_payments_have_the_results_of_one_group(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(1, 20, first=1))
 def test_payments_keep_their_rules_in_other_modes(mode: str, seed: int) -> None:
     assert main([mode, "--seed", str(seed)]) == 0
-
-
-@pytest.mark.long
-@pytest.mark.full_run
-@pytest.mark.parametrize("name", FINDING_SEEDS)
-def test_seed_finds_a_planted_fault(name: str) -> None:
-    (seed, kind), mode = FINDING_SEEDS[name], MODES["payments"]
-    with plant(name):
-        violation = mode.check(mode.generate(seed), seed).violation
-    assert violation is not None
-    assert violation.kind == kind
-    assert mode.check(mode.generate(seed), seed).violation is None
