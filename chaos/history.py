@@ -3,11 +3,13 @@
 The first line identifies the run and its accounts. A request is written before it is sent. Requests and responses have
 `n`, the call's number, and `at`, nanoseconds on a monotonic clock that starts with the run. A request also has:
 
-- `do`: the operation, which is post, update, lock, balances, own, stale, past, holds, lookups, statement or events.
+- `do`: the operation, which is post, payment, update, lock, balances, own, stale, past, holds, lookups, statement,
+  events or order balances.
 - `by`: the scenario that made the call.
 - `through`: the number of the server that was tried first.
 - `legs`: for a post, the transfers that take effect together or not at all (`RecordedLeg`).
 - `names`: for a read, the account names or transfer ids.
+- `payment`: for a payment, the request of an order, whose id is also in `names` (`RecordedPayment`).
 - `update`: for an update, the change to the account in `names` (`RecordedUpdate`).
 - `timeout_s`: for a post, how long its caller waits.
 - `time`: for a historical read, nanoseconds since 1970. For a lock, the end of the last locked day.
@@ -40,6 +42,9 @@ HISTORY_FORMAT_VERSION: Final = 1
 SKIPPED_LINE_BYTES_MAX: Final = 60
 """How many bytes of an unparseable line are kept for the report."""
 POST: Final = "post"
+PAYMENT: Final = "payment"
+ORDER_BALANCES: Final = "order balances"
+ORDER_FEE_PERCENT: Final = 10
 UPDATE: Final = "update"
 LOCK: Final = "lock"
 ACCOUNT_UPDATED: Final = "ACCOUNT_UPDATED"
@@ -94,6 +99,34 @@ class RecordedLeg(NamedTuple):
     def is_condition(self) -> bool:
         """Whether the leg tests the balance of its debit account, and moves nothing."""
         return self.kind == "POST" and self.keep_rest
+
+
+class OrderAccount(StrEnum):
+    """The two sources and the two destinations of every order. They are not among the accounts of the header."""
+
+    GIFT_CARD = "order-gift-card"
+    CREDIT_LINE = "order-credit-line"
+    FEES = "order-fees"
+    SHOP = "order-shop"
+
+
+class RecordedPayment(NamedTuple):
+    """One request of an order, which goes through PostPayments."""
+
+    id: str
+    action: str
+    """One of load, which funds the gift card, reserve, commit, refund and release."""
+    amount: int
+    of: str = ""
+    """The id of the order's hold."""
+
+
+class ObservedPaymentResult(NamedTuple):
+    """The cluster's response to a `RecordedPayment`."""
+
+    outcome: str
+    legs: list[tuple[str, str, int]]
+    """The source, the destination and the minor units of each leg."""
 
 
 class Control(StrEnum):
@@ -254,6 +287,7 @@ class RecordedCall:
     unsupported: bool = False
     update: RecordedUpdate | None = None
     timeout_s: float | None = None
+    payment: RecordedPayment | None = None
 
 
 class HistoryNote(NamedTuple):
@@ -388,6 +422,7 @@ class HistoryWriter:
         time: int = 0,
         update: RecordedUpdate | None = None,
         timeout_s: float | None = None,
+        payment: RecordedPayment | None = None,
     ) -> int:
         """Record a request before it is sent, and return its call number."""
         self._calls += 1
@@ -402,6 +437,8 @@ class HistoryWriter:
             line["timeout_s"] = timeout_s
         if update:
             line["update"] = update._asdict()
+        if payment:
+            line["payment"] = payment._asdict()
         self._write(line)
         return self._calls
 
@@ -528,6 +565,7 @@ def _parse_request(number: int, line: dict[str, Any]) -> RecordedCall:
         line.get("time", 0),
         update=RecordedUpdate(**line["update"]) if "update" in line else None,
         timeout_s=line.get("timeout_s"),
+        payment=RecordedPayment(**line["payment"]) if "payment" in line else None,
     )
 
 
@@ -535,6 +573,8 @@ _CALL_LINE_PREFIX: Final = b'{"n":'
 """The prefix of every request and response line. A tester's note without a newline may precede it."""
 _RESULT_TYPES: Final = {
     POST: LegResult,
+    PAYMENT: ObservedPaymentResult,
+    ORDER_BALANCES: ObservedBalance,
     UPDATE: LegResult,
     LOCK: LegResult,
     BALANCES: ObservedBalance,

@@ -219,7 +219,9 @@ def chaos(
                 _require_same_cluster(server, other_server)
         if not (own or yes):
             _confirm_existing_cluster(server, breaks=breaks)
-        plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max, locks=own is not None)
+        plan = RunPlan(
+            _ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max, locks=own is not None, orders=True
+        )
         announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
         print_line(
             f"{announcement}. Requests and responses are recorded in {path}. Ctrl-C ends the load and starts the check."

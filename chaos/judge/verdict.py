@@ -13,6 +13,7 @@ from chaos.judge.facts import HistoryFacts
 from chaos.judge.funds import check_funds
 from chaos.judge.holds import check_reservations
 from chaos.judge.locks import check_locks
+from chaos.judge.orders import check_orders
 from chaos.judge.outcomes import check_journal_order, check_outcomes, check_responses_agree
 from chaos.judge.promises import CheckFindings, Promise, SerialCoverage, Violation
 from chaos.judge.reads import check_reads
@@ -36,6 +37,7 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_locks: (Promise.LIMIT, Promise.REFUSAL),
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
+    check_orders: (Promise.OUTCOME, Promise.REFUSAL, Promise.SUMS, Promise.MONEY),
     check_rejections: (Promise.REJECTED,),
     check_serial_order: (Promise.SERIAL,),
 }
@@ -118,7 +120,7 @@ def judge(history: History) -> CheckResult:
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
         checks += [check_reads, check_amounts, check_controls, check_funds, check_reservations]
-        checks += [check_locks, check_rejections, check_serial_order]
+        checks += [check_locks, check_orders, check_rejections, check_serial_order]
     for check in checks:
         check(facts, findings)
     unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]

@@ -55,8 +55,8 @@ def measure_availability(facts: HistoryFacts, fault: HistoryNote, end_ns: int) -
     if match := _FAILED_GROUP.search(fault.text):
         accounts = _find_accounts_outside(facts, int(match[1]), fault.at_ns, end_ns)
         independent = [call for call in calls if _needs_only(facts, call, accounts)]
-    writes = [_is_prompt(call) for call in independent if call.legs or call.update]
-    reads = [_is_prompt(call) for call in independent if not (call.legs or call.update)]
+    writes = [_is_prompt(call) for call in independent if call.legs or call.update or call.payment]
+    reads = [_is_prompt(call) for call in independent if not (call.legs or call.update or call.payment)]
     return Availability(len(writes), sum(writes), len(reads), sum(reads), len(calls) - len(independent))
 
 

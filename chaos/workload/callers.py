@@ -194,8 +194,12 @@ class Scenarios:
         """The rare scenarios with which every run starts, so that even a short run has them."""
         if locks:
             lock_next_day = LockScenario(recorder, self._post_in_race, [BANK, *self._shops], rng).lock_next_day
-            self.scenarios[lock_next_day] = 0.5
-            self._first_scenarios.append(lock_next_day)
+            self.add_scenario(lock_next_day, 0.5)
+
+    def add_scenario(self, scenario: Scenario, frequency: float) -> None:
+        """Add a scenario, and run it once at the start."""
+        self.scenarios[scenario] = frequency
+        self._first_scenarios.append(scenario)
 
     async def fund(self) -> None:
         """Post the opening balances of the wallets and the payroll account, and record each account's group."""

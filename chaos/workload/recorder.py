@@ -15,8 +15,10 @@ from chaos.history import (
     HOLDS,
     LOCK,
     LOOKUPS,
+    ORDER_BALANCES,
     OWN,
     PAST,
+    PAYMENT,
     POST,
     STALE,
     STATEMENT,
@@ -26,10 +28,12 @@ from chaos.history import (
     HistoryWriter,
     LegResult,
     ObservedBalance,
+    ObservedPaymentResult,
     ObservedReservation,
     ObservedTransfer,
     RecordedEvent,
     RecordedLeg,
+    RecordedPayment,
     RecordedStatementLine,
     RecordedUpdate,
     RunAccount,
@@ -44,6 +48,7 @@ from postingengine import (
     Fault,
     Flag,
     Kind,
+    Payment,
     Result,
     Transfer,
 )
@@ -125,6 +130,38 @@ class CallRecorder:
         self._writer.write_response(call_number, self.now_ns(), leg_results)
         self.track_positions(leg_results)
         return leg_results
+
+    async def post_payment(
+        self,
+        recorded: RecordedPayment,
+        payment: Payment,
+        ids: Mapping[str, bytes],
+        client_number: int,
+        timeout_s: float,
+    ) -> bool:
+        """Send a request of an order, and return whether it has an outcome. `ids` has the order's accounts by name."""
+        number = self._writer.write_request(
+            self.now_ns(), PAYMENT, "orders", client_number, names=[recorded.id], timeout_s=timeout_s, payment=recorded
+        )
+        try:
+            result = await self.servers[client_number].post_payment(payment, timeout_s=timeout_s)
+        except Fault as fault:
+            self._fail(number, fault)
+            return False
+        names = {id: name for name, id in ids.items()}
+        # An amount has all decimals of its ledger, so its digits are its minor units.
+        legs = [(names[leg.debit], names[leg.credit], int(f"{leg.amount:f}".replace(".", ""))) for leg in result.legs]
+        self._writer.write_response(number, self.now_ns(), [ObservedPaymentResult(result.outcome.name, legs)])
+        return True
+
+    async def read_order_balances(self, ids: Mapping[str, bytes], client_number: int, timeout_s: float) -> bool:
+        """Read the accounts of the orders, which `ids` has by name, and return whether the read has succeeded."""
+
+        async def read() -> list[ObservedBalance]:
+            states = await self.servers[client_number].accounts(list(ids.values()), timeout_s=timeout_s)
+            return [_to_observed_balance(state) if state else ObservedBalance(0, 0, 0, 0, 0) for state in states]
+
+        return await self._read(ORDER_BALANCES, "orders", client_number, list(ids), read) is not None
 
     def prepare_batch(self, legs: Sequence[RecordedLeg], client_number: int, timeout_s: float) -> list[Send]:
         """Return a `send` for each transfer of one batch. The batch leaves after all of them have been called."""

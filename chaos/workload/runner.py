@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from chaos.fault_injection.injector import FaultInjector
-from chaos.history import EVENTS, HistoryWriter, RunAccount
+from chaos.history import EVENTS, HistoryWriter, OrderAccount, RunAccount
 from chaos.judge.facts import HistoryFacts
 from chaos.judge.rejections import list_rejected_ids
-from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accounts, get_account_code
+from chaos.workload.callers import DEFAULT_TIMEOUT_S, WALLET_CODE, Scenarios, build_run_accounts, get_account_code
+from chaos.workload.orders import OrderScenarios, build_order_accounts
 from chaos.workload.recorder import NS_PER_S, CallRecorder
 from postingengine import Account as NewAccount
 from postingengine import AccountFlag, AsyncClient, Limits
@@ -40,6 +41,8 @@ SETTLE_PHASE_FRACTION: Final = 0.25
 The same fraction is reserved for the final reads.
 """
 FINAL_READ_SCENARIO: Final = "last look"
+ORDER_FREQUENCY: Final = 2.0
+"""The relative frequency of an order among the scenarios. An order makes ten calls."""
 RUN_NAME_BYTES: Final = 4
 """Number of random bytes in a run's name.
 
@@ -62,6 +65,8 @@ class RunPlan(NamedTuple):
     """Each wallet's daily debit limit in minor units, or 0 for no limit."""
     locks: bool = False
     """Whether the run owns the cluster, so that it may lock periods and expect the rules of this release."""
+    orders: bool = False
+    """Whether the run also sends orders through PostPayments, which release 0.5.0 can refuse after a race."""
 
 
 class RunProgress(NamedTuple):
@@ -97,6 +102,10 @@ async def run(
         begin_ns = await _open_accounts(servers[0], accounts, plan.ledger)
         recorder = CallRecorder(servers, writer, accounts, plan.ledger)
         callers = Scenarios(recorder, accounts, rng, locks=plan.locks)
+        orders = OrderScenarios(recorder, name, plan.ledger, rng) if plan.orders else None
+        if orders is not None:
+            await _open_order_accounts(servers[0], name, plan.ledger)
+            callers.add_scenario(orders.run_order, ORDER_FREQUENCY)
         await callers.fund()
         subscriber = _EventSubscriber(recorder, begin_ns)
         progress_task = asyncio.create_task(_report_progress(recorder, callers, report_progress))
@@ -106,7 +115,7 @@ async def run(
             if injector is not None:
                 injector.end()
             await _settle_and_read(
-                recorder, callers, list(accounts), end_s, plan.settle_s * SETTLE_PHASE_FRACTION, subscriber
+                recorder, callers, orders, list(accounts), end_s, plan.settle_s * SETTLE_PHASE_FRACTION, subscriber
             )
             if injection_task is not None:  # wait until every fault is undone
                 await injection_task
@@ -139,6 +148,10 @@ async def settle(
             if earlier_payment.took_effect is None
         )
         callers.rejected_ids += list_rejected_ids(facts)
+        orders = None
+        if any(call.payment for call in history.calls):
+            orders = OrderScenarios(recorder, history.run, history.ledger, random.Random())
+            orders.resume(history.calls)
         callers.reservation_ids += [
             leg.id for earlier_payment in facts.payments for leg in earlier_payment.legs if leg.kind == "RESERVE"
         ]
@@ -146,7 +159,7 @@ async def settle(
         try:
             end_s = asyncio.get_running_loop().time() + settle_s
             await _settle_and_read(
-                recorder, callers, list(history.accounts), end_s, settle_s * SETTLE_PHASE_FRACTION, subscriber
+                recorder, callers, orders, list(history.accounts), end_s, settle_s * SETTLE_PHASE_FRACTION, subscriber
             )
         finally:
             progress_task.cancel()
@@ -191,6 +204,15 @@ async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], l
     return min(result.timestamp for result in results)
 
 
+async def _open_order_accounts(server: AsyncClient, run: str, ledger: int) -> None:
+    limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    accounts = [
+        NewAccount(id, ledger, WALLET_CODE, flags=limit if name == OrderAccount.GIFT_CARD else AccountFlag.NONE)
+        for name, id in build_order_accounts(run).items()
+    ]
+    (await server.create_accounts(accounts, timeout_s=DEFAULT_TIMEOUT_S)).results()
+
+
 async def _generate_load(recorder: CallRecorder, callers: Scenarios, plan: RunPlan, stopped: asyncio.Event) -> float:
     """Start workload scenarios at the planned rate and retry unknown outcomes, until the load ends.
 
@@ -228,6 +250,7 @@ async def _retry_forever(callers: Scenarios) -> None:
 async def _settle_and_read(
     recorder: CallRecorder,
     callers: Scenarios,
+    orders: OrderScenarios | None,
     names: Sequence[str],
     end_s: float,
     final_reads_s: float,
@@ -240,7 +263,7 @@ async def _settle_and_read(
     """
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end_s - final_reads_s):
-            await _resolve_outstanding(recorder, callers)
+            await asyncio.gather(_resolve_outstanding(recorder, callers), *([orders.settle(names)] if orders else []))
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end_s - final_reads_s / 2):
             await _retry_until_answered(
