@@ -52,6 +52,8 @@ class StoredPayment(NamedTuple):
     """The posted transfers of the request outside its chain, such as the other sources of an extension."""
     is_contested: bool
     """Whether a concurrent transfer can have outdated what the server has read, as the manual allows."""
+    has_split_source: bool
+    """Whether a source is a split account, whose balance no condition can protect from a concurrent transfer."""
 
 
 class PaymentState(NamedTuple):
@@ -142,12 +144,11 @@ class PaymentRules:
             paid = sum(part.paid for part in list_entering(parts))
             is_unpaid = not all(any(part.paid for part in own_parts) for own_parts in named)
             return is_unpaid or (request.amount != ALL and request.amount > paid)
-        if request.action != "adjust":
-            return False
-        total, earlier_total = sum(part.total for part in parts), sum(part.total for part in parts[:-1])
-        if request.amount == total:
-            return 0 < request.expects < total
-        return _has_several_payees(parts) or request.amount <= earlier_total or 0 < request.expects < earlier_total
+        if request.action == "commit" and Flag.FORCE in request.flags:
+            missing = divide_commit(self._get_terms(request.of), parts, request.amount)
+            is_excess = request.amount > sum(part.uncommitted for part in parts)
+            return is_excess and not {part.destination for part in parts}.issuperset(+missing)
+        return request.action == "adjust" and _may_reject_adjustment(request, parts)
 
     def _check_refusal(self, model: LedgerModel, payment: StoredPayment, parts: Sequence[Part]) -> Iterator[str]:
         request, outcome = payment.request, payment.result.outcome
@@ -206,6 +207,13 @@ def _has_several_payees(parts: Sequence[Part]) -> bool:
     return len({part.destination for part in parts}) > 1
 
 
+def _may_reject_adjustment(request: Payment, parts: Sequence[Part]) -> bool:
+    total, earlier_total = sum(part.total for part in parts), sum(part.total for part in parts[:-1])
+    if request.amount == total:
+        return 0 < request.expects < total
+    return _has_several_payees(parts) or request.amount <= earlier_total or 0 < request.expects < earlier_total
+
+
 def _has_lost_money(parts: Sequence[Part]) -> bool:
     return any(part.has_ended and part.uncommitted for part in parts)
 
@@ -252,7 +260,8 @@ def _check_new_payment(model: LedgerModel, payment: StoredPayment) -> Iterator[s
         return
     funds = [max(0, accounts[id_of(name)].available_to_debit()) for name in sources]
     amount = min(request.amount, sum(funds)) if request.flags & Flag.BALANCING_DEBIT else request.amount
-    amount = min(amount, result.amount) if payment.is_contested else amount
+    if payment.is_contested:
+        amount = min(request.amount if payment.has_split_source else amount, result.amount)
     paid = Counter(dict(zip(sources, fill(amount, funds), strict=True)))
     debts = {name: max(0, accounts[id_of(name)].available_to_credit()) for name in destinations}
     received = divide_payment(request, amount, debts)

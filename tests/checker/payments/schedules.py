@@ -11,7 +11,7 @@ from chaos.generator.transfers import EXPIRY_PERIOD_S
 from postingengine import Flag, Kind
 from tests.checker.contention.schedules import JITTERS_MS, SHORT_TIMES_MS
 from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments
-from tests.checker.payments.model import divide_payment, list_destinations
+from tests.checker.payments.model import list_destinations
 from tests.checker.scenario import Action, Command, Import, Interruption, Operation, Scenario, Start
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 
@@ -21,6 +21,8 @@ LIMITS: Final = dict.fromkeys(("bank", "shop", "fees"), "") | dict.fromkeys(("pr
 LIMITS["loan"] = "credits"
 CALL_NUMBERS: Final = (*range(1, 17), *range(8, 14))
 """The positions of interruptions. A change usually stores its plan and sends its legs in its calls 8 to 13."""
+TEXT_CALLS: Final = 10
+"""About this many calls between groups follow a plan with a description, before its legs are sent."""
 HOLDING_ACTIONS: Final = (Action.DELAY, Action.STOP, Action.DELIVER_LATE, Action.LOSE_RESPONSE)
 """The interruptions after which a first attempt continues, so that a retry can overtake it."""
 
@@ -72,8 +74,10 @@ class _PaymentGenerator:
                 return replace(change, amount=original.amount + rng.randint(-2, 5), expects=expects)
             case "release":
                 change = replace(change, amount=0)
-            case "commit" if amount != ALL and rng.random() < 0.2 and _reserves_for_everyone(original):
-                change = replace(change, amount=rng.choice((amount, original.amount + 2)), flags=Flag.FORCE)
+            case "commit" if amount != ALL and rng.random() < 0.2:
+                change = replace(
+                    change, amount=rng.choice((amount, original.amount + 2, 3 * original.amount)), flags=Flag.FORCE
+                )
             case "commit":
                 change = replace(change, keep_rest=rng.random() < 0.75)
             case _:  # Most refunds of one payment have the same kind, because only then is their sum checked.
@@ -94,13 +98,6 @@ class _PaymentGenerator:
             return payment
         bound = self._rng.choice(("at_least=-40", "at_least=0", "at_least=3", "at_most=-1", "at_most=5", "at_most=40"))
         return replace(payment, conditions=f"{name}:{bound}")
-
-
-def _reserves_for_everyone(hold: Payment) -> bool:
-    """Return whether a hold reserves money for each destination, which a forced commit needs to divide an excess."""
-    is_stated = Flag.BALANCING_DEBIT not in hold.flags
-    debts = dict.fromkeys(list_destinations(hold), 1)
-    return "," not in hold.to or (is_stated and all(divide_payment(hold, hold.amount, debts).values()))
 
 
 def _label_second_leg(payment: Payment) -> int | str:
@@ -216,8 +213,9 @@ class _ScheduleGenerator:
             if not is_retried and original not in payments and rng.random() < 0.6:
                 # Nothing follows the crash, so only another request or the routers can finish the plan.
                 action, operation, rivals = Action.KILL, replace(operation, is_sent_once=True), []
+            call_number = rng.choice(CALL_NUMBERS) + TEXT_CALLS * rng.choice((0, bool(payments[0].description)))
             rival_operations = tuple(Operation(rival, other_router) for rival in rivals)
-            yield replace(operation, interruption=Interruption(action, rng.choice(CALL_NUMBERS), rival_operations))
+            yield replace(operation, interruption=Interruption(action, call_number, rival_operations))
 
     def _draw_rival(self, original: Payment) -> Command:
         rng, new_id = self._rng, self._payments.new_id

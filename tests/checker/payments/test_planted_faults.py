@@ -111,12 +111,14 @@ SCRIPTS = {
 """For each fault, a part of its violation and the script."""
 SEEDS = {"request-overtakes-one-without-outcome": 6}
 """The seeds for the scripts that need a certain random rejection."""
+OTHER_CALL_NUMBERS = {"prevention-releases-one-leg": range(3, 9), "routers-finish-no-plans": range(19, 23)}
+"""A prevention reads less than a commit, and a description adds ten calls before the legs."""
 
 
 def list_runs(name: str) -> list[tuple[str, int, int]]:
     """Return the script of a fault with each position of its interruption, and with its seed."""
     script = SCRIPTS[name][1]
-    numbers = range(1, CALL_NUMBERS.stop) if "prevent" in script else CALL_NUMBERS
+    numbers = OTHER_CALL_NUMBERS.get(name, CALL_NUMBERS)
     return [(script, number, SEEDS.get(name, 1)) for number in (numbers if "!" in script else [0])]
 
 

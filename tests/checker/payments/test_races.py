@@ -73,6 +73,33 @@ def test_the_races_need_stored_plans() -> None:
         assert any(check(build_race("commit", "unique-ids", "kill"), number).violation for number in CALL_NUMBERS)
 
 
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("call_number", range(4, 8))
+def test_a_release_waits_for_a_group_that_has_only_prepared_the_hold(call_number: int) -> None:
+    script = """
+    payments reserve p amount=12 sources=promo,cash,bank to=shop ! delay
+    & payments commit c amount=1 of=p keep_rest @other
+    & payments release r of=p @other
+    """
+    play(script, call_number)
+
+
+def test_a_forced_commit_divides_its_excess_like_a_payment_or_is_rejected() -> None:
+    play("""
+    payments reserve p amount=4 sources=cash to=fees:cap=6,shop
+    payments commit a amount=9 of=p flags=FORCE ; commit b amount=6 of=p flags=FORCE
+    payments reserve q amount=10 sources=cash to=fees:percent=2,shop ; commit c amount=50 of=q flags=FORCE
+    """)
+
+
+def test_a_split_account_pays_a_balancing_payment_with_shares() -> None:
+    play("""
+    split bank
+    post shop bank 100 id=deposit
+    payments pay p amount=100 sources=bank to=fees:share=1,shop:share=1 flags=BALANCING_DEBIT
+    """)
+
+
 def test_an_adjustment_is_replayed_after_an_earlier_source_was_adjusted_on_its_own() -> None:
     play("""
     payments reserve p amount=12 sources=promo,cash to=shop
