@@ -93,7 +93,7 @@ def require_whole_payment(legs: Sequence[Leg], named_id: bytes, field: str) -> N
             f"{field} must be the id of the whole payment, {format_id(legs[0].id)}, which has several destinations"
         )
         raise invalid(
-            f"{problem}; got the id of one leg: to change that leg alone, post a transfer that follows it", field
+            f"{problem}; got the id of one leg: to change only that leg, post a transfer", field
         )
 
 
