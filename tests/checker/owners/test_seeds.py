@@ -1,6 +1,7 @@
 """Runs existing modes on seeds with owners and limited callers, and checks that seeds alone find each planted fault."""
 
 import re
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -37,9 +38,10 @@ def test_the_owners_books_are_complete_on_servers_that_admit_one_call_at_a_time(
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 @pytest.mark.parametrize("seed", seeds(1, 9, first=FIRST_OWNER_SEED))
 def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name, seed):
+    """Jitter can make each call of the intruder exceed `INTRUSION_S_MAX` before the router has posted anything."""
     mode = MODES["contention"]
     with plant(name):
-        history = mode.check(mode.generate(seed), seed)
+        history = mode.check(replace(mode.generate(seed), jitter_ms=0), seed)
     # If the intruder's call times out, only the money that it has moved shows the fault.
     assert re.search("forbidden request is served|fits no serial order", str(history.violation))
 
