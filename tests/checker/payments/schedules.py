@@ -118,7 +118,7 @@ def generate_scenario(seed: int) -> Scenario:
     groups = rng.choice((2, 3, 3))
     operations = tuple(_ScheduleGenerator(rng, groups).draw_operations())
     scenario = Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
-    return replace(scenario, overload_percent=rng.choice((0, 0, 0, 15)))
+    return replace(scenario, overload_percent=rng.choice((0, 0, 0, 15, 30)))
 
 
 class _ScheduleGenerator:
@@ -138,6 +138,9 @@ class _ScheduleGenerator:
         for _ in range(EPISODES):
             refills = ("bank", "promo", rng.randint(1, 7)), ("bank", "cash", rng.randint(5, 20)), ("loan", "bank", 5)
             yield Operation(Batch(tuple((Leg(Kind.POST, *refill, self._payments.new_id()),) for refill in refills)))
+            if rng.random() < 0.3:
+                yield from self._draw_contest()
+                continue
             sources = rng.choice((("promo", "cash"), ("promo", "bank"), ("promo", "cash", "bank")))
             destinations = rng.choice((("loan", "fees", "shop"), ("fees", "loan", "shop"), ("fees", "shop")))
             original = self._payments.draw_payment(sources, destinations, "escrow")
@@ -157,6 +160,29 @@ class _ScheduleGenerator:
                 yield from self._draw_round(original, *self._draw_changes(original))
                 yield from [Operation(Expire())] * (original.timeout and rng.random() < 0.3)
 
+    def _draw_contest(self) -> Iterator[Operation]:
+        """Draw a hold and two requests whose legs depend on their order, which random requests rarely have."""
+        rng, new_id = self._rng, self._payments.new_id
+        sources, to = rng.choice(
+            (("promo,bank", "shop"), ("promo,bank", "shop"), ("bank", f"loan:debt,fees:cap={rng.randint(2, 6)},shop"))
+        )
+        hold = Payment("reserve", new_id(), rng.randint(20, 30), sources=sources, to=to)
+        first, second = (Payment("commit", new_id(), rng.randint(3, 9), hold.id, keep_rest=True) for _ in range(2))
+        release = Payment("release", new_id(), of=hold.id)
+        action, call_number = rng.choice((Action.KILL, Action.KILL, *HOLDING_ACTIONS)), rng.randint(9, 12)
+        if (choice := rng.random()) < 0.2 and len(self._split_names) < 2:
+            yield from self._draw_prevention(replace(hold, sources="promo,bank", to="shop"))
+            return
+        yield Operation(_post(hold))
+        if choice < 0.45 or not self._has_faults:
+            yield Operation(_post(first, release))
+            yield Operation(GetPayment(hold.id), OTHER_ROUTER, start=Start.NEW_CALLER)
+        elif choice < 0.6:
+            yield Operation(_post(first), interruption=Interruption(Action.KILL, call_number), is_sent_once=True)
+        else:
+            rival = Operation(_post(second), OTHER_ROUTER)
+            yield Operation(_post(first), interruption=Interruption(action, call_number, (rival,)))
+
     def _draw_order(self, original: Payment) -> Iterator[Operation]:
         """Pay into the escrow account, and pass all or most of that money on in a second payment."""
         self._split, amount = self._payments.new_id(), original.amount - self._rng.choice((0, 0, 2))
@@ -169,7 +195,7 @@ class _ScheduleGenerator:
         release = Payment("release", self._payments.new_id(), of=hold.id, prevent=accounts)
         first, second = map(_post, self._rng.sample((release, hold), 2))
         if self._has_faults and self._rng.random() < 0.7:
-            action, call_number = self._rng.choice((*Action, *HOLDING_ACTIONS)), self._rng.choice(CALL_NUMBERS)
+            action, call_number = self._rng.choice((*Action, *HOLDING_ACTIONS)), self._rng.randint(2, 7)
             yield Operation(first, interruption=Interruption(action, call_number, (Operation(second, OTHER_ROUTER),)))
         else:
             yield Operation(first)

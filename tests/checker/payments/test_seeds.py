@@ -1,13 +1,28 @@
-"""Runs the modes with whole payments on fixed seeds."""
+"""Runs the modes with whole payments on fixed seeds, and checks that seeds alone find the past faults of payments."""
 
 import pytest
 
 from postingengine import Flag
 from tests.checker.__main__ import main
-from tests.checker.modes import MODES
+from tests.checker.modes import MODES, plant
 from tests.checker.payments.commands import ALL, PostPayments
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
+
+FINDING_SEEDS = {
+    "commit-fills-legs-in-their-order": (374, "must give the destinations"),
+    "balancing-divides-the-stated-amount": (336, "does not divide the amount that it has moved"),
+    "open-plans-are-ignored": (226, "must be posted"),
+    "plans-are-not-stored": (70, "outcome of a payment changed"),
+    "retry-ignores-its-first-attempt": (70, "request is late"),
+    "request-overtakes-one-without-outcome": (259, "must be posted"),
+    "prevention-releases-one-leg": (8, "must not leave 18 reserved"),
+    "hold-misses-its-prevention": (35, "outcome of a prevented hold"),
+    "extension-covers-one-source": (141, "must extend every source"),
+    "leg-id-names-every-destination": (105, "must be rejected"),
+    "routers-finish-no-plans": (52, "plan stays open"),
+}
+"""A seed that finds each fault, and a part of its violation."""
 
 
 def test_seeds_generate_every_kind_of_payment_and_their_scripts_replay_them() -> None:
@@ -54,3 +69,13 @@ def test_payments_have_the_results_of_one_group(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(1, 20, first=1))
 def test_payments_keep_their_rules_in_other_modes(mode: str, seed: int) -> None:
     assert main([mode, "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.full_run
+@pytest.mark.parametrize("name", FINDING_SEEDS)
+def test_seed_finds_a_planted_fault(name: str) -> None:
+    (seed, text), mode = FINDING_SEEDS[name], MODES["payments"]
+    with plant(name):
+        assert text in str(mode.check(mode.generate(seed), seed).violation)
+    assert mode.check(mode.generate(seed), seed).violation is None
