@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from apps.console.paging import Page
+from apps.console.payment_lists import PaymentLister
 from apps.console.periods import Period
 from apps.console.reading import PageReader, list_parties
 from apps.console.statement_csv import StatementPeriod, render_entries_csv
@@ -161,13 +162,15 @@ async def render_statement_csv(
     )
 
 
-async def read_account_history(reader: PageReader, account_id: bytes) -> AccountHistory:
+async def read_account_history(reader: PageReader, lister: PaymentLister, account_id: bytes) -> AccountHistory:
     """Read an account's changes and declined payments."""
     answer = await _require_account(reader, account_id)
     changes = ListAccountChangesRequest(account=account_id, newest_first=True)
     declined = ListTransfersRequest(account=account_id, only_refusals=True, newest_first=True)
     revisions, refusals = await asyncio.gather(
         reader.read_list("changes", "the changes", changes, lambda page: list(map(decode_revision, page.changes))),
-        reader.list_transfers("declined", "the declined payments", declined),
+        lister.list_transfers("declined", "the declined payments", declined),
     )
-    return AccountHistory(answer.state, revisions, refusals, await reader.read_names(list_parties(refusals.items)))
+    return AccountHistory(
+        answer.state, revisions, refusals, await reader.read_names(lister.list_accounts(refusals.items))
+    )

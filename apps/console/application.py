@@ -34,10 +34,11 @@ from apps.console.gaps import TOO_SLOW, Gaps, describe_outage, describe_unavaila
 from apps.console.live import HOT_ACCOUNTS, LiveFeed, ServerPool, list_open_parties
 from apps.console.live_chart import LiveChart
 from apps.console.paging import Pager
+from apps.console.payment_lists import PaymentLister
 from apps.console.payments import read_transfer
-from apps.console.periods import Period, PeriodQuery
+from apps.console.periods import NO_TIME, Period, PeriodQuery
 from apps.console.proposals import build_proposals_context
-from apps.console.reading import UNAVAILABLE_CODES, NothingFound, PageReader, list_parties, select_readable
+from apps.console.reading import UNAVAILABLE_CODES, NothingFound, PageReader, select_readable
 from apps.console.rendering import Renderer
 from apps.console.reports import (
     ACCOUNT_BROWSER,
@@ -246,6 +247,7 @@ class Console:
     def _update_ledgers(self) -> None:
         if (snapshot := self._live.snapshot) is not None:
             self._renderer.ledgers = {ledger.ledger: ledger for ledger in snapshot.description.ledgers}
+            self._renderer.cluster_id = snapshot.description.cluster_id
 
     def _choose_router(self, visit: Visit) -> Server:
         server = self._servers.router(self._live.snapshot)
@@ -380,11 +382,12 @@ class Console:
         pairs = visit.request.query_params.getlist("pair")
         typed = PAIR_SEPARATOR.join(pairs) or visit.request.query_params.get("q", "")
         query = SearchQuery(pairs=[parse_pairs(pairs)]) if pairs else SearchQuery.parse(typed)
-        results = await search(await self._open_reader_with_chart(visit), query)
+        reader = await self._open_reader_with_chart(visit)
+        results = await search(reader, lister := PaymentLister(reader, self._renderer.ledgers), query)
         if results.single_result_path:
             return RedirectResponse(results.single_result_path.removeprefix("/"), 303)
         is_limited = visit.visitor.ledgers(Role.READ) is not None
-        return self._render_page(visit, "find", query=typed, found=results, is_limited=is_limited)
+        return self._render_page(visit, "find", query=typed, found=results, is_limited=is_limited, lister=lister)
 
     async def _transfer_page(self, visit: Visit) -> Response:
         id = parse_id(visit.request.path_params["id"])
@@ -393,7 +396,11 @@ class Console:
 
     async def _account_page(self, visit: Visit) -> Response:
         id, dates = parse_id(visit.request.path_params["id"]), PeriodQuery.from_parameters(visit.request.query_params)
-        reader, period = await self._open_reader_for_period(visit, dates)
+        try:
+            reader, period = await self._open_reader_for_period(visit, dates)
+        except ValueError as error:  # The page keeps the account and the form, so that the visitor can correct it.
+            visit.problem, visit.status = str(error), 400
+            reader, period = await self._open_reader_with_chart(visit), NO_TIME
         details = await read_account(reader, id, period)
         curve = balance_curve(details, self._renderer.ledgers, self._chart.current)
         return self._render_page(
@@ -404,7 +411,9 @@ class Console:
         id, dates = parse_id(visit.request.path_params["id"]), PeriodQuery.from_parameters(visit.request.query_params)
         reader, period = await self._open_reader_for_period(visit, dates)
         text = await render_statement_csv(reader, id, period, self._renderer.ledgers, self._chart.current)
-        return _build_download(f"statement-{id_text(id)}{f'-{period.calendar}-days' if period.calendar else ''}", text)
+        first, last = dates.days
+        parts = (first and f"from-{first}", last and f"to-{last}", period.calendar and f"{period.calendar}-days")
+        return _build_download("-".join(("statement", id_text(id), *(str(part) for part in parts if part))), text)
 
     async def _open_reader_for_period(self, visit: Visit, dates: PeriodQuery) -> tuple[PageReader, Period]:
         reader = self._open_reader(visit)
@@ -415,8 +424,9 @@ class Console:
 
     async def _account_history_page(self, visit: Visit) -> Response:
         id = parse_id(visit.request.path_params["id"])
-        history = await read_account_history(self._open_reader(visit), id)
-        return self._render_page(visit, "account-history", found=history, query=id_text(id))
+        reader = self._open_reader(visit)
+        history = await read_account_history(reader, lister := PaymentLister(reader, self._renderer.ledgers), id)
+        return self._render_page(visit, "account-history", found=history, lister=lister, query=id_text(id))
 
     async def _account_list_page(self, visit: Visit) -> Response:
         query, visitor, found = AccountListQuery.from_parameters(visit.request.query_params), visit.visitor, None
@@ -447,8 +457,9 @@ class Console:
         if any(query) or any(dates._replace(calendar="")):
             with visit.catch_problem():
                 reader, context["period"] = await self._open_reader_for_period(visit, dates)
-                found = await reader.list_transfers("after", "the transfers", query.build_request(context["period"]))
-                context["parties"] = await reader.read_names(list_parties(found.items))
+                lister = context["lister"] = PaymentLister(reader, self._renderer.ledgers)
+                found = await lister.list_transfers("after", "the transfers", query.build_request(context["period"]))
+                context["parties"] = await reader.read_names(lister.list_accounts(found.items))
         return self._render_page(visit, "transfers", filters=query, dates=dates, found=found, **context)
 
 

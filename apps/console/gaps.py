@@ -16,6 +16,8 @@ class Gaps:
 
     def __init__(self) -> None:
         self.subjects_by_reason = dict[str, list[str]]()
+        self.outage = ""
+        """A clause that names the part of the cluster that the page could not reach, or ""."""
 
     def __bool__(self) -> bool:
         """Return whether anything could not be read."""

@@ -38,6 +38,10 @@ class Period(NamedTuple):
         return "closing balance" if 0 < self.to_ns <= time.time_ns() else "balance so far"
 
 
+NO_TIME: Final = Period(1, 1)
+"""An empty period, which stands in for invalid dates."""
+
+
 class PeriodQuery(NamedTuple):
     """The dates that a visitor's form sends. An empty text selects the default."""
 

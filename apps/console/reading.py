@@ -44,6 +44,7 @@ class PageReader:
         self._deadline_s = start_s + READS_TIMEOUT_S
         self.consistency = STALE if outage else None
         """Reads are stale during an outage, because even an available group waits for its transfers in flight."""
+        gaps.outage = outage
         if outage:
             gaps.add("anything that is stored or decided there", outage)
 
@@ -75,6 +76,7 @@ class PageReader:
         response = await self.run(subject, partial(self._send, self.visitor, request))
         if missing := getattr(response, "missing", ()):
             self.gaps.add(subject, describe_unavailable(missing))
+            self.gaps.outage = self.gaps.outage or describe_unavailable(missing)
         return response
 
     def _send(self, visitor: Visitor, request: Message) -> Any:

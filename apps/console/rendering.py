@@ -13,8 +13,10 @@ from apps.console import outcomes
 from apps.console.backups import find_backup_status
 from apps.console.forms import build_link
 from apps.console.outcomes import humanize
+from apps.console.payment_lists import SIDE_ACCOUNTS_MAX
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
+from engine.rpc.tls.certificates import spiffe_uri
 from operations.common.account_changes import describe_changes
 from operations.common.account_display import flag_names, reserved_amounts, velocity_limits
 from operations.common.chart import on_side
@@ -37,6 +39,7 @@ from postingengine.amounts import signed, uint128, unsigned
 from postingengine.v1.account_pb2 import AccountFlag, AccountState
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
+from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 
@@ -65,6 +68,14 @@ STEP_DESCRIPTIONS: Final = {
 BALANCE_LIMITS: Final = frozenset(
     {AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS}
 )
+BOUND_FLAGS: Final = frozenset(
+    {
+        TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT,
+        TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT,
+        TransferFlag.TRANSFER_FLAG_REMAINDER,
+    }
+)
+"""The flags with which a transfer can move less than its amount."""
 DURATION_UNITS: Final = ((86_400, "d"), (3600, "h"), (60, "min"))
 SIZE_UNITS: Final = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 DECIMAL_PLACE_THRESHOLD: Final = 10
@@ -77,6 +88,7 @@ class Renderer:
     def __init__(self, **shared: Any) -> None:
         self.ledgers = dict[int, Ledger]()
         """The ledgers by number, used to format amounts."""
+        self.cluster_id = ""
         self._environment = Environment(
             loader=FileSystemLoader(TEMPLATE_FOLDER),
             autoescape=True,
@@ -91,12 +103,14 @@ class Renderer:
             "condition": self._describe_condition,
             "code": self._ledger_code,
             "changes": self._describe_changes,
+            "peer": self._shorten_caller,
         }
         self._environment.globals |= shared | {
             "decisions": DECISIONS,
             "is_move": is_bucket_move,
             "link": build_link,
             "late_ns": STUCK_AGE_NS,
+            "side_accounts_max": SIDE_ACCOUNTS_MAX,
         }
 
         for name in self._environment.list_templates():  # Load now, because an upgrade may replace the files.
@@ -119,6 +133,9 @@ class Renderer:
 
     def _describe_condition(self, stored: StoredTransfer) -> str:
         return describe_condition(stored, lambda bound: self._format_amount(bound, stored.transfer.ledger))
+
+    def _shorten_caller(self, name: str) -> str:
+        return name.removeprefix("ipv4:").removeprefix(spiffe_uri(self.cluster_id, ""))
 
     def _ledger_code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"
@@ -163,6 +180,12 @@ def _get_payer_and_payee(stored: StoredTransfer) -> tuple[bytes, bytes]:
     return (credit, debit) if kind_name(stored) == "REVERSE" else (debit, credit)
 
 
+def _is_upper_bound(stored: StoredTransfer) -> bool:
+    """Return whether a transfer's displayed amount is only the most that it could have moved."""
+    is_open_ended = display_amount(stored) == AMOUNT_ALL
+    return stored.outcome != OUTCOME_POSTED and not is_open_ended and not BOUND_FLAGS.isdisjoint(stored.transfer.flags)
+
+
 def _list_overrides(transfer: Transfer) -> list[tuple[str, str]]:
     return [texts for flag, texts in OVERRIDE_TEXTS.items() if flag in transfer.flags]
 
@@ -196,10 +219,10 @@ def _name_kind(kind: TransferKind) -> str:
     return KIND_NOUNS.get(name) or humanize(name)
 
 
-def _describe_step(event: TransferEvent) -> str:
+def _describe_step(event: TransferEvent, amount: str) -> str:
     kind = enum_value_name(EventKind, event.kind)
     template = "refused its part of the {}" if is_prepare_refusal(event) else STEP_DESCRIPTIONS[event.step]
-    return template.format(KIND_NOUNS.get(kind) or humanize(kind))
+    return template.format((KIND_NOUNS.get(kind) or humanize(kind)) + (amount and f" of {amount}"))
 
 
 def _format_time(time_ns: int) -> str:
@@ -227,6 +250,7 @@ FILTERS: Final = {
     "id": lambda value: id_text(bytes(value)),
     "id_bytes": lambda text: UUID(text).bytes,
     "is_refund": lambda record: record.kind == TransferKind.TRANSFER_KIND_REVERSE,
+    "is_upper_bound": _is_upper_bound,
     "kind": _name_kind,
     "limits": lambda account: [(name, uint128(most)) for name, most in velocity_limits(account).items()],
     "major": outcomes.format_major_units,
@@ -237,7 +261,6 @@ FILTERS: Final = {
     "outcome": outcomes.label_event,
     "overrides": _list_overrides,
     "payer_and_payee": _get_payer_and_payee,
-    "peer": lambda name: name.removeprefix("ipv4:"),
     "percent": lambda value: _format_measurement(value, " %"),
     "rate": lambda value: _format_measurement(value, "/s"),
     "reference": format_reference,

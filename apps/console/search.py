@@ -8,7 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from apps.console.forms import parse_pairs, split_pairs, strip_pair
 from apps.console.paging import Page
-from apps.console.reading import PageReader, list_parties
+from apps.console.payment_lists import PaymentLister
+from apps.console.reading import PageReader
 from apps.console.visitors import ReadDenied
 from engine.core.accounts.name_pattern import WILDCARD
 from engine.core.roles import Role
@@ -70,7 +71,7 @@ class SearchResults(NamedTuple):
     """The path of the result's page if an id or a name has the only match, and otherwise ""."""
 
 
-async def search(reader: PageReader, query: SearchQuery) -> SearchResults:
+async def search(reader: PageReader, lister: PaymentLister, query: SearchQuery) -> SearchResults:
     """Find the transfers and accounts that match. A match that the visitor may not read counts as none."""
     may_read = reader.visitor.owner_rights is not None or reader.visitor.ledgers(Role.READ) != frozenset()
     require(may_read, ExitCode.REFUSED, "a search needs the read role: ask an administrator to grant it")
@@ -80,7 +81,7 @@ async def search(reader: PageReader, query: SearchQuery) -> SearchResults:
     transfer_filters = [*(("annotation", {"annotations": pairs}) for pairs in query.pairs), *filters]
     account_lists, transfer_lists, id_accounts, id_transfers = await asyncio.gather(
         asyncio.gather(*(_find_accounts(reader, f"accounts{n}", *entry) for n, entry in enumerate(account_filters))),
-        asyncio.gather(*(_find_transfers(reader, f"transfers{n}", *entry) for n, entry in enumerate(transfer_filters))),
+        asyncio.gather(*(_find_transfers(lister, f"transfers{n}", *entry) for n, entry in enumerate(transfer_filters))),
         asyncio.gather(*(_unless_denied(reader.get_account(id)) for id in query.ids)),
         asyncio.gather(*(_unless_denied(reader.get_transfers("the transfer", [id])) for id in query.ids)),
     )
@@ -90,6 +91,7 @@ async def search(reader: PageReader, query: SearchQuery) -> SearchResults:
     if with_id := [answer for answer in id_accounts if answer and answer.state.account.id not in listed_ids]:
         accounts.insert(0, ("Account with this id", reader.pager.slice("account", with_id)))
     if records := [record for found in id_transfers for record in found or ()]:
+        await lister.payments.read_listed(records)
         transfers.insert(0, ("Transfer with this id", reader.pager.slice("transfer", records)))
     accounts += await _find_words(reader, query, is_last_resort=not (accounts or transfers))
     paths = {f"/account/{id_text(answer.state.account.id)}" for _, page in accounts for answer in page.items}
@@ -98,7 +100,7 @@ async def search(reader: PageReader, query: SearchQuery) -> SearchResults:
     is_direct = not reader.gaps and all(
         title.endswith(("this id", "this name")) and not (page.first_link or page.next_link) for title, page in lists
     )
-    parties = await reader.read_names(list_parties(record for _, page in transfers for record in page.items))
+    parties = await reader.read_names(lister.list_accounts(record for _, page in transfers for record in page.items))
     return SearchResults(accounts, transfers, parties, paths.pop() if is_direct and len(paths) == 1 else "")
 
 
@@ -128,10 +130,10 @@ async def _find_accounts(
 
 
 async def _find_transfers(
-    reader: PageReader, name: str, noun: str, fields: Mapping[str, Any]
+    lister: PaymentLister, name: str, noun: str, fields: Mapping[str, Any]
 ) -> list[tuple[str, Page[StoredTransfer]]]:
     request = ListTransfersRequest(**fields, with_refusals=True, newest_first=True)
-    page = await _unless_denied(reader.list_transfers(name, f"transfers by {noun}", request))
+    page = await _unless_denied(lister.list_transfers(name, f"transfers by {noun}", request))
     return [] if page is None or page.is_empty else [(f"Transfers with this {noun}", page)]
 
 

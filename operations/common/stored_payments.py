@@ -8,12 +8,15 @@ from google.protobuf.message import Message
 import postingengine
 from engine.payments.caller_session import LedgerReads, to_client_fault
 from engine.payments.payment_state import read_public_state
+from engine.payments.results import sum_legs
 from engine.payments.stored_legs import Leg
 from engine.payments.stored_payments import read_payment
 from engine.payments.terms import Terms, derive_terms
 from engine.rpc.faults import CallFailed
+from operations.common.transfer_display import display_amount
 from postingengine.amounts import LedgerName
 from postingengine.v1.payment_pb2 import GetPaymentResponse
+from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Ledger
 
 SendRead = Callable[[Message], Awaitable[Any]]
@@ -28,12 +31,19 @@ class _ApplicationReads(LedgerReads):
         return cast(Response, await self._send(request))
 
 
+def sum_stored_legs(records: Sequence[StoredTransfer]) -> int:
+    """Return the minor units of successful legs in one ledger, counted as GetPayment counts its amount."""
+    transfers = ((record.transfer, display_amount(record)) for record in records)
+    return sum_legs([(leg.kind, leg.debit_account, leg.credit_account, amount) for leg, amount in transfers])
+
+
 async def read_stored_payment(
     send: SendRead, id: bytes, ledgers: Mapping[int, Ledger], changes_max: int
 ) -> GetPaymentResponse:
     """Return the response of GetPayment, with up to `changes_max` changes. Raises `Fault`, and the errors of `send`.
 
-    Use this in place of the RPC if each read must pass the roles of somebody other than the connection's caller.
+    Use this in place of the RPC for stale reads, for more changes, or for the roles of somebody other than the
+    connection's caller. The public reads do not return stored terms, so `requested_amount` is derived from the legs.
     """
 
     async def find_ledger(name: LedgerName) -> postingengine.Ledger:

@@ -11,7 +11,7 @@ import pytest
 
 from engine.config import HOT_WINDOW_S_MAX
 from engine.storage.balance_errors import BALANCE_ERRORS_FILE
-from postingengine import Account, Client, Fault, Transfer, id_of_name
+from postingengine import Account, Client, Fault, Flag, Transfer, id_of_name
 from tests.support.browser import NEEDS_CHROMIUM, Window, frozen, launch_chromium, start_console
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.cluster import Cluster, run
@@ -75,6 +75,31 @@ def test_every_page_names_what_it_could_not_read(chromium: Any, tmp_path: Path, 
                         assert "-0.05 EUR" in shown
                     if outage.startswith("one") and path in ("/books", f"/transfer/{payment}"):
                         window.photograph(f"outage-{path.split('/')[1]}")
+
+
+def test_old_refusal_is_not_known_instead_of_undecided_while_a_group_is_down(chromium: Any, tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path / "cluster", replicas=1, groups=2)) as cluster:
+        (here, blocked_here, *_), (there, blocked_there, *_) = start(cluster)
+        with Client(cluster.router, timeout_s=60) as client:
+            for id in (blocked_here, blocked_there):
+                client.update_account(client.account(id).changed(credit_block="Case 1", debit_block="Case 1"))
+            pairs = [(here, blocked_there), (blocked_there, here), (there, blocked_here), (blocked_here, there)]
+            transfers = [Transfer(*pair, 5, 1) for pair in pairs]
+            for pair in pairs:
+                transfers += [Transfer(here, there, 5, 1, flags=Flag.LINKED), Transfer(*pair, 5, 1)]
+            ids = [result.id for result in client.post_batch(transfers).results()]
+        with Window(chromium, start_console(cluster)) as window:
+            assert all("blocked" in window.visit(f"/transfer/{id}", ".outcome") for id in ids)
+            cluster.kill("1a")
+            window.reload_until("/", "roup 1", "#strip")
+            headlines = list[str]()
+            for id in ids:
+                window.visit(f"/transfer/{id}")
+                headlines += window.page.locator(".outcome").all_inner_texts()
+            unknown = [text for text in headlines if "blocked" not in text]
+            assert unknown, headlines
+            assert all("not known" in text.lower() and "Group 1 is unavailable" in text for text in unknown), unknown
+            assert not re.search("not decided|unspecified", window.visit(f"/account/{here}/history"))
 
 
 def test_open_page_lists_all_stuck_payments_and_the_reservations_after_them(chromium: Any, tmp_path: Path) -> None:

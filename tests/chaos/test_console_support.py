@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from postingengine import Account, Client, Condition, Flag, Transfer, id_of_name, leg_id
+from postingengine import Account, AccountFlag, Client, Condition, Flag, Kind, Transfer, id_of_name, leg_id
 from postingengine.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
 from tests.support.browser import NEEDS_CHROMIUM, Window, launch_chromium, start_console
 from tests.support.ports import LOOPBACK, free_address
@@ -173,6 +173,86 @@ def test_headline_of_a_refused_payment_is_its_reason(client: Client, window: Win
     assert len(window.walk_list("legs")) == 121
 
 
+def test_payment_whose_condition_was_met_has_its_real_reason_on_its_page_and_in_lists(
+    client: Client, window: Window
+) -> None:
+    payer, bank = create(client, "payer 8", "bank 8")
+    client.post(bank, payer, 50_000, ledger=1)
+    payment = pay(client, Pay([payer], [id_of_name("typo")]), "5", conditions=[Condition(payer, at_least=Decimal(100))])
+    assert window.visit(f"/transfer/{payment}", ".outcome").startswith("Refused: credit account unknown")
+    for path, selector in ((f"/account/{payer}/history", "#declined"), (f"/transfers?account={payer}", "#after")):
+        listed = window.visit(path, selector)
+        assert listed.count("refused") == 1 and f"{payment} refused credit account unknown payer 8" in listed
+
+
+@pytest.mark.parametrize("source_count", [1, 2])
+def test_refused_payment_with_a_fee_is_one_decline_of_its_whole_amount(
+    client: Client, window: Window, source_count: int
+) -> None:
+    names = (f"wallet 9 {source_count} {number}" for number in range(source_count))
+    sources = create(client, *names, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    shop, fees, bank = create(client, *(f"{name} 9 {source_count}" for name in ("shop", "fees", "bank")))
+    client.post(bank, sources[0], 1000, ledger=1)
+    payment = pay(client, Pay(sources, [Part(fees, percent=2), shop]), "100")
+    for leg in client.payment(payment).legs:
+        shown = window.visit(f"/transfer/{leg.id}", "#payment")
+        assert shown.startswith("Refused: insufficient funds") and "amount 100.00 EUR" in shown
+    for account in (*sources, shop):
+        declined = window.visit(f"/account/{account}/history", "#declined")
+        assert window.read("#declined .count") == "1" and f"{payment} refused insufficient funds" in declined
+        assert re.findall(r"\S+ EUR", declined) == ["100.00 EUR"]
+    window.photograph("declined-payment")
+
+
+def test_every_page_of_a_payment_shows_its_annotations_and_who_changed_them(client: Client, window: Window) -> None:
+    (card,) = create(client, "card 10", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    wallet, shop = create(client, "wallet 10", "shop 10")
+    client.annotate(payment := pay(client, Pay([card, wallet], [shop]), "60"), {"dispute": "open 10"})
+    window.visit(f"/account/{wallet}")
+    with window.page.expect_navigation():
+        window.page.locator("#statement td a.id").click()
+    assert str(payment) not in window.page.url and "dispute=open 10" in window.read("#payment")
+    assert f"Set dispute=open 10 on {payment} 127.0.0.1" in window.read("#annotations")
+    window.photograph("annotated-leg")
+    assert re.findall(r"\S+ EUR", find(window, "dispute=open 10")) == ["60.00 EUR"]
+
+    reservation = pay(client, Pay([wallet], [shop], reserve=True), "30")
+    requests = [reservation, pay(client, Commit(reservation), "30"), pay(client, Refund(reservation), "5")]
+    for number, id in enumerate(requests):
+        client.annotate(id, {f"note{number}": "x"})
+    for id in requests:
+        assert sorted(re.findall(r"note\d", window.visit(f"/transfer/{id}", "#payment"))) == ["note0", "note1", "note2"]
+        assert re.findall(r"note\d", window.read("#annotations")) == ["note2", "note1", "note0"]
+
+
+def test_headline_of_a_chain_with_several_kinds_says_what_each_part_did(client: Client, window: Window) -> None:
+    guest, hotel = create(client, "guest 11", "hotel 11")
+    deposit = client.reserve(guest, hotel, 10_000, ledger=1)
+    release = Transfer(guest, hotel, 0, 1, kind=Kind.RELEASE, followed=deposit.id, flags=Flag.LINKED)
+    fee, reservation = (
+        Transfer(guest, hotel, 200, 1, flags=Flag.LINKED),
+        Transfer(guest, hotel, 10_000, 1, kind=Kind.RESERVE),
+    )
+    results = list(client.post_batch([release, Transfer(guest, hotel, 2500, 1), fee, reservation]).results())
+    assert [window.visit(f"/transfer/{result.id}", ".outcome") for result in results[::2]] == [
+        "Released and posted 100.00 EUR of an earlier reservation was released. 25.00 EUR has moved.",
+        "Posted and reserved 2.00 EUR has moved. 100.00 EUR was reserved. 100.00 EUR is still set aside.",
+    ]
+
+
+def test_wrong_period_keeps_the_account_and_its_form_and_a_file_is_named_after_its_period(window: Window) -> None:
+    shown = window.visit(f"/account/{TILL}?period=2025-13")
+    assert shown.startswith("till") and "2025-13" in window.read("#period [role=alert]") and "No lines" not in shown
+    field = window.page.get_by_label("Month, quarter or year")
+    assert field.input_value() == "2025-13"
+    field.fill("2025-11")
+    with window.page.expect_navigation():
+        window.page.get_by_role("button", name="Show").click()
+    with window.page.expect_download() as started:
+        window.page.get_by_role("link", name="CSV of this period").click()
+    assert started.value.suggested_filename == f"statement-{TILL}-from-2025-11-01-to-2025-11-30-business-days.csv"
+
+
 def test_history_of_a_refused_single_transfer_mentions_no_chain(client: Client, window: Window) -> None:
     ids = create(client, *(f"single {number}" for number in range(12)), credit_block="Case 8")
     groups = {account.balance.read_at.group: account.id for account in client.accounts(ids)}
@@ -181,6 +261,8 @@ def test_history_of_a_refused_single_transfer_mentions_no_chain(client: Client, 
         window.reload_until(f"/transfer/{refused.id}", "Group 0", "#history")
         window.reload_until(f"/transfer/{refused.id}", "Group 1", "#history")
         assert "blocked" in window.read(".outcome") and not re.search("chain|leg", window.read())
+        assert "transfer of 0.05 EUR" in window.read("#history")
+        assert not re.search("refused of|refused refused|EUR refused", window.read("#history"))
 
 
 def test_statement_of_a_finished_month_has_the_same_balances_on_the_page_and_in_the_file(window: Window) -> None:

@@ -180,7 +180,7 @@ async def test_visitor_limited_to_an_owner_gets_clear_pages_and_no_data_of_other
                 ("/find?q=dispute%3Dopen", 200, "Transfers with this annotation 1 "),
                 (f"/find?q={id_text(foreign.id)}", 200, "Nothing that you may read"),
                 (f"/account/{id_text(WALLET)}?start=2020-01-01", 200, "dispute=open"),
-                (f"/transfer/{id_text(own.id)}", 200, f"Set dispute=open spiffe://{CLUSTER_ID}/client/{OPERATOR}"),
+                (f"/transfer/{id_text(own.id)}", 200, f"Set dispute=open client/{OPERATOR}"),
                 (f"/transfer/{id_text(own.id)}", 200, id_text(refund.id)),
                 (f"/transfers?pair=dispute%3Dopen&account={id_text(WALLET)}", 200, id_text(own.id)),
                 ("/trial-balance?start=2020-01-01", 200, "Only your owners"),
