@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from apps.gateway.inputs import Input
 from apps.gateway.schema_types import Id, Time, Uuid
@@ -27,10 +27,17 @@ class NewProposal(Input, kw_only=True):
 
 
 class Decision(Input):
-    """An approval or a rejection."""
+    """An approval."""
 
     digest: Digest
     """The `digest` of the proposal that you have read."""
+
+
+class Rejection(Decision):
+    """A rejection."""
+
+    reason: str = ""
+    """One line for the proposer and for auditors, of up to 500 bytes."""
 
 
 class ProposalQuery(Input):
@@ -50,7 +57,7 @@ class Proposal(Struct):
     state: Literal["open", "approved", "done", "refused", "rejected", "expired"]
     """`approved` means that the request is running. After `refused`, `outcomes` shows which items took no effect."""
     kind: str
-    """`transfers`, `payments`, `new_accounts`, `account_updates`, `roles` or `unlock`."""
+    """`transfers`, `payments`, `new_accounts`, `account_updates`, `roles`, `unlock` or `rename`."""
     proposer: str
     """The caller that has made the proposal."""
     proposed_at: Time
@@ -58,9 +65,9 @@ class Proposal(Struct):
     expires_at: Time
     """The time from which the proposal can no longer be approved."""
     reason: str | None
-    """The proposer's explanation, until the proposal ends."""
+    """The proposer's explanation, for as long as `items` is set."""
     items: list[dict[str, str]]
-    """Every field of every item as text, under its name in the gRPC API. The list is empty after the proposal's end."""
+    """Every field of every item as text, under its name in the gRPC API. Ended proposals have none, unless rejected."""
     decider: str | None
     """The caller that has approved or rejected the proposal."""
     decided_at: Time | None
@@ -69,6 +76,10 @@ class Proposal(Struct):
     """For each item of a request that has run, its outcome or the code of its error."""
     replayed_items: list[int]
     """The indexes of the `outcomes` that an earlier request or run had stored. Those items took no effect again."""
+    rejection_reason: str | UnsetType = UNSET
+    """The decider's explanation of a rejection, if there is one."""
+    dry_run: list[dict[str, str]] | UnsetType = UNSET
+    """What an approval would do now. Only the read of a single open proposal of postings or roles returns it."""
 
 
 class ProposalList(Struct):

@@ -5,6 +5,7 @@ from typing import Final
 import click
 import msgspec
 
+from cli.security.proposing import Proposing, proposal_options
 from engine.config import format_ledger_entry
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
@@ -99,14 +100,15 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
 @click.argument("ledger")
 @click.argument("code")
 @by_option
+@proposal_options
 @json_option
 @with_cluster
-def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: bool) -> None:
+def rename(cluster: ClusterReader, ledger: str, code: str, by: str, proposing: Proposing | None, as_json: bool) -> None:
     """Change a ledger's code.
 
     LEDGER is the ledger's number or current code. Accounts and transfers are unaffected, because they refer to the
     ledger by number. Running clients and gateways may use the former code for 10 more seconds, so wait that long before
-    you give it to another ledger.
+    you give it to another ledger. If every administrator needs approval, this command needs --propose.
     """
     all_ledgers = cluster.description.ledgers
     ledger_number = next(
@@ -115,7 +117,11 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: boo
     if ledger_number is None:
         codes = ", ".join(candidate.code for candidate in all_ledgers)
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
-    response = cluster.call("RenameLedger", RenameLedgerRequest(ledger=ledger_number, code=code, changed_by=by))
+    request = RenameLedgerRequest(ledger=ledger_number, code=code, changed_by=by)
+    if proposing is not None:
+        proposing.submit(cluster, rename=request, as_json=as_json)
+        return
+    response = cluster.call("RenameLedger", request)
     if as_json:
         print_json(_response_to_json(response))
     if response.unreachable:

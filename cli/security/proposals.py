@@ -27,7 +27,8 @@ def proposals() -> None:
     """Approve or reject requests of other callers.
 
     A caller whose grant needs approval adds --propose to `post`, `pay`, `commit`, `release`, `refund`, `accounts
-    create`, `accounts update`, `period unlock` or a `roles` command. Another caller with the role approve then decides.
+    create`, `accounts update`, `period unlock`, `ledgers rename` or a `roles` command. Another caller with the role
+    approve then decides.
     """
 
 
@@ -64,7 +65,7 @@ def list_proposals(server: Server, with_ended: bool, as_json: bool) -> None:
 @json_option
 @with_server
 def show(server: Server, id: bytes, as_json: bool) -> None:
-    """Show a proposal with every field of its request."""
+    """Show a proposal's fields and its dry run."""
     proposal = _read(server, id)
     if as_json:
         print_json(_to_json(proposal))
@@ -74,7 +75,13 @@ def show(server: Server, id: bytes, as_json: bool) -> None:
         print_line("")
         title = f"item {number} of {len(proposal.items)}"
         print_table([title, ""], [(_LABELS.get(name, name), _shorten(value)) for name, value in item.items()])
-    if proposal.state is ProposalState.OPEN:
+    if proposal.dry_run:
+        print_line("")
+        print_line("An approval would now have this effect:")
+        names = list({name: None for row in proposal.dry_run for name in row})
+        rows = [tuple(_shorten(row.get(name, "")) for name in names) for row in proposal.dry_run]
+        print_table([_LABELS.get(name, name) for name in names], rows)
+    if proposal.state is ProposalState.OPEN and proposal.items:
         print_line("")
         print_line(f"To approve exactly this: posting-engine proposals approve {id_text(id)} {proposal.digest}")
 
@@ -104,15 +111,16 @@ def approve(server: Server, id: bytes, digest: str, as_json: bool) -> None:
 
 @proposals.command()
 @click.argument("id", type=ID)
+@click.option("--reason", default="", help="One line for the proposer and for auditors.")
 @json_option
 @with_server
-def reject(server: Server, id: bytes, as_json: bool) -> None:
+def reject(server: Server, id: bytes, reason: str, as_json: bool) -> None:
     """Reject a proposal, or withdraw your own."""
-    _decide(server, id, _read(server, id).digest, approves=False, as_json=as_json)
+    _decide(server, id, _read(server, id).digest, approves=False, as_json=as_json, reason=reason)
 
 
-def _decide(server: Server, id: bytes, digest: str, *, approves: bool, as_json: bool) -> Proposal:
-    response = server.call(server.admin.DecideProposal, encode_decision(id, digest, approves=approves))
+def _decide(server: Server, id: bytes, digest: str, *, approves: bool, as_json: bool, reason: str = "") -> Proposal:
+    response = server.call(server.admin.DecideProposal, encode_decision(id, digest, approves=approves, reason=reason))
     proposal = decode_proposal(response.proposal, {})
     if as_json:
         print_json(_to_json(proposal))
@@ -148,8 +156,10 @@ def _list_facts(proposal: Proposal) -> Iterator[tuple[str, str]]:
         yield "reason", proposal.reason
     if proposal.decider:
         yield "decided", f"{format_timestamp(proposal.decided_at)} by {_shorten(proposal.decider)}"
-    else:
+    elif not proposal.outcomes:
         yield "expires", format_timestamp(proposal.expires_at)
+    if proposal.rejection_reason:
+        yield "rejected because", proposal.rejection_reason
     if proposal.outcomes:
         yield "outcomes", _format_outcomes(proposal)
 
@@ -169,4 +179,6 @@ def _to_json(proposal: Proposal) -> dict[str, Any]:
         "decided_at": format_timestamp(proposal.decided_at) if proposal.decider else None,
         "outcomes": proposal.outcomes,
         "replayed_items": proposal.replayed_items,
+        "rejection_reason": proposal.rejection_reason or None,
+        "dry_run": proposal.dry_run,
     }

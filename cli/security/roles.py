@@ -1,5 +1,6 @@
 """The `roles` commands, which control what each caller may do in a secure cluster."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import product
@@ -118,11 +119,13 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
         if change.name == POLICY_SETTING or change.name.startswith(_CALLER_SETTING_PREFIX)
     ]
     cluster_prefix = spiffe_uri(cluster.description.cluster_id, "")
+    grants = _parse_grants(callers)
     if as_json:
         print_json(
             {
                 "policy": policy,
                 "roles": callers,
+                "can_force_alone": _list_forcing_callers(grants),
                 "history": [_change_to_json(change, cluster_prefix) for change in changes],
             }
         )
@@ -130,7 +133,6 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     print_line(f"The policy is {policy}.")
     _print_policy_exceptions(cluster)
     print_table(["caller", "roles"], list(callers.items()))
-    grants = _parse_grants(callers)
     _print_bypasses(policy, grants)
     _warn_of_overrides(
         {(item.name, item.role) for item in grants if isinstance(item, StoredOwnerGrant) and not item.credit_only}
@@ -340,8 +342,25 @@ def _print_bypasses(policy: str, grants: Sequence[Grant | StoredOwnerGrant]) -> 
     ][:WARNING_NAMES_MAX]
     if administrators := [item.name for item in grants if item.role is Role.ADMIN][:WARNING_NAMES_MAX]:
         warnings.append(f"{', '.join(administrators)} can change roles alone, and so can lift the need for approval")
+    if forcing := _list_forcing_callers(grants):
+        warnings.append(f"{', '.join(forcing)} can move money alone with force, which passes limits and blocks")
+    posting = {item.name for item in grants if isinstance(item, Grant) and item.role is Role.POST}.difference(forcing)
+    if posting:
+        warnings.append(f"{', '.join(sorted(posting))} can post alone, within the accounts' limits")
     for warning in warnings:
         click.echo(f"warning: {warning}", err=True)
+
+
+def _list_forcing_callers(grants: Sequence[Grant | StoredOwnerGrant]) -> list[str]:
+    """Return the callers that have both `force` and `post` in some ledger without approval."""
+    post_ledgers = defaultdict[str, set[int]](set)
+    for item in grants:
+        if item.role is Role.POST:
+            post_ledgers[item.name].add(item.ledger)
+    forcing = (item for item in grants if item.role is Role.FORCE and post_ledgers[item.name])
+    return sorted(
+        {item.name for item in forcing if not item.ledger or post_ledgers[item.name] & {ALL_LEDGERS, item.ledger}}
+    )
 
 
 def _require_tenant_roles(name: str, grants: Iterable[OwnerGrant], ledgers: Iterable[Ledger]) -> None:

@@ -90,13 +90,20 @@ class Approvals(Posting):
         request = encode_decision(id, digest, approves=True)
         return await self._change_proposal(wire.DECIDE_PROPOSAL, request, admin.DecideProposalResponse, timeout_s)
 
-    async def reject(self, id: Id, digest: str, *, timeout_s: float | None = None) -> Proposal:
-        """Reject a proposal, or withdraw your own. The arguments and errors are those of `approve`."""
-        request = encode_decision(id, digest, approves=False)
+    async def reject(self, id: Id, digest: str, *, reason: str = "", timeout_s: float | None = None) -> Proposal:
+        """Reject a proposal, or withdraw your own.
+
+        `reason` is one line for the proposer and for auditors. The other arguments and the errors are those of
+        `approve`.
+        """
+        request = encode_decision(id, digest, approves=False, reason=reason)
         return await self._change_proposal(wire.DECIDE_PROPOSAL, request, admin.DecideProposalResponse, timeout_s)
 
     async def proposal(self, id: Id, *, timeout_s: float | None = None) -> Proposal:
-        """Read one proposal. Raises `NotFound` unless you have made it, may decide it, or audit all ledgers."""
+        """Read one proposal with its dry run.
+
+        Raises `NotFound` unless you have made it, may decide it, or audit all ledgers.
+        """
         return (await self._list_proposals(admin.ListProposalsRequest(id=as_id(id)), timeout_s))[0]
 
     async def proposals(self, *, with_ended: bool = False, timeout_s: float | None = None) -> list[Proposal]:

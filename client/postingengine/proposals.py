@@ -1,7 +1,7 @@
 """Proposals, which are commands that wait for a second caller's approval, and their readable form."""
 
+import dataclasses
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from datetime import date
 from enum import StrEnum
 from functools import reduce
@@ -20,13 +20,17 @@ from postingengine.spelling import ALL, format_amount, format_id, format_time
 from postingengine.transfers import Flag, Kind, Transfer
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import transfer_pb2
+from postingengine.v1.account_pb2 import AccountUpdate
+from postingengine.v1.outcomes import Outcome
+from postingengine.v1.payment_pb2 import Payment
 from postingengine.v1.types_pb2 import Uint128
 
 _ITEM_FIELDS: Final = {
-    "payments": "payments",
     "new_accounts": "accounts",
     "account_updates": "updates",
 }
+_OLD_OVERDRAFT_FIELD: Final = AccountUpdate.DESCRIPTOR.fields_by_name["overdraft_limit"]
+"""The only field in which `OVERDRAFT_UNCHANGED` has no effect."""
 _REMOVED: Final = "(none)"
 _CONDITION_ENCODING: Final = ("credit_account", "kind", "code")
 """The fields of a condition's leg that have no meaning for an approver."""
@@ -49,7 +53,7 @@ class ProposalState(StrEnum):
     REFUSED = "refused"
     """The command has run, and at least one item was refused. Other items may have taken effect."""
     REJECTED = "rejected"
-    """An approver has rejected the proposal, its proposer has withdrawn it, or it was erased before its approval."""
+    """An approver has rejected the proposal, its proposer has withdrawn it, or its content was erased or lost."""
     EXPIRED = "expired"
     """The proposal's time is up, or the roles or the lock that it concerns have changed without a proposal."""
 
@@ -61,7 +65,7 @@ class Unlock(NamedTuple):
     """The first day to unlock."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Proposal:
     """A proposed command and its state."""
 
@@ -72,7 +76,7 @@ class Proposal:
     state: ProposalState
     """Where the proposal stands."""
     kind: str
-    """`transfers`, `payments`, `new_accounts`, `account_updates`, `roles` or `unlock`."""
+    """`transfers`, `payments`, `new_accounts`, `account_updates`, `roles`, `unlock` or `rename`."""
     proposer: str
     """The caller that has made the proposal."""
     proposed_at: int
@@ -80,10 +84,11 @@ class Proposal:
     expires_at: int
     """The time from which the proposal can no longer be approved."""
     reason: str
-    """The proposer's explanation. It is empty after the proposal has ended."""
+    """The proposer's explanation. It is empty if `items` is."""
     items: tuple[Mapping[str, str], ...]
-    """Every field of every item of the command as text, with amounts in major units. It is empty after the end.
+    """Every field of every item of the command as text, with amounts in major units.
 
+    Of the ended proposals, only the newest rejected ones have items.
     A condition, a reversal and a transfer with a variable amount also have an `effect`, which explains them.
     """
     decider: str
@@ -94,16 +99,24 @@ class Proposal:
     """For each item of a command that has run, the name of its outcome or the reason of its fault."""
     replayed_items: tuple[int, ...]
     """The indexes of the `outcomes` that an earlier request or run had stored. Those items took no effect again."""
+    rejection_reason: str = ""
+    """The decider's explanation of a rejection."""
+    dry_run: tuple[Mapping[str, str], ...] = dataclasses.field(default=(), compare=False)
+    """What an approval would do now: each transfer with its outcome and amount, or each grant that would change.
+
+    Only `proposal` reads it, for an open proposal and a caller with the role `approve`, `read` or `audit`. A row has an
+    `error` if the prediction has failed.
+    """
 
 
-def encode_decision(id: Id, digest: str, *, approves: bool) -> admin.DecideProposalRequest:
+def encode_decision(id: Id, digest: str, *, approves: bool, reason: str = "") -> admin.DecideProposalRequest:
     """Return the request of a decision. Raises `InvalidItem`."""
     try:
         digest_bytes = bytes.fromhex(digest)
     except TypeError, ValueError:
         raise invalid(f"digest must be the proposal's digest in hexadecimal; got {digest!r:.80}", "digest") from None
     decision = admin.PROPOSAL_DECISION_APPROVE if approves else admin.PROPOSAL_DECISION_REJECT
-    return admin.DecideProposalRequest(id=as_id(id), digest=digest_bytes, decision=decision)
+    return admin.DecideProposalRequest(id=as_id(id), digest=digest_bytes, decision=decision, reason=reason)
 
 
 def decode_proposal(message: admin.Proposal, ledgers: Mapping[int, Ledger]) -> Proposal:
@@ -122,26 +135,63 @@ def decode_proposal(message: admin.Proposal, ledgers: Mapping[int, Ledger]) -> P
         message.decided_at,
         tuple(message.outcomes),
         tuple(message.replayed_items),
+        message.rejection_reason,
+        tuple(_describe_dry_run(message.dry_run, ledgers)),
     )
+
+
+def _describe_dry_run(dry_run: admin.ProposalDryRun, ledgers: Mapping[int, Ledger]) -> Iterator[dict[str, str]]:
+    if dry_run.HasField("fault"):
+        yield {"error": dry_run.fault.message}
+    yield from _describe_roles(dry_run.roles, ledgers)
+    for number, result in enumerate(dry_run.results, 1):
+        if result.HasField("fault"):
+            yield {"item": str(number), "error": result.fault.message}
+            continue
+        row = {"item": str(number), "outcome": Outcome(result.outcome).name + " (replayed)" * result.replayed}
+        if not result.legs:
+            yield row
+        for leg in result.legs:
+            accounts = {"debit_account": leg.debit, "credit_account": leg.credit}
+            yield row | {"kind": Kind(leg.kind).name.lower(), **accounts, "amount": leg.amount, "ledger": leg.ledger}
 
 
 def _describe_items(command: admin.ProposedCommand, ledgers: Mapping[int, Ledger]) -> Iterator[dict[str, str]]:
     """Yield the fields of each item. They come from the message's descriptor, so that no new field can stay hidden."""
     kind = command.WhichOneof("request")
     if kind == "transfers":
-        yield from (_describe_transfer(item, ledgers) for item in command.transfers.transfers)
+        options = {"strict_order": "true"} if command.transfers.strict_order else {}
+        yield from (_describe_transfer(item, ledgers) | options for item in command.transfers.transfers)
+    elif kind == "payments":
+        yield from (_describe_payment(item) for item in command.payments.payments)
     elif kind in _ITEM_FIELDS:
         for item in getattr(getattr(command, kind), _ITEM_FIELDS[kind]):
             yield dict(_describe_fields(item, ledgers))
     elif kind == "unlock":
         yield {"first_day": command.unlock.date}
     elif kind == "roles":
-        for field, value in command.roles.ListFields():
-            if isinstance(value, str):
-                yield {field.name: value}
-            else:
-                action = field.name.removesuffix("_for_owners")
-                yield from ({"action": action} | dict(_describe_fields(grant, ledgers)) for grant in value)
+        yield from _describe_roles(command.roles, ledgers)
+    elif kind is not None:
+        yield dict(_describe_fields(getattr(command, kind), ledgers))
+
+
+def _describe_roles(request: admin.ChangeRolesRequest, ledgers: Mapping[int, Ledger]) -> Iterator[dict[str, str]]:
+    for field, value in request.ListFields():
+        if isinstance(value, str):
+            yield {field.name: value}
+            continue
+        for grant in value:
+            fields = {"action": field.name.removesuffix("_for_owners")} | dict(_describe_fields(grant, ledgers))
+            yield fields if grant.ledger else fields | {"ledger": ALL}
+
+
+def _describe_payment(message: Payment) -> dict[str, str]:
+    """Return a payment's fields. A commit or a refund without an amount takes everything that is left."""
+    fields = dict(_describe_fields(message, {}))
+    if message.WhichOneof("action") in ("commit", "refund") and not message.amount:
+        fields["amount"] = ALL
+    effects = [effect for flag, effect in _EFFECTS_BY_FLAG.items() if flag.value in list[int](message.flags)]
+    return {"effect": "; ".join(effects)} | fields if effects else fields
 
 
 def _describe_transfer(message: transfer_pb2.Transfer, ledgers: Mapping[int, Ledger]) -> dict[str, str]:
@@ -171,13 +221,14 @@ def _describe_fields(
     for field, value in message.ListFields():
         name = prefix + field.name
         if isinstance(value, Uint128):
-            if (amount := unsigned(value)) != OVERDRAFT_UNCHANGED:
+            if (amount := unsigned(value)) != OVERDRAFT_UNCHANGED or field is not _OLD_OVERDRAFT_FIELD:
                 unlimited = ALL if field.name == "amount" else _REMOVED
                 yield name, unlimited if amount == AMOUNT_ALL else format_amount(amount, scale)
         elif isinstance(value, Mapping):
             yield from ((f"{name}.{key}", text) for key, text in sorted(value.items()))
         elif isinstance(value, Message):
-            yield from _describe_fields(value, ledgers, f"{name}.", scale)
+            # An empty message has an effect too. For example, it removes an account's limits.
+            yield from list(_describe_fields(value, ledgers, f"{name}.", scale)) or [(name, _REMOVED)]
         elif field.message_type is not None:
             for index, part in enumerate(value):
                 yield from _describe_fields(part, ledgers, f"{name}[{index}].", scale)

@@ -4,7 +4,7 @@ Every replica checks these rules against the roles in its own log, so a revocati
 calls `find_refusal` before it logs a change, in order to explain a refusal.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final
 
@@ -15,6 +15,8 @@ from engine.core.proposals import (
     ENDED_MAX,
     PENDING_MAX,
     PENDING_PER_PROPOSER_MAX,
+    REJECTED_BYTES_MAX,
+    AbandonProposals,
     AddProposal,
     DecideProposal,
     FinishProposal,
@@ -70,6 +72,13 @@ def may_see(settings: Settings, name: str, proposal: Proposal) -> bool:
         find_missing_right(settings.roles, name, rights) is None
         for rights in (list_approver_rights(proposal), [(Role.AUDIT, ALL_LEDGERS)])
     )
+
+
+def may_see_dry_run(roles: Roles, name: str, proposal: Proposal) -> bool:
+    """Return whether a caller may learn a proposal's effect now, which can reveal a balance to its proposer."""
+    reads = [(Role.READ, ledger) for _, ledger in proposal.rights]
+    choices = list_approver_rights(proposal), reads, [(Role.AUDIT, ALL_LEDGERS)]
+    return any(find_missing_right(roles, name, rights) is None for rights in choices)
 
 
 def find_refusal(proposals: Proposals, settings: Settings, change: ProposalChange) -> Refusal | None:
@@ -151,6 +160,8 @@ def _apply(proposals: Proposals, change: ProposalChange, time_ns: int) -> Propos
         number = 1 + max((proposal.number for proposal in proposals), default=0)
         expires_ns = time_ns + change.lifetime_s * _NS_PER_S
         return (*proposals, replace(change.proposal, number=number, proposed_ns=time_ns, expires_ns=expires_ns))
+    if isinstance(change, AbandonProposals):
+        return _abandon(proposals, dict(change.outcomes))
     if not isinstance(change, DecideProposal | FinishProposal) or not (proposal := find_proposal(proposals, change.id)):
         return proposals
     if isinstance(change, FinishProposal):
@@ -158,7 +169,31 @@ def _apply(proposals: Proposals, change: ProposalChange, time_ns: int) -> Propos
         ended = replace(proposal, state=state, outcomes=change.outcomes, replayed_items=change.replayed_items)
         return _store(proposals, ended)
     state = ProposalState.APPROVED if change.approves else ProposalState.REJECTED
-    return _store(proposals, replace(proposal, state=state, decider=change.decider, decided_ns=time_ns))
+    decided = replace(proposal, state=state, decider=change.decider, decided_ns=time_ns)
+    if change.approves or change.reason is None:
+        return _store(proposals, decided)
+    return _trim_rejected(_store(proposals, replace(decided, rejection_reason=change.reason), keeps_content=True))
+
+
+def _abandon(proposals: Proposals, outcomes: Mapping[bytes, str]) -> Proposals:
+    for proposal in list_pending(proposals):
+        if proposal.digest in outcomes:
+            state = ProposalState.REJECTED if proposal.state is ProposalState.OPEN else ProposalState.REFUSED
+            proposals = _store(proposals, replace(proposal, state=state, outcomes=(outcomes[proposal.digest],)))
+    return proposals
+
+
+def _trim_rejected(proposals: Proposals) -> Proposals:
+    """Return the proposals with only the newest `REJECTED_BYTES_MAX` of rejected content."""
+    trimmed, size = [], 0
+    for proposal in reversed(proposals):
+        size += len(proposal.content) * (not proposal.is_pending)
+        trimmed.append(_drop_content(proposal) if size > REJECTED_BYTES_MAX else proposal)
+    return tuple(reversed(trimmed))
+
+
+def _drop_content(proposal: Proposal) -> Proposal:
+    return replace(proposal, content=b"", sealed_by=(), rejection_reason=b"")
 
 
 def _expire(proposals: Proposals, expired: Iterable[Proposal]) -> Proposals:
@@ -167,10 +202,10 @@ def _expire(proposals: Proposals, expired: Iterable[Proposal]) -> Proposals:
     return proposals
 
 
-def _store(proposals: Proposals, updated: Proposal) -> Proposals:
-    """Return the proposals with a new state of a pending proposal, which loses its content if it has ended."""
+def _store(proposals: Proposals, updated: Proposal, *, keeps_content: bool = False) -> Proposals:
+    """Return the proposals with a new state of a pending proposal, which by default loses its content at its end."""
     if updated.is_pending:
         return tuple(updated if proposal.id == updated.id else proposal for proposal in proposals)
     pending = list_pending(proposals)
-    ended = (*proposals[: -len(pending)], replace(updated, content=b"", sealed_by=()))
+    ended = (*proposals[: -len(pending)], updated if keeps_content else _drop_content(updated))
     return (*ended[-ENDED_MAX:], *(proposal for proposal in pending if proposal.id != updated.id))

@@ -19,6 +19,12 @@ PENDING_MAX: Final = 256
 PENDING_PER_PROPOSER_MAX: Final = 64
 ENDED_MAX: Final = 1000
 """The number of ended proposals that stay readable."""
+REJECTED_BYTES_MAX: Final = 4 << 20
+"""The most content that rejected proposals keep. The oldest lose theirs first."""
+ERASED: Final = "ERASED"
+"""The outcome of a pending proposal that was erased with one of its accounts."""
+KEY_LOST: Final = "KEY_LOST"
+"""The outcome of a pending proposal whose key no replica has."""
 
 
 class ProposalKind(StrEnum):
@@ -30,6 +36,8 @@ class ProposalKind(StrEnum):
     ACCOUNT_UPDATES = "account_updates"
     ROLES = "roles"
     UNLOCK = "unlock"
+    RENAME = "rename"
+    """This kind needs format level 13."""
 
 
 class ProposalState(StrEnum):
@@ -64,7 +72,7 @@ class Proposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     fingerprint: bytes
     """A hash of the command without its erasable texts, which identifies a retry after `content` is gone."""
     content: bytes
-    """A random salt and the request, which hold all texts. It is empty after the proposal has ended."""
+    """A random salt and the request, which hold all texts. Of the ended proposals, only rejected ones keep it."""
     sealed_by: tuple[tuple[bytes, bytes], ...] = ()
     """The account and the key tree of each key that encrypts `content` (`engine.storage.erasure.proposal_sealing`)."""
     number: int = 0
@@ -80,6 +88,8 @@ class Proposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """For each item of a command that has run, the name of its outcome or the reason of its fault."""
     replayed_items: tuple[int, ...] = ()
     """The indexes of the `outcomes` that were stored before the run that has reported them."""
+    rejection_reason: bytes = b""
+    """The decider's explanation in UTF-8, which is encrypted and dropped together with `content`."""
 
     @property
     def is_pending(self) -> bool:
@@ -108,13 +118,17 @@ class AddProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="
     """The accounts that the command names or touches. The leader replaces them with `Proposal.sealed_by`."""
 
 
-class DecideProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="decide proposal"):
+class DecideProposal(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="decide proposal"
+):
     """A logged change that approves or rejects an open proposal."""
 
     id: bytes
     digest: bytes
     decider: str
     approves: bool
+    reason: bytes | None = None
+    """A rejection's explanation, which may be empty. With it, the proposal keeps its content. It needs level 13."""
 
 
 class FinishProposal(
@@ -133,7 +147,14 @@ class ExpireProposals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, t
     """A logged change that only ends the open proposals that are due, as every change of proposals does first."""
 
 
-ProposalChange: TypeAlias = AddProposal | DecideProposal | FinishProposal | ExpireProposals
+class AbandonProposals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="abandon proposals"):
+    """A logged change that ends pending proposals whose content is gone. It needs format level 13."""
+
+    outcomes: tuple[tuple[bytes, str], ...]
+    """The digest of each proposal, with `ERASED` or `KEY_LOST`."""
+
+
+ProposalChange: TypeAlias = AddProposal | DecideProposal | FinishProposal | ExpireProposals | AbandonProposals
 
 
 def find_proposal(proposals: Proposals, id: bytes) -> Proposal | None:

@@ -161,6 +161,11 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the identities of the callers that have the admin role, with or without the need for approval."""
         return self.list_holders(Role.ADMIN, Role.PROPOSE_ADMIN)
 
+    @property
+    def changes_need_approval(self) -> bool:
+        """Whether there are administrators, and none of them can change roles alone."""
+        return not self.list_holders(Role.ADMIN) and bool(self.list_holders(Role.PROPOSE_ADMIN))
+
     def list_holders(self, *roles: Role) -> set[str]:
         """Return the identities of the callers that have one of the roles for all ledgers."""
         return {grant.name for grant in self.grants if grant.role in roles and grant.ledger == ALL_LEDGERS}
@@ -292,8 +297,8 @@ def check_roles(roles: Roles) -> str | None:
                 f"the role {grant.role} needs a name of at most {PARTY_NAME_BYTES_MAX} bytes, so that the journal can "
                 f"hold both names of an approval; {grant.name[:40]}... has more"
             )
-    if not roles.list_holders(Role.ADMIN) and (proposers := roles.list_holders(Role.PROPOSE_ADMIN)):
-        approvers = roles.list_holders(Role.APPROVE)
+    if roles.changes_need_approval:
+        proposers, approvers = roles.administrators(), roles.list_holders(Role.APPROVE)
         if all(is_same_person(proposer, approver) for proposer in proposers for approver in approvers):
             return "every administrator would need approval, but no other caller has the role approve for all ledgers"
     return next(filter(None, map(check_owner_grant, roles.owner_grants)), None)

@@ -169,7 +169,7 @@ class ApplyProposal(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag
     """A logged change of the settings that also marks its approved proposal as applied, so that it runs only once."""
 
     id: bytes
-    change: SetRoles | ChangeGrants | SetPeriodLock
+    change: SetRoles | ChangeGrants | SetPeriodLock | RenameLedger
 
 
 class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="become cluster"):

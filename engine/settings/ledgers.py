@@ -133,7 +133,7 @@ class LedgerChanges(SettingsCoordinator):
 
         Raises `CallFailed` if the ledger is unknown or the code is invalid or taken.
         """
-        _require_code(request.code)
+        require_code(request.code)
         try:
             first_group = (await self._read_groups((self._first_group,)))[self._first_group]
             if request.ledger not in first_group.ledgers:
@@ -147,11 +147,21 @@ class LedgerChanges(SettingsCoordinator):
                     if other_ledger.ledger != request.ledger
                 ],
             )
-            await self._change_group(self._first_group, RenameLedger(request.ledger, request.code))
+            result = await self._send_change(self._first_group, RenameLedger(request.ledger, request.code))
+            if isinstance(result, Fault):
+                if result.reason == Reason.APPROVAL_REQUIRED:
+                    raise CallFailed(result)
+                raise _GroupsUnavailable({self._first_group: result})
+        except _GroupsUnavailable as error:
+            return _describe_unfinished_rename(request, error)
+        return await self.finish_rename(request)
+
+    async def finish_rename(self, request: RenameLedgerRequest) -> RenameLedgerResponse:
+        """Copy the first group's code of a ledger to the groups that are missing it. Raises `CallFailed`."""
+        try:
             return RenameLedgerResponse(ledger=await self._propagate(request.ledger))
         except _GroupsUnavailable as error:
-            ledger = Ledger(ledger=request.ledger, code=request.code)
-            return RenameLedgerResponse(ledger=ledger, unreachable=error.unreachable)
+            return _describe_unfinished_rename(request, error)
 
     async def _propagate(self, number: int) -> Ledger:
         """Copy the coordinating group's definition of a ledger to every group, then open the ledger for use in each."""
@@ -207,6 +217,10 @@ class LedgerChanges(SettingsCoordinator):
             for group, result in results.items()
             if isinstance(result, ChangeLedgersResponse)
         }
+
+
+def _describe_unfinished_rename(request: RenameLedgerRequest, error: _GroupsUnavailable) -> RenameLedgerResponse:
+    return RenameLedgerResponse(ledger=Ledger(ledger=request.ledger, code=request.code), unreachable=error.unreachable)
 
 
 def _parse_group_ledgers(response: ChangeLedgersResponse) -> GroupLedgers:
@@ -297,13 +311,13 @@ def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
 
 
 def _require_valid(request: AddLedgerRequest) -> None:
-    _require_code(request.code)
+    require_code(request.code)
     if request.scale > SCALE_MAX:
         message = f"a ledger must have 0 to {SCALE_MAX} decimal places, not {request.scale}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="scale"))
 
 
-def _require_code(code: str) -> None:
+def require_code(code: str) -> None:
     """Raise `CallFailed` for a ledger code that could not be typed unambiguously in commands."""
     if not 1 <= len(code) <= CODE_CHARACTERS_MAX or not code.isprintable() or code != code.strip() or ":" in code:
         message = (

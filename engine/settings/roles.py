@@ -6,6 +6,9 @@ result. An unavailable group catches up when an administrator repeats the reques
 The caller must be an administrator after the change, and also before it if any administrator exists. The first
 administrator is therefore a name that someone can authenticate as, and no change can lock everyone out. For the same
 reason, an approved change must leave its proposer and its approver able to make the next one.
+
+The change that ends the last outright role `admin` also puts the administrators' other roles under approval, because
+the first administrator of a cluster can otherwise still move money alone.
 """
 
 import asyncio
@@ -13,7 +16,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-import msgspec
+from msgspec.structs import asdict, replace
 
 from engine.access.callers import CallerIdentity, encode_caller_name, encode_granted_name
 from engine.access.grant_advice import build_approval_fault
@@ -104,9 +107,20 @@ class RoleChanges(SettingsCoordinator):
         super().__init__(cluster_id, groups, send_request)
         self._caller, self._approver = caller, approver
 
-    async def check(self, request: ChangeRolesRequest, *, can_enforce: bool) -> None:
-        """Raise `CallFailed` if `change` would refuse a request now."""
-        await self._plan(request, await self._change_first_group(None), can_enforce=can_enforce)
+    async def predict(self, request: ChangeRolesRequest, *, can_enforce: bool) -> ChangeRolesRequest:
+        """Return everything that `change` would alter now. Raises `CallFailed` if it would refuse the request."""
+        current = await self._change_first_group(None)
+        plan = await self._plan(request, current, can_enforce=can_enforce)
+        named = current.select_callers(plan.change.callers)
+        held = {*named.grants, *named.owner_grants}
+        added, removed = collect_grants(plan.added - held), collect_grants(plan.removed & held)
+        return ChangeRolesRequest(
+            grant=map(asdict, added.grants),
+            revoke=map(asdict, removed.grants),
+            grant_for_owners=map(asdict, added.owner_grants),
+            revoke_for_owners=map(asdict, removed.owner_grants),
+            policy="" if plan.updated.policy is current.policy else plan.updated.policy,
+        )
 
     async def change(self, request: ChangeRolesRequest, *, can_enforce: bool = True) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`.
@@ -156,7 +170,7 @@ class RoleChanges(SettingsCoordinator):
         A role with approval and the same role without it replace each other, and revoking the latter revokes both.
         """
         granted, revoked = self._parse_grants(request.grant), self._parse_grants(request.revoke)
-        replace, held = msgspec.structs.replace, current.select_callers(item.name for item in granted | revoked).grants
+        held = current.select_callers(item.name for item in granted | revoked).grants
         replaced = {replace(item, role=_OTHER_FORM[item.role]) for item in granted if item.role in _OTHER_FORM}
         replaced |= {
             replace(item, role=NEEDING_APPROVAL[item.role]) for item in revoked if item.role in NEEDING_APPROVAL
@@ -165,6 +179,9 @@ class RoleChanges(SettingsCoordinator):
         removed = revoked | self._parse_owner_grants(request.revoke_for_owners) | replaced.intersection(held) - granted
         # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
         removed |= {replace(grant, name=unquote(grant.name)) for grant in removed if _is_unencoded(unquote(grant.name))}
+        if outright := _list_administrators_grants(current, added - removed, removed):
+            removed |= outright
+            added |= {replace(grant, role=NEEDING_APPROVAL[grant.role]) for grant in outright}
         if (count := len(added) + len(removed)) > GRANTS_PER_CHANGE_MAX:
             message = f"a request can change at most {GRANTS_PER_CHANGE_MAX} grants; got {count}: send several requests"
             raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="grant"))
@@ -227,7 +244,7 @@ class RoleChanges(SettingsCoordinator):
         return ChangeRolesResponse(
             policy=roles.policy,
             grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in listed.grants],
-            owner_grants=[admin.OwnerGrant(**msgspec.structs.asdict(grant)) for grant in listed.owner_grants],
+            owner_grants=[admin.OwnerGrant(**asdict(grant)) for grant in listed.owner_grants],
             grant_count=roles.grant_count,
             caller=self._caller.name,
             unreachable=[
@@ -274,6 +291,23 @@ class RoleChanges(SettingsCoordinator):
         for problem in filter(None, map(check_owner_grant, grants)):
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, problem, field="owner"))
         return set(grants)
+
+
+def _list_administrators_grants(
+    before: Roles, added: set[Grant | OwnerGrant], removed: set[Grant | OwnerGrant]
+) -> set[Grant]:
+    """Return the outright grants that must start to need approval together with their holders' role `admin`.
+
+    A grant that the change itself adds stays outright, because its approver has seen it.
+    """
+    change = ChangeGrants(
+        before.version, before.version + 1, before.policy, collect_grants(removed), collect_grants(added)
+    )
+    if not (after := change.apply_to(before)).changes_need_approval:
+        return set()
+    old, new = before.administrators(), after.administrators()
+    grants = after.select_callers(new - old if before.changes_need_approval else new | old).grants
+    return {grant for grant in grants if grant.role in NEEDING_APPROVAL and grant not in added}
 
 
 def _is_unencoded(name: str) -> bool:

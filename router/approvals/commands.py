@@ -23,6 +23,7 @@ from engine.messages.batch import batch_from_request, find_item_faults, refuse_c
 from engine.payments.requests import list_moved_accounts
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.settings.days import is_known_zone, parse_day
+from engine.settings.ledgers import require_code
 from postingengine.v1 import admin_service_pb2 as api
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.payment_pb2 import Payment
@@ -45,6 +46,13 @@ def require_id(id: bytes) -> None:
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="id"))
 
 
+def require_reason(reason: str) -> None:
+    """Raise `CallFailed` unless a text can explain a proposal or a rejection."""
+    if (size := len(reason.encode())) > REASON_BYTES_MAX or not reason.isprintable():
+        message = f"reason must be one line of up to {REASON_BYTES_MAX} bytes; got {size} bytes"
+        raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="reason"))
+
+
 def normalize_request(request: api.ProposeRequest, proposer: str) -> None:
     """Check the form of a request, and reduce it to what the approver sees. Raises `CallFailed`."""
     require_id(request.id)
@@ -52,9 +60,7 @@ def normalize_request(request: api.ProposeRequest, proposer: str) -> None:
     if (kind := request.command.WhichOneof("request")) is None:
         message = f"command is required: set one of {', '.join(ProposalKind)}"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="command"))
-    if (size := len(request.reason.encode())) > REASON_BYTES_MAX or not request.reason.isprintable():
-        message = f"reason must be one line of up to {REASON_BYTES_MAX} bytes; got {size} bytes"
-        raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="reason"))
+    require_reason(request.reason)
     if request.expires_after_s > LIFETIME_S_MAX:
         limit = f"{LIFETIME_S_MAX}, which is {LIFETIME_S_MAX // 86_400} days"
         message = f"expires_after_s must be at most {limit}; got {request.expires_after_s}"
@@ -97,6 +103,12 @@ def list_rights(command: api.ProposedCommand, ledger_numbers: Mapping[str, int])
             rights = _list_account_rights(command.account_updates.updates, encode_updates, "updates")
         case "roles":
             rights = [(Role.ADMIN, ALL_LEDGERS)]
+        case "rename":
+            require_code(command.rename.code)
+            if command.rename.ledger not in ledger_numbers.values():
+                message = f"the cluster has no ledger {command.rename.ledger}; see `posting-engine ledgers`"
+                raise CallFailed(invalid(Reason.LEDGER_NOT_FOUND, message, field="ledger"))
+            rights = [(Role.OPERATE, command.rename.ledger)]
         case _:
             parse_day(command.unlock.date, "date")
             rights = [(Role.UNLOCK, ALL_LEDGERS)]
@@ -209,4 +221,5 @@ def describe_proposal(proposal: Proposal, cluster_id: str) -> api.Proposal:
         decided_at=proposal.decided_ns,
         outcomes=proposal.outcomes,
         replayed_items=proposal.replayed_items,
+        rejection_reason=proposal.rejection_reason.decode(),
     )

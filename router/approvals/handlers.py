@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from engine.access.callers import CallerIdentity, get_caller_identity
 from engine.core.caller_names import PARTY_NAME_BYTES_MAX, name_approved_caller
-from engine.core.proposal_rules import find_missing_right
+from engine.core.proposal_rules import find_missing_right, may_see_dry_run
 from engine.core.proposals import (
+    ERASED,
     DecideProposal,
     FinishProposal,
     Proposal,
@@ -48,6 +49,7 @@ from router.approvals.commands import (
     normalize_request,
     read_request,
     require_id,
+    require_reason,
 )
 from router.approvals.runner import CommandRunner
 from router.directory import PLACEMENT_REFRESH_S, ClusterDirectory
@@ -60,8 +62,8 @@ CHANGE_PROPOSALS: Final = "/engine.peer.v1.PeerService/ChangeProposals"
 PAGE_SIZE_MAX: Final = 100
 """The most proposals in a response, which then fits in gRPC's default limit of 4 MiB."""
 BACKGROUND_TIMEOUT_S: Final = 10.0
-ERASED: Final = "ERASED"
-"""The outcome of a command that was erased with one of its accounts before a router had reported its outcomes."""
+DRY_RUN_S_MAX: Final = 2.0
+"""Timeout for the dry run of a proposal, so that an unavailable group does not hide the proposal itself."""
 _PENDING_STATES: Final = (ProposalState.OPEN, ProposalState.APPROVED)
 _NAME_TOO_LONG: Final = refused(
     Reason.REQUEST_INVALID,
@@ -106,7 +108,7 @@ class ProposalHandlers:
         if len(name := _get_name(identity)) > PARTY_NAME_BYTES_MAX:
             raise CallFailed(_NAME_TOO_LONG)
         normalize_request(request, name)
-        has_codes = request.command.HasField("payments")
+        has_codes = request.command.WhichOneof("request") in ("payments", "rename")
         ledger_numbers = await self._runner.read_ledger_numbers(caller.deadline_s) if has_codes else {}
         addition = build_addition(request, list_rights(request.command, ledger_numbers), name, self._cluster_id)
         # The check reads the ledger, so only an entitled caller gets its result. The first group denies any other.
@@ -130,12 +132,15 @@ class ProposalHandlers:
             message = "decision is required: set it to approve or to reject"
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="decision"))
         approves = request.decision == api.PROPOSAL_DECISION_APPROVE
+        require_reason(request.reason)
+        if approves and request.reason:
+            raise CallFailed(invalid(Reason.REQUEST_INVALID, "only a rejection can have a reason", field="reason"))
         for proposal in (
             await self._read(caller, id=request.id, viewer=name, states=[ProposalState.OPEN]) if approves else ()
         ):
             if proposal.digest == request.digest and (proposed := read_request(proposal, self._cluster_id)):
                 await self._runner.check(proposal, proposed.command, name, caller.deadline_s)
-        decision = DecideProposal(request.id, request.digest, name, approves)
+        decision = DecideProposal(request.id, request.digest, name, approves, request.reason.encode() or None)
         proposal, is_new = await self._change(request.id, decision, caller)
         if proposal.state is ProposalState.APPROVED:
             try:
@@ -157,20 +162,31 @@ class ProposalHandlers:
         before_number = read_token(request.page_token, arguments)[0] if request.page_token else 0
         if not isinstance(before_number, int) or before_number < 0:
             raise invalid_token_error()
+        viewer = "" if identity is None or identity.is_member else identity.name
         proposals = await self._read(
             caller,
             size + 1,
             id=request.id,
             states=() if request.with_ended or request.id else _PENDING_STATES,
-            viewer="" if identity is None or identity.is_member else identity.name,
+            viewer=viewer,
             before_number=before_number,
         )
         if request.id and not proposals:
             raise CallFailed(PROPOSAL_NOT_FOUND)
+        described = [describe_proposal(proposal, self._cluster_id) for proposal in proposals[:size]]
+        if request.id and self._shows_dry_run(proposals[0], viewer):
+            until_s = min(caller.group_deadline_s, now_s() + DRY_RUN_S_MAX)
+            if dry_run := await self._runner.predict(proposals[0], described[0].command, until_s):
+                described[0].dry_run.CopyFrom(dry_run)
         return api.ListProposalsResponse(
-            proposals=[describe_proposal(proposal, self._cluster_id) for proposal in proposals[:size]],
+            proposals=described,
             next_page_token=make_token(arguments, (proposals[size - 1].number,)) if len(proposals) > size else "",
         )
+
+    def _shows_dry_run(self, proposal: Proposal, viewer: str) -> bool:
+        if proposal.state is not ProposalState.OPEN or not proposal.content or (roles := self._directory.roles) is None:
+            return False
+        return not viewer or may_see_dry_run(roles, viewer, proposal)
 
     async def finish_periodically(self) -> None:
         """Until cancelled, run the approved proposals that a router has left unfinished, and expire due proposals."""

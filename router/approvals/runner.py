@@ -1,6 +1,7 @@
 """Runs the command of an approved proposal through the router's own handlers."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -14,6 +15,9 @@ from engine.core.caller_names import name_approved_caller
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.proposals import FinishProposal, Proposal, ProposalKind, Right
 from engine.core.roles import Grant, Policy, Role, Roles
+from engine.messages.predicted_results import describe_result
+from engine.payments.caller_session import CallerSession
+from engine.payments.dry_run import DryRun
 from engine.payments.groups import PaymentCluster
 from engine.payments.handlers import PaymentHandlers
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
@@ -27,19 +31,24 @@ from engine.rpc.faults import (
     Logged,
     Reason,
     fault_from_status,
+    fault_to_status,
     outcome_unknown,
+    unavailable,
 )
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.settings.books import BookChanges
+from engine.settings.ledgers import LedgerChanges
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.payment_pb2 import PostPaymentsRequest, PostPaymentsResponse
+from postingengine.v1.types_pb2 import Ledger
 from router.admin.settings import ClusterSettingsHandlers
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
+from router.request_context import build_handlers
 
 APPLIED: Final = "APPLIED"
 """The outcome of a change of settings that has taken effect."""
@@ -64,11 +73,17 @@ class CommandRunner:
     ) -> None:
         """Take the router's PostingService handlers by RPC name, without their checks of the caller."""
         self._directory, self._settings, self._handlers, self._cluster = directory, settings, handlers, cluster
+        reads: dict[str, Any] = {"ReadDays": settings.read_days, "ReadBookSettings": settings.read_books}
+        self._calendar_handlers = cast(dict[str, UnaryHandler], build_handlers(reads, directory.config.limits))
+        """The reads that the dry run of a transfer with a value date needs, which every role allows."""
 
     async def read_ledger_numbers(self, deadline_s: float) -> dict[str, int]:
         """Return the number of each ledger by its code."""
+        return {ledger.code: ledger.ledger for ledger in await self._read_ledgers(deadline_s)}
+
+    async def _read_ledgers(self, deadline_s: float) -> Sequence[Ledger]:
         data = await self._handlers["ListLedgers"](b"", cast(Context, InternalContext(deadline_s)))
-        return {ledger.code: ledger.ledger for ledger in posting.ListLedgersResponse.FromString(data).ledgers}
+        return posting.ListLedgersResponse.FromString(data).ledgers
 
     async def check(
         self, proposal: Proposal, command: admin.ProposedCommand, approver: str, deadline_s: float
@@ -79,9 +94,7 @@ class CommandRunner:
         """
         proposer, accounts = proposal.name_proposer(self._directory.config.cluster_id), set[bytes]()
         if proposal.kind is ProposalKind.ROLES:
-            arguments = self._settings.build_change_arguments(CallerContext(deadline_s))
-            changes = RoleChanges(*arguments, CallerIdentity(proposer, is_member=False), approver)
-            await changes.check(command.roles, can_enforce=requires_tls(self._directory.config))
+            await self._predict_roles(command.roles, proposer, approver, deadline_s)
         elif proposal.kind is ProposalKind.PAYMENTS and not approver:
             request = PostPaymentsRequest(payments=command.payments.payments, dry_run=True)
             for result in await self._post(proposal, request, proposer, deadline_s):
@@ -89,6 +102,42 @@ class CommandRunner:
                     raise CallFailed(fault)
                 accounts.update(UUID(id).bytes for leg in result.legs for id in (leg.debit, leg.credit))
         return accounts
+
+    async def predict(
+        self, proposal: Proposal, command: admin.ProposedCommand, deadline_s: float
+    ) -> admin.ProposalDryRun | None:
+        """Return what an approval would do now, or None if the command's own fields show that. Never raises a fault."""
+        proposer = proposal.name_proposer(self._directory.config.cluster_id)
+        try:
+            match proposal.kind:
+                case ProposalKind.ROLES:
+                    return admin.ProposalDryRun(
+                        roles=await self._predict_roles(command.roles, proposer, "", deadline_s)
+                    )
+                case ProposalKind.PAYMENTS:
+                    request = PostPaymentsRequest(payments=command.payments.payments, dry_run=True)
+                    return admin.ProposalDryRun(results=await self._post(proposal, request, proposer, deadline_s))
+                case ProposalKind.TRANSFERS:
+                    context, transfers = cast(Context, InternalContext(deadline_s)), command.transfers.transfers
+                    session = CallerSession(self._bind(proposal, proposer), context, deadline_s)
+                    results = await DryRun(session, context).predict(transfers)
+                    ledgers = {ledger.ledger: ledger for ledger in await self._read_ledgers(deadline_s)}
+                    return admin.ProposalDryRun(
+                        results=map(partial(describe_result, ledgers), transfers, results, strict=True)
+                    )
+        except CallFailed as error:
+            return admin.ProposalDryRun(fault=fault_to_status(error.fault))
+        except Exception as error:
+            fault = unavailable(Reason.NOT_READY, f"the dry run has failed, so read the proposal again: {error}")
+            return admin.ProposalDryRun(fault=fault_to_status(fault))
+        return None
+
+    async def _predict_roles(
+        self, request: admin.ChangeRolesRequest, proposer: str, approver: str, deadline_s: float
+    ) -> admin.ChangeRolesRequest:
+        arguments = self._settings.build_change_arguments(CallerContext(deadline_s))
+        changes = RoleChanges(*arguments, CallerIdentity(proposer, is_member=False), approver)
+        return await changes.predict(request, can_enforce=requires_tls(self._directory.config))
 
     async def run(
         self, proposal: Proposal, command: admin.ProposedCommand, deadline_s: float, *, is_first_attempt: bool
@@ -115,18 +164,22 @@ class CommandRunner:
 
     async def _post(self, proposal: Proposal, request: Message, name: str, deadline_s: float) -> Sequence[Any]:
         """Send a request as a caller that has only the proposal's rights, and return the result of each item."""
+        (rpc, response_type), context = _RPCS[proposal.kind], cast(Context, InternalContext(deadline_s))
+        response = await self._bind(proposal, name)[rpc](request.SerializeToString(), context)
+        return list(response_type.FromString(response).results)
+
+    def _bind(self, proposal: Proposal, name: str) -> dict[str, UnaryHandler]:
+        """Return handlers by RPC name that serve each call as a caller that has only the proposal's rights."""
         config = self._directory.config
         roles = _build_roles(name, proposal.rights)
         rules = CallerRules(AccessControl(config.cluster_id, lambda: roles), CallerLimits(config.limits))
         payments = PaymentHandlers(config.limits, self._cluster)
-        handlers = bind_to_caller({**self._handlers, **payments.handlers()}, name, rules)
+        handlers = bind_to_caller({**self._handlers, **payments.handlers()}, name, rules) | self._calendar_handlers
         payments.connect(self._handlers, handlers)
-        rpc, response_type = _RPCS[proposal.kind]
-        response = await handlers[rpc](request.SerializeToString(), cast(Context, InternalContext(deadline_s)))
-        return list(response_type.FromString(response).results)
+        return handlers
 
     async def _change_settings(self, proposal: Proposal, command: admin.ProposedCommand, caller: CallerContext) -> None:
-        """Have every group log a change of roles or an unlock."""
+        """Have every group log a change of roles, an unlock or a ledger's new code."""
         cluster_id, groups, send = self._settings.build_change_arguments(caller)
 
         async def send_for_proposal(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
@@ -134,12 +187,15 @@ class CommandRunner:
                 request.proposal, request.proposal_digest = proposal.id, proposal.digest
             return await send(group, request)
 
-        result: admin.ChangeRolesResponse | admin.BookSettings
+        result: admin.ChangeRolesResponse | admin.BookSettings | admin.RenameLedgerResponse
         if proposal.kind is ProposalKind.UNLOCK:
             books = BookChanges(cluster_id, groups, send_for_proposal)
             result = (
                 await books.finish_change() if proposal.is_applied else (await books.unlock(command.unlock)).settings
             )
+        elif proposal.kind is ProposalKind.RENAME:
+            ledgers = LedgerChanges(cluster_id, groups, send_for_proposal)
+            result = await (ledgers.finish_rename if proposal.is_applied else ledgers.rename)(command.rename)
         else:
             proposer = CallerIdentity(proposal.name_proposer(cluster_id), is_member=False)
             roles = RoleChanges(cluster_id, groups, send_for_proposal, proposer, proposal.name_decider(cluster_id))

@@ -235,7 +235,6 @@ def test_command_reports_each_failed_read_of_an_archive(cluster, bucket, tmp_pat
                 problems.append(f"{name}, {fault}: no failure")
         else:
             is_named = Path(name).name in message or name.endswith(".yml") or (fault == "removed" and kind in message)
-            is_named |= name.endswith("keys") and fault == "failed read" and os.strerror(errno.EIO) in message
             if code not in list_right_codes(name, fault) or not is_named or (work / "new").exists():
                 problems.append(f"{name}, {fault}: {code!r} {errors[-400:]}")
     assert not problems, "\n".join(problems)

@@ -111,7 +111,7 @@ async def list_proposals(call: Call, query: proposal_types.ProposalQuery) -> pro
 
 
 async def get_proposal(call: Call, _: inputs.Input) -> proposal_types.Proposal:
-    """Read a proposal."""
+    """Read a proposal with its dry run."""
     return _render_proposal(await call.session.client.proposal(call.path_id))
 
 
@@ -128,12 +128,12 @@ async def approve_proposal(call: Call, body: proposal_types.Decision) -> proposa
     return _render_proposal(proposal)
 
 
-async def reject_proposal(call: Call, body: proposal_types.Decision) -> proposal_types.Proposal:
+async def reject_proposal(call: Call, body: proposal_types.Rejection) -> proposal_types.Proposal:
     """Reject a proposal.
 
     The request needs the `approve` role, unless the proposer withdraws its own proposal.
     """
-    return _render_proposal(await call.session.client.reject(call.path_id, body.digest))
+    return _render_proposal(await call.session.client.reject(call.path_id, body.digest, reason=body.reason))
 
 
 def _render_proposal(proposal: Proposal) -> proposal_types.Proposal:
@@ -151,6 +151,8 @@ def _render_proposal(proposal: Proposal) -> proposal_types.Proposal:
         format_time(proposal.decided_at) if proposal.decider else None,
         list(proposal.outcomes),
         list(proposal.replayed_items),
+        proposal.rejection_reason or msgspec.UNSET,
+        list(map(dict, proposal.dry_run)) or msgspec.UNSET,
     )
 
 
@@ -172,11 +174,14 @@ OPERATIONS: Final = (
             "POST",
             f"/v1/proposals/{{proposal}}/{name}",
             handler,
-            proposal_types.Decision,
+            body_type,
             proposal_types.Proposal,
             takes_key=False,
             own_role="approve",
         )
-        for name, handler in (("approve", approve_proposal), ("reject", reject_proposal))
+        for name, handler, body_type in (
+            ("approve", approve_proposal, proposal_types.Decision),
+            ("reject", reject_proposal, proposal_types.Rejection),
+        )
     ),
 )

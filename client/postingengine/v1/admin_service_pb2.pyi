@@ -882,23 +882,25 @@ class ChangeRolesResponse(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., owner_grants: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., grant_count: _Optional[int] = ..., revoked_roles: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ...) -> None: ...
 
 class ProposedCommand(_message.Message):
-    __slots__ = ("transfers", "payments", "new_accounts", "account_updates", "roles", "unlock")
+    __slots__ = ("transfers", "payments", "new_accounts", "account_updates", "roles", "unlock", "rename")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     NEW_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_UPDATES_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     UNLOCK_FIELD_NUMBER: _ClassVar[int]
+    RENAME_FIELD_NUMBER: _ClassVar[int]
     transfers: _posting_service_pb2.PostTransfersRequest
     payments: _payment_pb2.PostPaymentsRequest
     new_accounts: _posting_service_pb2.CreateAccountsRequest
     account_updates: _posting_service_pb2.UpdateAccountsRequest
     roles: ChangeRolesRequest
     unlock: UnlockPeriodRequest
-    def __init__(self, transfers: _Optional[_Union[_posting_service_pb2.PostTransfersRequest, _Mapping]] = ..., payments: _Optional[_Union[_payment_pb2.PostPaymentsRequest, _Mapping]] = ..., new_accounts: _Optional[_Union[_posting_service_pb2.CreateAccountsRequest, _Mapping]] = ..., account_updates: _Optional[_Union[_posting_service_pb2.UpdateAccountsRequest, _Mapping]] = ..., roles: _Optional[_Union[ChangeRolesRequest, _Mapping]] = ..., unlock: _Optional[_Union[UnlockPeriodRequest, _Mapping]] = ...) -> None: ...
+    rename: RenameLedgerRequest
+    def __init__(self, transfers: _Optional[_Union[_posting_service_pb2.PostTransfersRequest, _Mapping]] = ..., payments: _Optional[_Union[_payment_pb2.PostPaymentsRequest, _Mapping]] = ..., new_accounts: _Optional[_Union[_posting_service_pb2.CreateAccountsRequest, _Mapping]] = ..., account_updates: _Optional[_Union[_posting_service_pb2.UpdateAccountsRequest, _Mapping]] = ..., roles: _Optional[_Union[ChangeRolesRequest, _Mapping]] = ..., unlock: _Optional[_Union[UnlockPeriodRequest, _Mapping]] = ..., rename: _Optional[_Union[RenameLedgerRequest, _Mapping]] = ...) -> None: ...
 
 class Proposal(_message.Message):
-    __slots__ = ("id", "digest", "state", "kind", "ledgers", "proposer", "proposed_at", "expires_at", "reason", "command", "decider", "decided_at", "outcomes", "replayed_items")
+    __slots__ = ("id", "digest", "state", "kind", "ledgers", "proposer", "proposed_at", "expires_at", "reason", "command", "decider", "decided_at", "outcomes", "replayed_items", "rejection_reason", "dry_run")
     ID_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -913,6 +915,8 @@ class Proposal(_message.Message):
     DECIDED_AT_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_ITEMS_FIELD_NUMBER: _ClassVar[int]
+    REJECTION_REASON_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     digest: bytes
     state: ProposalState
@@ -927,7 +931,19 @@ class Proposal(_message.Message):
     decided_at: int
     outcomes: _containers.RepeatedScalarFieldContainer[str]
     replayed_items: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., state: _Optional[_Union[ProposalState, str]] = ..., kind: _Optional[str] = ..., ledgers: _Optional[_Iterable[int]] = ..., proposer: _Optional[str] = ..., proposed_at: _Optional[int] = ..., expires_at: _Optional[int] = ..., reason: _Optional[str] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ..., decider: _Optional[str] = ..., decided_at: _Optional[int] = ..., outcomes: _Optional[_Iterable[str]] = ..., replayed_items: _Optional[_Iterable[int]] = ...) -> None: ...
+    rejection_reason: str
+    dry_run: ProposalDryRun
+    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., state: _Optional[_Union[ProposalState, str]] = ..., kind: _Optional[str] = ..., ledgers: _Optional[_Iterable[int]] = ..., proposer: _Optional[str] = ..., proposed_at: _Optional[int] = ..., expires_at: _Optional[int] = ..., reason: _Optional[str] = ..., command: _Optional[_Union[ProposedCommand, _Mapping]] = ..., decider: _Optional[str] = ..., decided_at: _Optional[int] = ..., outcomes: _Optional[_Iterable[str]] = ..., replayed_items: _Optional[_Iterable[int]] = ..., rejection_reason: _Optional[str] = ..., dry_run: _Optional[_Union[ProposalDryRun, _Mapping]] = ...) -> None: ...
+
+class ProposalDryRun(_message.Message):
+    __slots__ = ("results", "roles", "fault")
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
+    results: _containers.RepeatedCompositeFieldContainer[_payment_pb2.PaymentResult]
+    roles: ChangeRolesRequest
+    fault: _status_pb2.Status
+    def __init__(self, results: _Optional[_Iterable[_Union[_payment_pb2.PaymentResult, _Mapping]]] = ..., roles: _Optional[_Union[ChangeRolesRequest, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class ProposeRequest(_message.Message):
     __slots__ = ("id", "reason", "expires_after_s", "command")
@@ -948,14 +964,16 @@ class ProposeResponse(_message.Message):
     def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ...) -> None: ...
 
 class DecideProposalRequest(_message.Message):
-    __slots__ = ("id", "digest", "decision")
+    __slots__ = ("id", "digest", "decision", "reason")
     ID_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     DECISION_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     digest: bytes
     decision: ProposalDecision
-    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., decision: _Optional[_Union[ProposalDecision, str]] = ...) -> None: ...
+    reason: str
+    def __init__(self, id: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., decision: _Optional[_Union[ProposalDecision, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class DecideProposalResponse(_message.Message):
     __slots__ = ("proposal",)

@@ -10,7 +10,14 @@ import numpy as np
 
 from engine.core.books import SetChart, SetPeriodLock, encode_books
 from engine.core.business_days import CloseDay, CloseDays, SetCalendar, encode_days, keep_locked_days
-from engine.core.formats.log_record import BOOKS_RULES, FORMAT_VERSION, PAYMENT_RULES, ROUTE_RULES, TENANT_RULES
+from engine.core.formats.log_record import (
+    BOOKS_RULES,
+    FORMAT_VERSION,
+    PAYMENT_RULES,
+    ROUTE_RULES,
+    STORED_PAYMENT_RULES,
+    TENANT_RULES,
+)
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import ChangeGrants, encode_roles
@@ -31,7 +38,16 @@ from engine.core.settings_change import (
 )
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
+from engine.rpc.faults import (
+    PERMISSION_DENIED,
+    CallFailed,
+    Fault,
+    Reason,
+    invalid,
+    outcome_unknown,
+    overloaded,
+    unavailable,
+)
 from engine.service.api.proposals import require_unapplied
 from engine.service.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
@@ -48,6 +64,12 @@ _REQUESTED_CHANGES: Final = (
     *(AwaitCutover, MoveSlots, AdvanceChainRouting, SetChart, SetPeriodLock),
 )
 """The changes that a router, a command or another group may send."""
+_RENAME_NEEDS_APPROVAL: Final = Fault(
+    PERMISSION_DENIED,
+    Reason.APPROVAL_REQUIRED,
+    "nothing was renamed, because every administrator needs approval, and a new code stops all payments that use the "
+    "old code: send this request as a proposal, with --propose on the command line or with the RPC Propose",
+)
 _LOCKED_MEANWHILE: Final = overloaded(
     "the chart was not changed, because days were locked meanwhile: repeat the request"
 )
@@ -83,9 +105,12 @@ async def change_ledgers(
     settings = await replica.read(consistency, deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
         version, payload = _choose_version(change), request.change
-        if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock):
+        if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock | RenameLedger):
             require_unapplied(replica, request.proposal, request.proposal_digest)
-            version, payload = PAYMENT_RULES, encode_change(ApplyProposal(request.proposal, change))
+            version = STORED_PAYMENT_RULES if isinstance(change, RenameLedger) else max(version, PAYMENT_RULES)
+            payload = encode_change(ApplyProposal(request.proposal, change))
+        elif isinstance(change, RenameLedger) and _is_first_group(replica) and settings.roles.changes_need_approval:
+            raise CallFailed(_RENAME_NEEDS_APPROVAL)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         turn = replica.settings_turn if isinstance(change, SetCalendar | SetChart | SetPeriodLock) else nullcontext()
         try:
@@ -142,6 +167,10 @@ def _choose_version(change: SettingsChange) -> int:
     return ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
 
 
+def _is_first_group(replica: Replica) -> bool:
+    return replica.identity.group == min(slot_range.group for slot_range in replica.settings().slots)
+
+
 def _require_locked_days_kept(replica: Replica, change: SetCalendar) -> None:
     """Raise `CallFailed` if the first group is about to log a calendar that moves the end of a locked day.
 
@@ -149,9 +178,12 @@ def _require_locked_days_kept(replica: Replica, change: SetCalendar) -> None:
     (`test_calendar_that_was_planned_before_a_lock_is_refused`). The other groups only copy the first group's decision.
     """
     settings = replica.settings()
-    is_first_group = replica.identity.group == min(slot_range.group for slot_range in settings.slots)
     kept = keep_locked_days(settings.days.calendar, change.calendar, settings.books.lock.through.day)
-    if is_first_group and change.calendar.version > settings.days.calendar.version and kept != change.calendar:
+    if (
+        _is_first_group(replica)
+        and change.calendar.version > settings.days.calendar.version
+        and kept != change.calendar
+    ):
         message = "the calendar was not changed, because it would move the ends of locked days: repeat the request"
         raise CallFailed(overloaded(message))
 

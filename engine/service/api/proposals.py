@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from engine.access.grant_advice import advise_ledger_grant
-from engine.core.formats.log_record import PAYMENT_RULES
+from engine.core.formats.log_record import PAYMENT_RULES, STORED_PAYMENT_RULES
 from engine.core.proposal_rules import (
     Refusal,
     find_missing_right,
@@ -17,14 +17,18 @@ from engine.core.proposal_rules import (
     may_see,
 )
 from engine.core.proposals import (
+    ERASED,
+    KEY_LOST,
     PENDING_MAX,
     PENDING_PER_PROPOSER_MAX,
+    AbandonProposals,
     AddProposal,
     DecideProposal,
     ExpireProposals,
     FinishProposal,
     Proposal,
     ProposalChange,
+    ProposalKind,
     Proposals,
     ProposalState,
     Right,
@@ -49,11 +53,14 @@ from engine.rpc.faults import (
     refused,
 )
 from engine.service.replica import Replica
-from engine.storage.erasure.proposal_sealing import open_proposal, seal_proposal
+from engine.storage.erasure.proposal_sealing import list_missing_trees, open_proposal, seal_proposal, seal_reason
+from engine.upgrade_gate.levels import LEVEL_13
 from postingengine.v1.types_pb2 import Consistency
 
 LOG: Final = get_audit_logger("approvals")
 
+KEY_SEARCH_S_MAX: Final = 1.0
+"""Timeout for requesting a proposal's missing key from the other replicas."""
 _UNCONFIRMED: Final = outcome_unknown(
     "the request was not confirmed before the deadline, and may still take effect; retry it with the same id"
 )
@@ -96,6 +103,8 @@ async def change_proposals(
         for proposal in due:
             _write_audit_line("expiring a proposal", proposal, "")
         proposals, settings = await _log_change(replica, ExpireProposals(), "", deadline_s)
+    if not isinstance(change, FinishProposal):  # Its outcomes are better than any that this replica could give.
+        proposals, settings = await _abandon_unreadable(replica, proposals, settings, request, deadline_s)
     is_logged = change is not None and _is_new(proposals, settings, change)
     if change is not None and is_logged:
         logged: ProposalChange = change
@@ -104,9 +113,12 @@ async def change_proposals(
         elif isinstance(change, DecideProposal) and change.approves and _is_erased(replica, proposals, change):
             # A mere refusal would not be permanent, because the next leader may not have destroyed the key yet.
             logged = replace(change, approves=False)
+        elif isinstance(change, DecideProposal) and not change.approves:
+            logged = _seal_rejection(replica, change, _get_subject(proposals, change))
         _audit_change(proposals, logged, identity)
         proposals, settings = await _log_change(replica, logged, identity, deadline_s)
-        if logged != change and _get_subject(proposals, change).state is ProposalState.REJECTED:
+        is_approval = isinstance(change, DecideProposal) and change.approves
+        if is_approval and logged != change and _get_subject(proposals, change).state is ProposalState.REJECTED:
             raise CallFailed(_ERASED)
         if _is_new(proposals, settings, change):  # The record had no effect, although the rules allow it now.
             raise CallFailed(overloaded("other requests are changing proposals or roles right now; retry shortly"))
@@ -129,10 +141,39 @@ def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
         raise CallFailed(overloaded("the proposal has changed meanwhile; retry to get its state"))
 
 
+async def _abandon_unreadable(
+    replica: Replica, proposals: Proposals, settings: Settings, request: ChangeProposalsRequest, deadline_s: float
+) -> tuple[Proposals, Settings]:
+    """End the selected proposals that can never run, because they are erased or their key is lost."""
+    while replica.identity.config.standby is None and replica.gate.allows(LEVEL_13):
+        pending = [proposal for proposal in _select(proposals, settings, request) if proposal.is_pending]
+        ring, lost_trees = replica.machine.store.keys.ring, set[bytes]()
+        if missing_trees := {tree for proposal in pending for tree in list_missing_trees(proposal, ring)}:
+            until_s = min(deadline_s, asyncio.get_running_loop().time() + KEY_SEARCH_S_MAX)
+            lost_trees = await replica.key_exchange.find_lost_trees(missing_trees, until_s)
+        outcomes = []
+        for proposal in pending:
+            opened = _open(replica, proposal)
+            if list_missing_trees(opened, ring) & lost_trees or not (opened.content or opened.sealed_by):
+                outcomes.append((proposal.digest, outcome := KEY_LOST if opened.sealed_by else ERASED))
+                _write_audit_line("abandoning a proposal", proposal, "", outcomes=[outcome])
+        if not outcomes:
+            break
+        proposals, settings = await _log_change(replica, AbandonProposals(tuple(outcomes)), "", deadline_s)
+    return proposals, settings
+
+
 async def _seal(replica: Replica, addition: AddProposal, deadline_s: float) -> AddProposal:
     accounts = sorted(set(addition.accounts) - replica.machine.store.keys.ring.erased)
     keys = await replica.key_exchange.acquire_keys(accounts, deadline_s)
     return AddProposal(seal_proposal(addition.proposal, keys), addition.lifetime_s)
+
+
+def _seal_rejection(replica: Replica, rejection: DecideProposal, proposal: Proposal) -> DecideProposal:
+    """Return a rejection that keeps its proposal's content, unless it must be readable by the previous release."""
+    if rejection.reason is None and not replica.gate.allows(LEVEL_13):
+        return rejection
+    return replace(rejection, reason=seal_reason(rejection.reason or b"", proposal, replica.machine.store.keys.ring))
 
 
 def _open(replica: Replica, proposal: Proposal) -> Proposal:
@@ -158,16 +199,31 @@ async def _read_current(replica: Replica, deadline_s: float) -> tuple[Proposals,
 async def _log_change(
     replica: Replica, change: ProposalChange, identity: str, deadline_s: float
 ) -> tuple[Proposals, Settings]:
+    if feature := _name_new_feature(change):
+        replica.gate.require(feature, LEVEL_13)
+    version = STORED_PAYMENT_RULES if feature else PAYMENT_RULES
     try:
         async with asyncio.timeout_at(deadline_s):
             frees = not isinstance(change, AddProposal)
-            await replica.pipeline.log_change(encode_change(change), identity, frees=frees, version=PAYMENT_RULES)
+            await replica.pipeline.log_change(encode_change(change), identity, frees=frees, version=version)
     except TimeoutError:
         raise CallFailed(_UNCONFIRMED) from None
     try:
         return await _read_current(replica, deadline_s)
     except CallFailed:
         raise CallFailed(_UNCONFIRMED) from None
+
+
+def _name_new_feature(change: ProposalChange) -> str:
+    """Return the part of a change that needs format level 13, or an empty text."""
+    match change:
+        case AddProposal(Proposal(kind=ProposalKind.RENAME)):
+            return "proposals to rename a ledger"
+        case DecideProposal(reason=bytes()):
+            return "reasons for rejections"
+        case AbandonProposals():
+            return "ending unreadable proposals"
+    return ""
 
 
 def _is_new(proposals: Proposals, settings: Settings, change: ProposalChange) -> bool:
@@ -179,7 +235,9 @@ def _is_new(proposals: Proposals, settings: Settings, change: ProposalChange) ->
         raise CallFailed(_FAULTS[refusal])
     proposal = _get_subject(proposals, change)
     if refusal is Refusal.ENDED:
-        message = f"the proposal is no longer open, because it is {proposal.state}: a new proposal needs a new id"
+        causes = {ERASED: " (it was erased with one of its accounts)", KEY_LOST: " (its key is lost)"}
+        state = f"{proposal.state}{causes.get(''.join(proposal.outcomes), '')}"
+        message = f"the proposal is no longer open, because it is {state}: a new proposal needs a new id"
         raise CallFailed(refused(Reason.PROPOSAL_ENDED, message))
     if isinstance(change, DecideProposal) and refusal is Refusal.DECIDER_LACKS_ROLE:
         raise CallFailed(_describe_denial(settings, change.decider, list_approver_rights(proposal)))
@@ -192,7 +250,10 @@ def _is_new(proposals: Proposals, settings: Settings, change: ProposalChange) ->
 def _get_subject(proposals: Proposals, change: ProposalChange) -> Proposal:
     if isinstance(change, AddProposal):
         return change.proposal
-    if isinstance(change, ExpireProposals) or (proposal := find_proposal(proposals, change.id)) is None:
+    if (
+        isinstance(change, ExpireProposals | AbandonProposals)
+        or (proposal := find_proposal(proposals, change.id)) is None
+    ):
         raise CallFailed(PROPOSAL_NOT_FOUND)
     return proposal
 

@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from itertools import starmap
 from typing import Final
 
 import cryptography.hazmat.primitives.ciphers.aead  # noqa: F401 - otherwise the first text would wait for this import
@@ -126,6 +127,26 @@ class KeyExchange:
                 await self._generate_tree()
         (tree_id,) = await self._wait_for_majority([{id} for id in self._ring.trees], deadline_s)
         return self._ring.trees[tree_id]
+
+    async def find_lost_trees(self, trees: set[bytes], deadline_s: float) -> set[bytes]:
+        """Request the ring of every replica now, and return those of `trees` that none of them has.
+
+        The result is empty unless a majority of this group responds, because a majority has once stored each tree.
+        """
+        replica, get_client, holdings = self._replica, self._get_client, dict[str, frozenset[bytes]]()
+        if get_client is None:
+            return set()
+
+        async def fetch(address: str, group: int) -> None:
+            with suppress(grpc.aio.AioRpcError, KeyRingDamaged, TimeoutError):
+                async with asyncio.timeout_at(deadline_s):
+                    await self._fetch(get_client(group), address)
+                holdings[address] = self._trees[address]
+
+        await asyncio.gather(*starmap(fetch, self._list_peers().items()))
+        voters = replica.log.status().voters or [member.id for member in replica.members.replicas]
+        count = sum(id == replica.identity.replica.id or replica.members.address_of(id) in holdings for id in voters)
+        return trees.difference(self._ring.trees, *holdings.values()) if 2 * count > len(voters) else set()
 
     def _derive_keys(self, accounts: Collection[bytes]) -> dict[bytes, AccountKey]:
         keys = dict[bytes, AccountKey]()

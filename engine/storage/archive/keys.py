@@ -7,7 +7,7 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import ArchiveManifest, read_manifest
-from engine.storage.archive.paths import ArchivePath
+from engine.storage.archive.paths import ArchivePath, read_file
 from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
 
@@ -20,7 +20,7 @@ def read_keys(archive: ArchivePath, manifest: ArchiveManifest) -> KeyRing:
         return KeyRing()
     path = archive / KEYS_FILE
     try:
-        return KeyRing.decode(path.read_bytes())
+        return KeyRing.decode(read_file(path))
     except (FileNotFoundError, KeyRingDamaged) as error:
         message = (
             f"{path} is missing or damaged, so the archive's names, descriptions and metadata cannot be read: continue "

@@ -26,16 +26,38 @@ def open_proposal(proposal: Proposal, ring: KeyRing) -> Proposal:
         return proposal
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415 - slow to import
 
+    if (key := _derive_key(proposal, ring)) is None:
+        is_missing = bool(list_missing_trees(proposal, ring))
+        return replace(proposal, content=b"", rejection_reason=b"", sealed_by=proposal.sealed_by if is_missing else ())
+    content = AESSIV(key).decrypt(proposal.content, None)
+    reason = proposal.rejection_reason and AESSIV(key).decrypt(proposal.rejection_reason, [proposal.digest])
+    return replace(proposal, content=content, rejection_reason=reason, sealed_by=())
+
+
+def seal_reason(reason: bytes, proposal: Proposal, ring: KeyRing) -> bytes:
+    """Return the reason for rejecting a stored proposal as it must be logged, which is empty if a key is gone."""
+    if not (reason and proposal.sealed_by):
+        return reason
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415 - slow to import
+
+    return b"" if (key := _derive_key(proposal, ring)) is None else AESSIV(key).encrypt(reason, [proposal.digest])
+
+
+def list_missing_trees(proposal: Proposal, ring: KeyRing) -> set[bytes]:
+    """Return the ids of the key trees that encrypt a proposal, and that a ring does not have."""
+    return {tree for _, tree in proposal.sealed_by if tree not in ring.trees}
+
+
+def _derive_key(proposal: Proposal, ring: KeyRing) -> bytes | None:
     keys = dict[tuple[bytes, bytes], bytes]()
     for tree in {tree for _, tree in proposal.sealed_by}:
         if tree not in ring.trees:
-            return replace(proposal, content=b"")
+            return None
         derived = ring.trees[tree].derive_keys([account for account, used in proposal.sealed_by if used == tree])
         keys |= {(account, tree): key for account, key in derived.items()}
     if len(keys) < len(proposal.sealed_by):
-        return replace(proposal, content=b"", sealed_by=())
-    content = AESSIV(_combine_keys(keys[source] for source in proposal.sealed_by)).decrypt(proposal.content, None)
-    return replace(proposal, content=content, sealed_by=())
+        return None
+    return _combine_keys(keys[source] for source in proposal.sealed_by)
 
 
 def _combine_keys(keys: Iterable[bytes]) -> bytes:

@@ -27,6 +27,14 @@ async def test_each_visitor_sees_the_proposals_of_the_api_as_text(tmp_path):
             listed = {proposal.id for proposal in await bank.clients[name].proposals()}
             assert {proposal.id for proposal in proposals if str(proposal.id) in page} == listed, name
     assert [name for name, page in pages.items() if "No proposal" in page] == ["shop"]
-    for text in ("Transfer of 12.50 EUR", "&lt;b&gt;urgent", "Only 20 of 21 items", "client/shop"):
+    for text in (
+        "Transfer of 12.50 EUR",
+        "&lt;b&gt;urgent",
+        "Only 20 of 21 items",
+        "client/shop",
+        "21 transfers of 0.21 USD",
+        "dry run 1 of 1",
+    ):
         assert text in pages["checker"]
     assert "Alice Lee" not in pages["both"], "a name needs the role read"
+    assert "<code>audit</code>" in pages["shop"] and "<code>audit</code>" not in pages["checker"]

@@ -58,6 +58,7 @@ ERASURE_WAITS_S: Final = (0.0, 0.0, 0.2, 2.0)
 """How long an approver may wait for the destruction of a redacted customer's key."""
 COUNTS: Final = Counter[str]()
 """How often each kind of proposal has run and each rare path was reached, which shows that seeds reach them."""
+_REJECTION_REASON: Final = "no ticket"
 _RAN: Final = (admin.PROPOSAL_STATE_DONE, admin.PROPOSAL_STATE_REFUSED)
 _PENDING: Final = (admin.PROPOSAL_STATE_OPEN, admin.PROPOSAL_STATE_APPROVED)
 
@@ -147,6 +148,17 @@ class Office:
         seen = case.seen
         if proposal.state in (admin.PROPOSAL_STATE_APPROVED, *_RAN) and not case.has_approval:
             raise Violation("proposal runs without its approval", f"{case.plan} has led to {proposal}")
+        if proposal.rejection_reason and proposal.rejection_reason != _REJECTION_REASON:
+            raise Violation("rejection has another reason", proposal)
+        if case.plan is Plan.REJECT and proposal.decider == name_caller(self._prepared_cluster_id, Caller.CHECKER):
+            if not (proposal.rejection_reason and proposal.command == case.request.command):
+                raise Violation("rejected proposal hides its request", proposal)
+            COUNTS["rejections with a reason"] += 1
+        for marked, result in zip(case.request.command.transfers.transfers, proposal.dry_run.results, strict=False):
+            if case in self._cases and result.outcome == Outcome.POSTED:
+                if int(result.amount.replace(".", "")) != number(marked.amount):
+                    raise Violation("dry run shows another amount", proposal)
+                COUNTS["dry runs"] += 1
         if seen is not None and (seen.digest != proposal.digest or (seen.state not in _PENDING and seen != proposal)):
             is_same_end = (seen.digest, seen.state, seen.outcomes) == (
                 proposal.digest,
@@ -310,7 +322,7 @@ class Office:
                 await self._call(Caller.MAKER, _decide(proposal, approves=False), is_repaired=True)
 
     async def _check_erasures(self, customers: Customers) -> None:
-        """Erase all customers, and require that their open proposals show nothing and can never run."""
+        """Erase all customers, and require that their proposals show nothing and have ended."""
         cases = [case for case in self._cases if case.erasable_digest]
         await customers.require_erasure([case.customer for case in cases])
         for case in cases:
@@ -320,12 +332,9 @@ class Office:
                 continue
             if proposal.reason or proposal.HasField("command"):
                 raise Violation("proposal outlasts its erasure", proposal)
-            if proposal.state == admin.PROPOSAL_STATE_OPEN:
-                case.decisions = [(Caller.CHECKER, _decide(proposal, approves=True))]
-                await self._call(*case.decisions[0], is_repaired=True)
-                proposal = self._note(case, await self._call(Caller.CHECKER, request, is_repaired=True))
-                if proposal.state not in (admin.PROPOSAL_STATE_REJECTED, admin.PROPOSAL_STATE_EXPIRED):
-                    raise Violation("erased proposal is approved", proposal)
+            if proposal.state in _PENDING:
+                raise Violation("erased proposal is pending", proposal)
+            case.decisions = case.decisions or [(Caller.CHECKER, _decide(proposal, approves=True))]
             COUNTS[f"erased and {admin.ProposalState.Name(proposal.state).rpartition('_')[2].lower()}"] += 1
 
     async def _list_pending(self) -> list[admin.Proposal]:
@@ -395,7 +404,9 @@ def _require_both_names(names: set[str]) -> None:
 
 def _decide(proposal: admin.Proposal, *, approves: bool) -> admin.DecideProposalRequest:
     decision = admin.PROPOSAL_DECISION_APPROVE if approves else admin.PROPOSAL_DECISION_REJECT
-    return admin.DecideProposalRequest(id=proposal.id, digest=proposal.digest, decision=decision)
+    return admin.DecideProposalRequest(
+        id=proposal.id, digest=proposal.digest, decision=decision, reason="" if approves else _REJECTION_REASON
+    )
 
 
 def _is_final(attempt: Attempt) -> bool:

@@ -11,6 +11,8 @@ import pytest_asyncio
 from engine.core.proposals import PENDING_PER_PROPOSER_MAX
 from engine.process.logs import JsonFormatter
 from engine.rpc.faults import CallFailed, outcome_unknown
+from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.key_ring import KeyRing
 from postingengine import (
     AMOUNT_ALL,
     Account,
@@ -206,7 +208,8 @@ async def test_erasing_an_account_erases_the_proposals_that_name_it(bank, kind):
     assert find_markers([bank.folder], rb"qz[a-z]+zq", []).keys() == {b"qzplainzq"}
 
     await erase(bank, customer.id, erased)
-    assert (await bank.checker.proposal(erased.id)).reason == ""
+    ended = await bank.checker.proposal(erased.id)
+    assert (ended.state, ended.outcomes, ended.reason, ended.decider) == (ProposalState.REJECTED, ("ERASED",), "", "")
     assert "erased" in (await fail(approve(bank, erased))).message
     assert (await bank.maker.propose(command, id=erased.id, reason="qzotherzq")).state is ProposalState.REJECTED
     assert (await fail(approve(bank, erased))).reason == "PROPOSAL_ENDED"
@@ -226,6 +229,50 @@ async def test_a_proposal_that_is_erased_after_its_approval_ends_without_running
     assert (ended.state, ended.outcomes) == (ProposalState.REFUSED, ("ERASED",))
     assert await approve(bank, proposal) == ended
     assert not await is_stored(bank, transfers[0])
+
+
+async def test_an_approver_sees_the_stated_amount_and_the_amount_that_would_move(bank):
+    treasury = Account(new_id(), "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    await bank.operator.create_account(treasury)
+    await bank.operator.post(bank.payer, treasury.id, 90_000, ledger="EUR")
+    options = {"flags": Flag.BALANCING_DEBIT, "effective_at": 1_700_000_000 * 10**9}
+    sweep = await bank.maker.propose(Transfer(treasury.id, bank.payee, AMOUNT_ALL - 1, "EUR", **options))
+    payment = await bank.maker.propose(Payment(Pay([treasury.id], [bank.payee]), 100_000, "EUR", **options))
+    assert sweep.items[0]["amount"].replace(".", "") == str(AMOUNT_ALL - 1)
+    for proposal in (sweep, payment):
+        (row,) = (await bank.clients["both"].proposal(proposal.id)).dry_run
+        assert (row["outcome"], row["amount"], row["debit_account"]) == ("POSTED", "900.00", str(treasury.id))
+    await approve(bank, sweep)
+    assert (await bank.checker.proposal(payment.id)).dry_run[0]["amount"] == "0.00"
+
+    await bank.change_roles(grant=[grant("dollar-checker", "post:needs-approval")])
+    own = await bank.clients["dollar-checker"].propose(pay(bank))
+    assert not (await bank.clients["dollar-checker"].proposal(own.id)).dry_run, "a balance needs the role read"
+
+
+async def test_an_auditor_sees_a_rejected_request_and_the_reason_until_an_erasure(bank):
+    await bank.operator.create_account(customer := Account(new_id(), "EUR"))
+    proposal = await bank.maker.propose(Transfer(bank.payer, customer.id, 700, "EUR"), reason="goodwill")
+    assert (await fail(bank.checker.reject(proposal.id, proposal.digest, reason="a\nb"))).reason == "TEXT_INVALID"
+    await bank.checker.reject(proposal.id, proposal.digest, reason="qynoticketyq")
+    seen = await bank.operator.proposal(proposal.id)
+    assert (seen.items, seen.reason, seen.rejection_reason) == (proposal.items, "goodwill", "qynoticketyq")
+    assert not find_markers([bank.folder], rb"qy[a-z]+yq", [])
+    await erase(bank, customer.id, proposal)
+    assert not (await bank.operator.proposal(proposal.id)).rejection_reason
+
+
+async def test_proposals_end_if_no_replica_has_their_key(tmp_path, monkeypatch):
+    async with approval_cluster(tmp_path) as bank:
+        waiting, running = [await bank.maker.propose(pay(bank)) for _ in range(2)]
+        with monkeypatch.context() as patch:
+            patch.setattr(ProposalHandlers, "_finish", crash)
+            await fail(bank.checker.approve(running.id, running.digest, timeout_s=0.5))
+            patch.setattr(KeyFile, "ring", property(lambda _: KeyRing(), lambda *_: None), raising=False)
+            ended = [await bank.checker.proposal(proposal.id) for proposal in (waiting, running)]
+        assert [proposal.state for proposal in ended] == [ProposalState.REJECTED, ProposalState.REFUSED]
+        assert {proposal.outcomes for proposal in ended} == {("KEY_LOST",)}
+        assert "key is lost" in (await fail(approve(bank, waiting))).message
 
 
 async def test_a_proposal_reports_which_items_were_stored_before(bank):

@@ -80,6 +80,36 @@ async def test_no_single_caller_can_widen_rights_or_end_the_rule(bank):
         await bank.checker.propose(requests[0])
 
 
+async def test_no_single_caller_pays_out_or_renames_a_ledger_after_the_last_administrator_needs_approval(bank):
+    async def run(caller, *arguments, exit_code=0):
+        return await run_command(bank.cluster, caller, *arguments, exit_code=exit_code)
+
+    await bank.change_roles(grant=[grant("operator", "force"), grant("shop", "force", 1), grant("teller", "force")])
+    await run("operator", "ledgers", "rename", "USD", "USX")
+    switch = await bank.operator.propose(ChangeRolesRequest(grant=[grant("operator", "admin:needs-approval")]))
+    changes = {(row["action"], row["role"]) for row in (await bank.checker.proposal(switch.id)).dry_run}
+    assert changes >= {("revoke", "post"), ("grant", "post:needs-approval"), ("revoke", "force")}
+    await bank.checker.approve(switch.id, switch.digest)
+    assert (await list_roles(bank, "operator")).isdisjoint({"post", "force", "accounts"})
+    with pytest.raises(Fault, match="second caller's approval"):
+        await bank.operator.post(bank.payer, bank.payee, 1, ledger="EUR")
+    assert "warning: client/shop can move money alone with force" in await run("operator", "roles", "list")
+
+    assert "--propose" in await run("operator", "ledgers", "rename", "EUR", "XXX", exit_code=1)
+    assert "lacks the role operate" in await run("maker", "ledgers", "rename", "EUR", "XXX", "--propose", exit_code=1)
+    renames = []
+    for old, new in (("EUR", "XXX"), ("XXX", "EUR")):
+        await run("operator", "ledgers", "rename", old, new, "--propose")
+        assert f"rename of {old} to {new}" in await run("checker", "proposals", "list")
+        renames += await bank.checker.proposals()
+        for proposal in reversed(renames):  # The first approval must not run again.
+            assert (await bank.checker.approve(proposal.id, proposal.digest)).outcomes == ("APPLIED",)
+        assert {(await describe_to_router(bank, group)).ledgers[0].code for group in (0, 1)} == {new}
+
+    await change(bank, grant=[grant("operator", "post"), grant("shop", "admin:needs-approval")])
+    assert "post" in await list_roles(bank, "operator") - await list_roles(bank, "shop")
+
+
 async def test_an_old_approval_cannot_repeat_a_change_of_roles(bank):
     granted = await change(bank, grant=[grant("shop", "force")])
     assert "force" in await list_roles(bank, "shop")
@@ -154,6 +184,7 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
         (listed,) = json.loads(await run("checker", "proposals", "list", "--json"))
         details = await run("checker", "proposals", "show", listed["proposal"])
         assert shown in details and "month end" in details
+        assert ("would now have this effect" in details) == (command[0] not in ("accounts", "period"))
         assert "is done" in await run("checker", *details.rpartition("posting-engine")[2].split())
     assert json.loads(await run("maker", "balance", "name:b", "--json"))[0]["balance"] == 1450
     for command in (("post", "name:b", "name:a", "1"), ("pay", "1", "--from", "name:b", "--to", "name:a")):

@@ -102,6 +102,17 @@ def test_only_an_open_proposal_expires_and_an_ended_one_loses_its_content():
     ]
 
 
+def test_only_the_newest_rejected_proposals_keep_their_content(monkeypatch):
+    monkeypatch.setattr("engine.core.proposal_rules.REJECTED_BYTES_MAX", 2 * len(b"content"))
+    group = Group()
+    _, of_old_release, *others = map(group.propose, range(1, 6))
+    group.decide(of_old_release, approves=False)
+    for id in others:
+        group.apply(DecideProposal(id, b"digest", CHECKER, False, b"why"))
+    kept = [(proposal.content, proposal.rejection_reason) for proposal in group.state.proposals]
+    assert kept == [(b"", b""), (b"", b""), (b"content", b"why"), (b"content", b"why"), (b"content", b"")]
+
+
 def test_the_numbers_of_pending_and_ended_proposals_are_bounded():
     group = Group()
     for number in range(len(CLERKS) * 70):
