@@ -21,6 +21,7 @@ from engine.exit_codes import EngineStopped
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.rpc.groups import group_client
 from engine.service.backups.standby import ArchiveLog
+from engine.storage.archive.keys import copy_keys
 from engine.storage.archive.manifest import ArchiveManifest, is_archive, read_manifest
 from engine.storage.archive.reader import scrub_archive
 from engine.storage.archive.tail import TAIL_FILE, read_tails
@@ -260,6 +261,9 @@ class Operator:
             else:
                 run()
             if (folder / FILE_NAME).exists() and load_config(folder / FILE_NAME).standby is None:
+                # A recovery only warns of damaged keys, and the operator then supplies them from an intact archive.
+                for store in folder.rglob("store") if mishap is CommandFault.DAMAGE else ():
+                    copy_keys(self._archive, store)
                 return
 
     def _run_on_damaged_archive(self, run: Callable[[], None]) -> None:
