@@ -368,8 +368,7 @@ class Console:
             render = partial(render_financial_csv, REPORT_NAMES, report.ledgers, report.statements, *coverage)
         else:
             render = partial(render_totals_csv, report.ledgers, report.grouping, *coverage, query.calendar)
-        is_complete = report.at_ns + 1 == report.period.to_ns
-        last_day = query.dates.days[1] if is_complete else format_timestamp(report.at_ns)[:10]
+        last_day = query.dates.days[1] if report.has_period_ended else format_timestamp(report.at_ns)[:10]
         return _build_download(f"{page.name}-{last_day}", await asyncio.to_thread(render))
 
     async def _read_report(self, page: ReportPage, query: ReportQuery, visit: Visit) -> Report:

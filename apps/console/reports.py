@@ -108,6 +108,16 @@ class Report(NamedTuple):
     """The chart and the lock, or None if they could not be read."""
 
     @property
+    def is_period_empty(self) -> bool:
+        """Whether the period has no business day or has not begun."""
+        return self.period.from_ns > self.at_ns
+
+    @property
+    def has_period_ended(self) -> bool:
+        """Whether the report reaches the end of its period."""
+        return self.at_ns + 1 == self.period.to_ns
+
+    @property
     def year_start(self) -> str:
         """The first day of the year in which a period without a start begins, give or take a holiday or time zone."""
         return f"{format_timestamp(self.period.from_ns + _MONTH_NS)[:4]}-01-01"

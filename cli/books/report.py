@@ -23,7 +23,7 @@ from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_note, print_table
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.target import ClusterTarget
-from operations.common.totals_report import build_reports, reporting_faults
+from operations.common.totals_report import LedgerReport, build_reports, reporting_faults
 from operations.common.values import format_amount, format_timestamp
 from operations.options.common import basis_option, server_options
 from operations.options.dates import DateOptions, PeriodBounds, calendar_option, period_options
@@ -95,7 +95,7 @@ def report(
             print_line("")
         for name, start_ns in ((BALANCE_SHEET, 0), (INCOME_STATEMENT, from_ns)):
             for statements in totals.statements if name in names else ():
-                _print_statement(statements, name, describe_coverage(basis, start_ns, totals.at))
+                _print_statement(statements, name, trial_balances, describe_coverage(basis, start_ns, totals.at))
     dates.print_calendar(is_for_programs=as_csv or as_json)
     if not trial_balances:
         print_note("no account existed at that time; for backdated transfers, add --basis value")
@@ -111,7 +111,9 @@ def report(
         raise EngineStopped(ExitCode.CHECK_FAILED, message)
 
 
-def _print_statement(statements: FinancialStatements, name: str, coverage: str) -> None:
+def _print_statement(
+    statements: FinancialStatements, name: str, trial_balances: Sequence[LedgerReport], coverage: str
+) -> None:
     print_line(f"{name.replace('-', ' ').capitalize()} in {statements.ledger.code}, {coverage}")
     rows = [
         (
@@ -119,7 +121,7 @@ def _print_statement(statements: FinancialStatements, name: str, coverage: str) 
             "  " * (row.depth + bool(row.type)) + row.name,
             format_amount(row.subtotal, statements.ledger.scale),
         )
-        for row in list_rows(statements, name)
+        for row in list_rows(statements, name, trial_balances)
     ]
     print_table(("code", "name", "amount"), rows, numbers=["amount"])
     print_line("")

@@ -8,7 +8,7 @@ debit balance are therefore listed as assets, and the accounts of an asset that 
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -40,10 +40,13 @@ def build_statements(
         if ledger.code.endswith(STATEMENT_LEDGER_SUFFIX):
             continue
         amounts, earlier_result = defaultdict[str, dict[int, int]](dict), 0
+        unclassified_codes = set[int]()
         closing = closings.get(ledger.ledger, ClosingEntries())
         for line in lines:
             entry = entries.setdefault(line.code, ChartCode(line.code))
             section = entry.type or UNCLASSIFIED
+            if section == UNCLASSIFIED and int(line.total.debit_balance):
+                unclassified_codes.add(line.code)
             if (section, entry.normal) in _GROSS_CODES:
                 amounts["asset"][line.code] = int(line.total.debit_balance)
                 amounts["liability"][line.code] = int(line.total.credit_balance)
@@ -56,7 +59,7 @@ def build_statements(
         totals = {section: sum(amounts[section].values()) for section in (*BALANCE_TYPES, *RESULT_TYPES)}
         yield FinancialStatements(
             ledger=ledger,
-            balance_sheet=_list_lines(BALANCE_TYPES, amounts, entries, numbers, pause),
+            balance_sheet=_list_lines(BALANCE_TYPES, amounts, entries, numbers, pause, unclassified_codes),
             income_statement=_list_lines(RESULT_TYPES, amounts, entries, numbers, pause),
             assets=str(totals["asset"]),
             liabilities=str(totals["liability"]),
@@ -76,9 +79,11 @@ def _list_lines(
     entries: Mapping[int, ChartCode],
     numbers: Mapping[int, str],
     pause: Callable[[], None],
+    kept_codes: Container[int] = (),
 ) -> Iterator[FinancialLine]:
     """Yield a line for each code that has an amount and for its ancestors, with each code after its parent.
 
+    `kept_codes` get a line even if their accounts add up to zero, because they would otherwise vanish without a type.
     Account numbers are ordered as text, because their first digits name their class.
     """
 
@@ -91,7 +96,7 @@ def _list_lines(
             path: tuple[int, ...] = (code,)
             while (parent := entries[path[0]].parent) is not None:
                 path = (parent, *path)
-            for depth in range(len(path) if amount else 0):
+            for depth in range(len(path) if amount or code in kept_codes else 0):
                 subtotals[path[: depth + 1]] += amount
             pause()
         for path in sorted(subtotals, key=order):

@@ -2,14 +2,15 @@
 
 import csv
 import io
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from operations.common.report_calendar import format_instant
 from operations.common.totals_report import LedgerReport, format_cells
 from operations.common.values import format_amount, format_timestamp
 from operations.files.spreadsheet import escape_cell
-from postingengine import FinancialLine, FinancialStatements
+from postingengine import FinancialLine, FinancialStatements, Total
 
 TRIAL_BALANCE: Final = "trial-balance"
 BALANCE_SHEET: Final = "balance-sheet"
@@ -36,10 +37,17 @@ class StatementRow(NamedTuple):
     depth: int = 0
     number: str = ""
     """The code's account number."""
+    is_detail: bool = False
+    """Whether the row only shows a part of the `amount` of the code above it."""
 
 
-def list_rows(statements: FinancialStatements, report: str) -> list[StatementRow]:
-    """Return the rows of `BALANCE_SHEET` or `INCOME_STATEMENT`, with the total after each section."""
+def list_rows(
+    statements: FinancialStatements, report: str, trial_balances: Iterable[LedgerReport] = ()
+) -> list[StatementRow]:
+    """Return the rows of `BALANCE_SHEET` or `INCOME_STATEMENT`, with the total after each section.
+
+    With `trial_balances` per code, an unclassified code shows its debit and credit balances, which may add up to zero.
+    """
     if report == INCOME_STATEMENT:
         return [
             *_list_section(statements.income_statement, "income"),
@@ -49,7 +57,13 @@ def list_rows(statements: FinancialStatements, report: str) -> list[StatementRow
             StatementRow("Result of the period", statements.result),
         ]
     lines, earlier, result = statements.balance_sheet, statements.earlier_result, statements.result
-    equity, unclassified = statements.equity + earlier + result, list(_list_section(lines, "unclassified"))
+    totals = {
+        line.label.code: line.total
+        for trial_balance in trial_balances
+        for line in trial_balance.lines
+        if line.total.ledger.ledger == statements.ledger.ledger
+    }
+    equity, unclassified = statements.equity + earlier + result, list(_list_section(lines, "unclassified", totals))
     return [
         *_list_section(lines, "asset"),
         StatementRow("Total assets", statements.assets),
@@ -68,10 +82,21 @@ def list_rows(statements: FinancialStatements, report: str) -> list[StatementRow
     ]
 
 
-def _list_section(lines: Iterable[FinancialLine], section: str) -> Iterator[StatementRow]:
-    for line in lines:
-        if line.type == section:
-            yield StatementRow(line.name, line.subtotal, line.type, line.amount, line.code, line.depth, line.number)
+def _list_section(
+    lines: Iterable[FinancialLine], section: str, totals: Mapping[int | None, Total] | None = None
+) -> Iterator[StatementRow]:
+    for line, next_line in pairwise([*(line for line in lines if line.type == section), None]):
+        if line is None:
+            continue
+        yield StatementRow(line.name, line.subtotal, line.type, line.amount, line.code, line.depth, line.number)
+        details, total = dict[str, int](), totals.get(line.code) if totals else None
+        if total and total.debit_balance and total.credit_balance:
+            details["Accounts with a credit balance"] = total.credit_balance
+            details["Accounts with a debit balance"] = -total.debit_balance
+        elif line.amount and next_line and next_line.depth > line.depth:
+            details["Directly on this code"] = line.amount
+        for name, amount in details.items():
+            yield StatementRow(name, amount, section, depth=line.depth + 1, is_detail=True)
 
 
 def list_chart_problems(all_statements: Sequence[FinancialStatements]) -> list[str]:
@@ -118,7 +143,7 @@ def render_financial_csv(
             }
             for statements in all_statements
             for row in list_rows(statements, name)
-            if row.type
+            if row.type and not row.is_detail
         ]
     buffer = io.StringIO(newline="")
     writer = csv.DictWriter(buffer, (*CSV_COLUMNS, *period), extrasaction="ignore")

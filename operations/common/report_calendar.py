@@ -100,6 +100,8 @@ def describe_coverage(basis: str, from_ns: int, last_ns: int) -> str:
     """
     start = f" from {format_timestamp(from_ns)}" if from_ns else ""
     end = format_instant(last_ns) if (last_ns + 1) % DAY_NS else format_timestamp(last_ns + 1 - DAY_NS)
+    if from_ns > last_ns:  # Such as a future month, or a weekend of the business calendar.
+        return f"for an empty period, with the balances up to and including {end}"
     return f"{'value dates' if basis == 'value' else 'booked'}{start} up to and including {end}"
 
 

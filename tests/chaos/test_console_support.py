@@ -401,6 +401,24 @@ def test_a_long_callers_name_leaves_all_values_on_the_screen(client: Client, win
         window.photograph("long-caller")
 
 
+def test_financial_statements_name_their_dates_a_parents_own_amount_and_an_empty_period(window: Window) -> None:
+    shown = window.visit("/financial-statements?period=2025-11")
+    assert "Balance sheet in EUR at the end of 2025-11-30" in shown
+    assert "Income statement in EUR from 2025-11-01 to the end of 2025-11-30" in shown
+    assert "400 Fees 7.00 Directly on this code 3.00 410 Card fees 4.00" in shown and "empty" not in shown
+    for page in ("trial-balance", "financial-statements"):
+        shown = window.visit(f"/{page}?period=2200-01")
+        assert "The period is empty, because it has not begun" in shown and "from 2200" not in shown
+    assert "Income statement in EUR for an empty period" in shown
+
+
+def test_financial_statements_list_accounts_without_a_code_as_unclassified(client: Client, window: Window) -> None:
+    client.post(*create(client, "payer 12", "payee 12"), 500, ledger=1)
+    shown = window.visit("/financial-statements")
+    assert "Some account codes have no type" in shown
+    assert re.search(r"credit balance (\S+) Accounts with a debit balance -\1 Total unclassified 0.00", shown), shown
+
+
 def test_link_of_a_parent_code_leads_to_the_amount_of_its_line(window: Window) -> None:
     window.visit("/financial-statements?period=2025-11")
     window.photograph("financials")

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, Transfer, new_id
+from postingengine import Account, Transfer, id_of_name, new_id
 from postingengine.testing import Engine
 
 
@@ -39,6 +39,18 @@ def test_balance_sheet_with_codes_without_a_type_is_incomplete(posting_engine: E
         assert client.post(payer, payee, 1, ledger=1).posted
     code, output = run(posting_engine, "report", "balance-sheet")
     assert code == ExitCode.INCOMPLETE and "Balance sheet" in output and "have no type" in output
+
+
+def test_balance_sheet_lists_accounts_without_a_code_although_they_add_up_to_zero(posting_engine: Engine) -> None:
+    payer, payee = id_of_name("payer without a code"), id_of_name("payee without a code")
+    with posting_engine.client() as client:
+        client.create_accounts([Account(payer, 1), Account(payee, 1)]).results()
+        assert client.post(payer, payee, 500, ledger=1).posted
+        (statements, *_) = client.totals(with_statements=True).statements
+    assert ("unclassified", 0) in [(line.type, line.code) for line in statements.balance_sheet]
+    code, output = run(posting_engine, "report", "balance-sheet")
+    assert code == ExitCode.INCOMPLETE and "Accounts with a debit balance" in output and "have no type" in output
+    assert "for an empty period" in run(posting_engine, "report", "income-statement", "--month", "2200-01")[1]
 
 
 def test_chaos_changes_no_existing_cluster_without_confirmation(posting_engine: Engine, tmp_path: Path) -> None:
