@@ -1,20 +1,24 @@
 """The audit behind the Books page, which shows the results of `audit` and `reconcile`."""
 
 import time
+from collections import Counter
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from operations.common.cluster_reader import ClusterReader
+from operations.common.cluster_reader import ClusterReader, merge_reservations
 from operations.common.reconciliation import (
     GroupPairBalance,
     ReusedIdPair,
     find_accounting_problems,
     read_consistent_audit,
 )
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit
 
 REUSED_IDS_MAX: Final = 256
 """The number of reused ids at which a group cuts off its list."""
+RESERVATIONS_MAX: Final = 20_000
+"""The most open reservations that are added up in a cluster of several groups."""
 
 
 class AuditReport(NamedTuple):
@@ -29,6 +33,8 @@ class AuditReport(NamedTuple):
     audits: list[GroupAudit]
     pairs: list[GroupPairBalance]
     reused: list[ReusedIdPair]
+    reserved: Counter[tuple[int, int]] | None
+    """The reserved minor units by group and ledger, or None if they could not be added up."""
 
     @property
     def is_reused_cut(self) -> bool:
@@ -63,4 +69,22 @@ def build_audit_report(cluster: ClusterReader) -> AuditReport:
         snapshot.audits,
         pairs,
         snapshot.reused,
+        _sum_reservations(cluster, snapshot.audits),
     )
+
+
+def _sum_reservations(cluster: ClusterReader, audits: list[GroupAudit]) -> Counter[tuple[int, int]] | None:
+    """Count each reservation once. The audits cannot do that, because every participating group reserves the amount."""
+    reserved = Counter[tuple[int, int]]()
+    for audit in audits:
+        for balance in audit.trial_balances:
+            reserved[audit.read_at.group, balance.ledger] = unsigned(balance.reservations_remaining)
+    if len(groups := {group for group, _ in +reserved}) < 2:
+        return reserved
+    items = cluster.list_open(RESERVATIONS_MAX, groups, with_transactions=False)
+    if items.more_follow or cluster.missing:
+        return None
+    reserved.clear()
+    for reservation in merge_reservations(items.reservations):
+        reserved[reservation.own.group, reservation.own.ledger] += unsigned(reservation.own.remaining)
+    return reserved

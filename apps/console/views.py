@@ -44,7 +44,10 @@ def build_live_context(live: LiveFeed, visitor: Visitor, *, only_health: bool) -
         return context | {"seen": None, "point": None, "lines": [], "warnings": []}
     snapshot = result.snapshot
     with_subscriptions = not only_health and _sees_all_ledgers(visitor)
-    warnings = [*list_warnings(snapshot.description, with_subscriptions=with_subscriptions), *_warn_processes(snapshot)]
+    warnings = [
+        *list_warnings(snapshot.description, with_subscriptions=with_subscriptions, with_amounts=not only_health),
+        *_warn_processes(snapshot),
+    ]
     return context | {
         "seen": snapshot,
         "point": result.point,
@@ -100,6 +103,7 @@ def build_load_context(live: LiveFeed, visitor: Visitor, pager: Pager) -> dict[s
         "outcome_total": sum(count for _, count in live.history.outcome_counts),
         "outcome_window_s": live.history.outcome_window_s,
         "hot": pager.slice("hot", rank_hot_accounts(measured), is_complete=is_complete),
+        "hot_window_s": max((report.window_ns for report in measured), default=0) / NS_PER_S,
         "total_per_s": sum_transfers_per_s(measured) if is_complete else None,
     }
 

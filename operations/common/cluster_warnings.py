@@ -21,6 +21,8 @@ FILLING_PERCENT: Final = 80
 """The use of a resource from which it gets a warning, and above which `PostingEngineCapacityFilling` fires."""
 CRASH_WARNING_MS: Final = 3_600_000
 """Time for which a replica's crash gets a warning."""
+BALANCE_ERROR_SUMMARY: Final = "its accounts did not balance: run `posting-engine describe` for the details"
+"""Replaces a replica's own message, which can contain accounts and amounts."""
 
 
 class ClusterWarning(NamedTuple):
@@ -41,11 +43,13 @@ class ReplicaHappening(NamedTuple):
     """One of "restarted", "crashed" and "elected"."""
 
 
-def list_warnings(description: DescribeClusterResponse, *, with_subscriptions: bool = True) -> Iterator[ClusterWarning]:
+def list_warnings(
+    description: DescribeClusterResponse, *, with_subscriptions: bool = True, with_amounts: bool = True
+) -> Iterator[ClusterWarning]:
     """Yield all warnings, apart from those about groups and processes that do not respond."""
     yield from list_capacity_warnings(list_capacities(description))
     for group in description.groups:
-        yield from _warn_group(group)
+        yield from _warn_group(group, with_amounts=with_amounts)
     if pin_note := describe_pin(description):
         yield ClusterWarning(pin_note)
     for subscription in list_subscriptions(description) if with_subscriptions else ():
@@ -99,9 +103,11 @@ def list_capacity_warnings(capacities: Iterable[tuple[Capacity, str]]) -> list[C
     return [ClusterWarning(usage, is_severe=percent >= 100) for percent, usage in usages if percent >= FILLING_PERCENT]
 
 
-def _warn_group(group: GroupDescription) -> Iterator[ClusterWarning]:
+def _warn_group(group: GroupDescription, *, with_amounts: bool) -> Iterator[ClusterWarning]:
     for replica in group.replicas:
-        yield from _warn_replica(replica, f"replica {replica.replica} of group {group.group}")
+        yield from _warn_replica(
+            replica, f"replica {replica.replica} of group {group.group}", with_amounts=with_amounts
+        )
     if reused_ids := max((member.reused_ids for member in group.replicas), default=0):
         yield ClusterWarning(
             f"group {group.group} and another group have posted different transfers under one id (ids: {reused_ids}): "
@@ -114,12 +120,16 @@ def _warn_group(group: GroupDescription) -> Iterator[ClusterWarning]:
     yield from map(ClusterWarning, _warn_non_voters(group) + _warn_unconfigured_voters(group))
 
 
-def _warn_replica(replica: ReplicaDescription, name: str) -> Iterator[ClusterWarning]:
+def _warn_replica(replica: ReplicaDescription, name: str, *, with_amounts: bool) -> Iterator[ClusterWarning]:
     if replica.standby.stays:
         yield ClusterWarning(f"{name} stays there: {replica.standby.stays}", is_severe=True)
     if replica.clock_warning:
         yield ClusterWarning(replica.clock_warning)
-    for problem in filter(None, (replica.shortage, replica.damage, replica.key_error, replica.balance_error)):
+    if replica.shortage:
+        condition = "" if replica.role == ReplicaRole.REPLICA_ROLE_LEADER else " if this replica leads"
+        yield ClusterWarning(f"{name}: {replica.shortage}; until then, writes are refused{condition}", is_severe=True)
+    balance_error = replica.balance_error if with_amounts else replica.balance_error and BALANCE_ERROR_SUMMARY
+    for problem in filter(None, (replica.damage, replica.key_error, balance_error)):
         yield ClusterWarning(f"{name}: {problem}", is_severe=True)
     if replica.copying:
         yield ClusterWarning(f"{name}: {replica.copying}")

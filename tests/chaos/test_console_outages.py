@@ -117,6 +117,20 @@ def test_open_page_lists_all_stuck_payments_and_the_reservations_after_them(chro
             assert len(set(window.walk_list("transactions"))) == 160
 
 
+def test_cross_group_reservation_is_not_counted_twice_and_becomes_overdue(chromium: Any, tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path / "cluster", replicas=1, groups=2)) as cluster:
+        (here, *_), (there, *_) = start(cluster)
+        with Window(chromium, start_console(cluster)) as window, Client(cluster.router, timeout_s=60) as client:
+            for pair in ((here, there), (there, here)):  # Group 1 coordinates one of the two.
+                client.reserve(*pair, 700, ledger=1)
+            window.reload_until("/books", "The books are balanced")
+            assert window.page.locator("[data-label=reserved]").all_inner_texts() == ["7.00 EUR"] * 2
+            for pair in ((here, there), (there, here)):
+                client.reserve(*pair, 5, ledger=1, expires_after_s=5)
+            cluster.kill("1a")
+            assert not re.search(r" -\d", window.reload_until("/open", "overdue by", "#reservations"))
+
+
 def test_load_page_ranks_the_accounts_of_all_groups_by_one_total(chromium: Any, tmp_path: Path) -> None:
     with closing(Cluster(tmp_path / "cluster", replicas=1, groups=2)) as cluster:
         cluster.config["hot_accounts"] = {"window_s": HOT_WINDOW_S_MAX}
@@ -132,6 +146,7 @@ def test_load_page_ranks_the_accounts_of_all_groups_by_one_total(chromium: Any, 
             )
             assert [group for group, _, _ in cells] == [1, 1, 0, 0]
             assert cells[0][2] + cells[2][2] == pytest.approx(100, abs=1), "the two pairs make all transfers"
+            assert re.search(r"measured over \d+ \w+ and up to \d+ \w+ old", window.read("#hot h2"))
             window.photograph("load")
 
 
@@ -157,15 +172,18 @@ def test_health_shows_every_warning_of_describe_and_remembers_crashes_and_backup
             assert (window.read("#backup small"), window.read("#events").count("after a crash")) == (backup, 2)
 
             cluster.stop("a")
-            (cluster.data_folder("a") / BALANCE_ERRORS_FILE).write_text("2027-01-01T00:00:00Z: debits differ\n")
+            (cluster.data_folder("a") / BALANCE_ERRORS_FILE).write_text("2027-01-01T00:00:00Z: debits differ by 777\n")
             cluster.config["limits"] = {**cluster.config.get("limits", {}), "disk_free_bytes_min": 1 << 60}
             cluster.path.write_bytes(msgspec.yaml.encode(cluster.config))
             cluster.start("a")
             window.reload_until("/", "out of space", "#groups")
             severe = " ".join(window.page.locator("#strip .bad").all_inner_texts())
             assert "did not balance" in severe and "disk" in severe
+            assert "writes are refused" in severe and "differ by 777" in severe
             output = run("describe", "--server", cluster.router).stdout
             notes = [line.removeprefix("note: ") for line in output.splitlines() if line.startswith("note: ")]
             without_figures = re.sub(r"[\d.,]+", "", window.read("#strip").lower())
             assert len(notes) >= 3 and all(re.sub(r"[\d.,]+", "", note.lower()) in without_figures for note in notes)
             window.photograph("health-warnings")
+        with Window(chromium, start_console(cluster, "--only", "health")) as window:
+            assert "differ by" not in window.reload_until("/", "did not balance", "#strip")
