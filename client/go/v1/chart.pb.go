@@ -240,7 +240,8 @@ type FinancialStatements struct {
 	// The ledger of the accounts.
 	Ledger *Ledger `protobuf:"bytes,1,opt,name=ledger,proto3" json:"ledger,omitempty"`
 	// The balances of the assets, liabilities, equity and unclassified codes at the end of the period, in that order. A
-	// code is omitted if its amount and the amounts of all codes below it are zero.
+	// code is omitted if its amount and the amounts of all codes below it are zero, unless it is unclassified and its
+	// accounts have balances.
 	BalanceSheet []*FinancialLine `protobuf:"bytes,2,rep,name=balance_sheet,json=balanceSheet,proto3" json:"balance_sheet,omitempty"`
 	// The movements of the income and expenses in the period, in that order. Codes are omitted as in `balance_sheet`.
 	IncomeStatement []*FinancialLine `protobuf:"bytes,3,rep,name=income_statement,json=incomeStatement,proto3" json:"income_statement,omitempty"`
