@@ -12,8 +12,10 @@ from cli.security.proposing import Proposing, proposal_options
 from engine.access.callers import encode_granted_name
 from engine.core.roles import (
     ALL_LEDGERS,
+    ALL_OWNERS,
     NEEDING_APPROVAL,
     PER_LEDGER_ROLES,
+    THRESHOLD_MAX,
     Grant,
     Policy,
     Role,
@@ -27,7 +29,7 @@ from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import unreachable_group_json
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.settings_changes import build_incomplete_error
-from operations.common.values import format_timestamp
+from operations.common.values import format_timestamp, parse_amount
 from operations.options.common import with_cluster
 from operations.options.owners import OWNER
 from postingengine.v1.admin_service_pb2 import (
@@ -153,6 +155,12 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
 @credit_option
 @approval_option
 @click.option(
+    "--above",
+    metavar="AMOUNT",
+    help="With post, --needs-approval and --ledger: requests up to this amount need no approval. With --owner, that "
+    "holds only for those owners' accounts, and the caller can propose any other request in the ledger.",
+)
+@click.option(
     "--as-bank",
     is_flag=True,
     help="Grant `accounts` or `force` with --owner. The caller can then override the bank's blocks and limits and "
@@ -169,6 +177,7 @@ def grant(
     owners: tuple[str, ...],
     credit_only: bool,
     needs_approval: bool,
+    above: str | None,
     as_bank: bool,
     proposing: Proposing | None,
     as_json: bool,
@@ -189,11 +198,14 @@ def grant(
     if not as_bank:
         _require_tenant_roles(name, owner_grants, cluster.description.ledgers)
     request = ChangeRolesRequest(grant_for_owners=owner_grants) if owners else ChangeRolesRequest(grant=grants)
+    if above is not None:
+        thresholds = _build_thresholds(cluster, grants, above, owners or (ALL_OWNERS,), credit_only=credit_only)
+        request = ChangeRolesRequest(grant=grants, grant_for_owners=thresholds)
     if proposing is not None:
         proposing.submit(cluster, roles=request, as_json=as_json)
         return
     response = _change_roles(cluster, request, as_json)
-    if not owners:
+    if not owners or above is not None:
         if needs_approval:
             _warn_of_bypasses(cluster)
         return
@@ -355,7 +367,7 @@ def _list_forcing_callers(grants: Sequence[Grant | StoredOwnerGrant]) -> list[st
     """Return the callers that have both `force` and `post` in some ledger without approval."""
     post_ledgers = defaultdict[str, set[int]](set)
     for item in grants:
-        if item.role is Role.POST:
+        if item.role is Role.POST or (isinstance(item, StoredOwnerGrant) and item.threshold):
             post_ledgers[item.name].add(item.ledger)
     forcing = (item for item in grants if item.role is Role.FORCE and post_ledgers[item.name])
     return sorted(
@@ -425,6 +437,26 @@ def _limit_to_owners(grants: list[RoleGrant], owners: tuple[str, ...], *, credit
     ]
 
 
+def _build_thresholds(
+    cluster: ClusterReader, grants: list[RoleGrant], amount: str, owners: tuple[str, ...], *, credit_only: bool
+) -> list[OwnerGrant]:
+    """Return a threshold per grant and owner. Raises `EngineStopped` for invalid arguments."""
+    if credit_only or any(grant.role != Role.PROPOSE_POST or not grant.ledger for grant in grants):
+        message = "--above needs only the role post, with --needs-approval and --ledger, and without --credit-only"
+        raise EngineStopped(ExitCode.USAGE, message)
+    scales = {ledger.ledger: ledger.scale for ledger in cluster.description.ledgers}
+    thresholds = _limit_to_owners(grants, owners, credit_only=False)
+    for grant in thresholds:
+        try:
+            units = parse_amount(amount, scales[grant.ledger])
+        except ValueError as error:
+            raise EngineStopped(ExitCode.USAGE, f"--above is invalid: {error}") from error
+        if not 0 < units <= THRESHOLD_MAX:
+            raise EngineStopped(ExitCode.USAGE, f"--above must be 1 to {THRESHOLD_MAX} minor units; got {amount}")
+        grant.threshold = units
+    return thresholds
+
+
 def _require_no_owner_grant(
     name: str, revoked: Sequence[RoleGrant | OwnerGrant], response: ChangeRolesResponse
 ) -> None:
@@ -469,6 +501,7 @@ def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: 
         owner_grants = [
             {"name": item.name, "role": item.role, "ledger": item.ledger or None}
             | {"owner": item.owner, "credit_only": item.credit_only}
+            | ({"threshold": item.threshold} if item.threshold else {})
             for item in response.owner_grants
         ]
         print_json(

@@ -232,6 +232,8 @@ def _describe_fields(
         elif field.message_type is not None:
             for index, part in enumerate(value):
                 yield from _describe_fields(part, ledgers, f"{name}[{index}].", scale)
+        elif field.name == "threshold":
+            yield name, format_amount(value, scale)
         elif field.name == "ledger" and ledger is not None:
             yield name, ledger.code
         else:

@@ -25,7 +25,16 @@ from engine.access.owner_directory import OWNER_SHIFT, Keys, OwnerNumbers
 from engine.core.format_pin import is_pin
 from engine.core.formats.records import LAST_WORD, LEDGER, Flag, Words
 from engine.core.formats.words import LOW_32_MASK
-from engine.core.roles import ALL_LEDGERS, NEEDING_APPROVAL, PER_OWNER_ROLES, OwnerGrant, Policy, Role, Roles
+from engine.core.roles import (
+    ALL_LEDGERS,
+    ALL_OWNERS,
+    NEEDING_APPROVAL,
+    PER_OWNER_ROLES,
+    OwnerGrant,
+    Policy,
+    Role,
+    Roles,
+)
 from engine.rpc.faults import (
     PERMISSION_DENIED,
     CallFailed,
@@ -69,6 +78,8 @@ UNSPECIFIED_LEDGER: Final = -1
 
 A denial names only a ledger that the request names, because the caller may not learn the ledger of an id.
 """
+UNLIMITED_AMOUNT: Final = (1 << 64) - 1
+"""The threshold of an outright grant, which is above every stated threshold."""
 FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
 """Mask of the transfer flags that bypass limits and therefore require the `force` role."""
 _CLUSTER_URI: Final = re.compile("^spiffe://[0-9a-f]{32}/")
@@ -95,6 +106,8 @@ class OwnerRights:
         """The ascending keys (`owner_directory`) of the accounts that the role covers. Ledger 0 stands for all."""
         self.credit_keys: Keys = np.array(sorted(key for key, _ in keys), np.uint64)
         """The same for the accounts that may be credited."""
+        self.tiers: list[tuple[int, OwnerRights]] = []
+        """If thresholds have widened these rights: the minor units that each part of them allows without approval."""
 
     def covers_ledger(self, ledger: int) -> bool:
         """Return whether the role covers every account of a ledger."""
@@ -335,11 +348,24 @@ class AccessControl:
         if rights is None or rights or self._indexed_roles is None:
             return rights or {}
         owner_grants = self._indexed_roles.select_callers([name]).owner_grants
-        for role in {grant.role for grant in owner_grants} | (grants.keys() & {Role.MANAGE}):
+        thresholds = [grant for grant in owner_grants if grant.threshold]
+        for role in {grant.role for grant in owner_grants if not grant.threshold} | (grants.keys() & {Role.MANAGE}):
             included = (role, Role.ACCOUNTS) if role is Role.MANAGE else (role,)
             role_grants = [grant for grant in owner_grants if grant.role in included]
             rights[role] = OwnerRights(self.granted_ledgers(name, included), role_grants, self.owner_numbers)
+        if thresholds:
+            ledgers = grants.get(Role.POST, _NO_LEDGERS)
+            outright = [grant for grant in owner_grants if grant.role is Role.POST]
+            rights[Role.POST] = self._combine_grants(ledgers, outright + thresholds)
+            rights[Role.POST].tiers = [(UNLIMITED_AMOUNT, self._combine_grants(ledgers, outright))] + [
+                (amount, self._combine_grants(_NO_LEDGERS, [item for item in thresholds if item.threshold == amount]))
+                for amount in {grant.threshold for grant in thresholds}
+            ]
         return rights
+
+    def _combine_grants(self, ledgers: frozenset[int], grants: Collection[OwnerGrant]) -> OwnerRights:
+        ledgers |= {grant.ledger for grant in grants if grant.owner == ALL_OWNERS}
+        return OwnerRights(ledgers, [grant for grant in grants if grant.owner != ALL_OWNERS], self.owner_numbers)
 
     def _record_denial(self, name: str, role: Role, ledger: int) -> Fault | None:
         """Count and log a missing role. Return the fault for the call, or None if the policy is not enforced."""

@@ -19,6 +19,7 @@ from engine.access.caller_limits import CallerLimits, CallerRules
 from engine.access.owner_rules import OWNER_RULES, OwnerCheck, add_caller_owners
 from engine.access.owner_scope import OwnerScope
 from engine.access.private_subscriptions import PRIVATE_METHODS
+from engine.access.thresholds import AllowedAmounts
 from engine.core.formats.records import Words
 from engine.core.roles import Policy, Role
 from engine.process.logs import REFUSED_CONNECTIONS
@@ -297,6 +298,15 @@ def get_owner_scope(context: object, role: Role, until_s: float) -> OwnerScope |
     return OwnerScope(access, context.owners, name, role, until_s) if is_limited else None
 
 
+def get_payment_scope(context: object, until_s: float) -> OwnerScope | None:
+    """Return `get_owner_scope` for one payment, which shares its thresholds with the other payments of its call."""
+    if (scope := get_owner_scope(context, Role.POST, until_s)) is not None and _is_restricted(context):
+        if context.allowed_amounts is None:
+            context.allowed_amounts = {}
+        scope.allowed_amounts = context.allowed_amounts
+    return scope
+
+
 def denied_read(context: object, ledger: int) -> Fault | None:
     """Return the fault for a caller who may not read the ledger, or None if the caller may."""
     if _is_restricted(context) and not context.is_read_checked:
@@ -413,6 +423,8 @@ class _AuthenticatedContext:
 
     is_read_checked = False
     """Whether an `OwnerCheck` covers everything that this call reads, so that its handler need not check ledgers."""
+    allowed_amounts: AllowedAmounts | None = None
+    """The amounts of this call's payments that count against its caller's thresholds."""
     checked_request: Any = None
     """The request as an `OwnerCheck` has narrowed it. A stream must end if the caller may no longer send that."""
 

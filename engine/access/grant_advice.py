@@ -46,11 +46,11 @@ def advise_ledger_grant(caller: str, role: Role, ledger_option: str = "", *, may
     return f"{advice}. That grant covers the accounts of every owner, so limit it with --owner OWNER for a tenant"
 
 
-def build_approval_fault(caller: str, role: Role) -> Fault:
+def build_approval_fault(caller: str, role: Role, scope: str = "") -> Fault:
     """Return the denial for a caller that has `role` only with approval. It advises no grant, which would end that."""
     message = (
-        f"{caller} has the role {role} only with a second caller's approval: send this request as a proposal, with "
-        "--propose on the command line, with POST /v1/proposals over HTTP, or with the RPC Propose"
+        f"{caller} has the role {role}{scope} only with a second caller's approval: send this request as a proposal, "
+        "with --propose on the command line, with POST /v1/proposals over HTTP, or with the RPC Propose"
     )
     return Fault(PERMISSION_DENIED, Reason.APPROVAL_REQUIRED, message)
 

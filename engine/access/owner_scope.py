@@ -27,9 +27,11 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
-from engine.access.authorization import FORCE_FLAGS_MASK, AccessControl, OwnerRights
+from engine.access.authorization import FORCE_FLAGS_MASK, UNLIMITED_AMOUNT, AccessControl, OwnerRights
+from engine.access.grant_advice import build_approval_fault
 from engine.access.owner_directory import OWNER_SHIFT, Keys, Mask, OwnerDirectory
 from engine.access.reservation_sides import ReadCallers, ReservationSides
+from engine.access.thresholds import AllowedAmounts, Amounts, mask_excess
 from engine.core.conditions import CONDITION_FLAGS
 from engine.core.formats.records import (
     AMOUNT,
@@ -95,6 +97,8 @@ class OwnerScope:
         self._deadline_s, self.rights = deadline_s, access.get_owner_rights(name, role)
         self.is_enforced = access.policy is Policy.ENFORCED
         self._denial: Fault | None = None
+        self.allowed_amounts: AllowedAmounts | None = None
+        """Set if the call checks its transfers in several parts, which must not exceed a threshold together."""
 
     def with_role(self, role: Role) -> OwnerScope:
         """Return the scope of the same call in another role."""
@@ -180,6 +184,17 @@ class OwnerScope:
             force_rights = self._access.get_owner_rights(self.name, Role.FORCE)
             denied_by_role[Role.FORCE] = await check.mask_denied(force_rights, is_forced)
         causes = list[tuple[Fault, Mask]]()
+        if self.rights.tiers:
+            thresholds = await check.find_thresholds(self.rights.tiers, is_valid)
+            is_excess = mask_excess(transfers, thresholds, is_shared=is_shared, allowed=self.allowed_amounts)
+            # In other ledgers, a transfer without a threshold is missing a role, which is reported below.
+            proposable = self._access.get_owner_rights(self.name, Role.PROPOSE_POST)
+            is_excess &= (thresholds != 0) | _mask_ledgers(proposable, transfers[:, LEDGER] & LOW_32_MASK)
+            if is_excess.any():
+                self._access.record_owner_denial(self.name, Role.POST, "an amount above its threshold")
+                scope = " for these accounts and stated amounts, which add up per request,"
+                fault = build_approval_fault(self._access.shorten_name(self.name), Role.POST, scope)
+                causes.append((fault, is_excess))
         for role, denied in denied_by_role.items():
             if subjects := [subject for subject, is_denied in denied.items() if is_denied.any()]:
                 self._access.record_owner_denial(self.name, role, subjects[0])
@@ -245,6 +260,27 @@ class _BatchCheck:
             is_denied[2, items] = reads_payee & may_receive & ~_mask_owned(rights.keys, payees, ledgers)
         is_denied &= ~self.is_unchecked
         return {_PAYER: is_denied[0], _PAYEE: is_denied[1], _PAYEE_BALANCE: is_denied[2]}
+
+    async def find_thresholds(self, tiers: Sequence[tuple[int, OwnerRights]], is_valid: Mask) -> Amounts:
+        """Return the lower threshold of each transfer's two accounts. Invalid and unchecked transfers have no limit."""
+        keys = np.zeros((len(self._transfers), 2), np.uint64)
+        if any(len(rights.credit_keys) for _, rights in tiers):
+            (items,) = (is_valid & ~self.is_unchecked).nonzero()
+            ids = self._transfers[items, DEBIT:AMOUNT].reshape(-1, 2)
+            found, faults = await self._directory.look_up(ids, self._deadline_s)
+            if faults:
+                is_failed = np.isin(ids.view("S16").reshape(-1, 2), np.array(list(faults), "S16")).any(axis=1)
+                self._fail(items[is_failed], next(iter(faults.values())))
+            keys[items] = found.reshape(-1, 2)
+        payers, payees = np.where((self._kinds == Kind.REVERSE)[:, None], keys[:, ::-1], keys).T
+        limits = np.zeros((2, len(keys)), np.uint64)
+        for amount, rights in tiers:
+            sides = (rights.keys, payers), (rights.credit_keys, payees)
+            is_covered = np.array([_mask_owned(granted, side, self._ledgers) for granted, side in sides])
+            np.maximum(limits, np.uint64(amount), out=limits, where=is_covered | _mask_ledgers(rights, self._ledgers))
+        thresholds: Amounts = limits.min(axis=0)
+        thresholds[~is_valid | self.is_unchecked] = UNLIMITED_AMOUNT
+        return thresholds
 
     async def mask_denied_dependents(self, is_allowed: Mask, confirm_originals: ConfirmOriginals) -> Mask:
         """Return the allowed commits, releases, adjustments and reversals whose accounts are not their original's.

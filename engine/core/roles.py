@@ -4,6 +4,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from enum import StrEnum
+from itertools import chain
 from operator import attrgetter
 from typing import Final
 
@@ -19,9 +20,13 @@ ROLES_BYTES_MAX: Final = 12 << 20
 GRANTS_PER_CHANGE_MAX: Final = 4000
 """The most grants that one change adds and removes, so that it fits in a log record."""
 ALL_LEDGERS: Final = 0
+ALL_OWNERS: Final = "*"
+"""The owner of a threshold for all accounts of a ledger. It is not a valid name of an owner."""
+THRESHOLD_MAX: Final = (1 << 63) - 1
 _OWNER_NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,64}")
 _GRANT_TEXT: Final = re.compile(
-    r"(?P<role>\S+)( for (?P<credits>credits to )?owner (?P<owner>\S+))?( in ledger (?P<ledger>[0-9]+))?"
+    r"(?P<role>\S+)( above (?P<threshold>[0-9]+) minor units)?"
+    r"( for (?P<credits>credits to )?owner (?P<owner>\S+))?( in ledger (?P<ledger>[0-9]+))?"
 )
 
 
@@ -104,7 +109,7 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True)
     ledger: int = ALL_LEDGERS
 
 
-class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True):
+class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True, omit_defaults=True):
     """One role granted to one caller, for the accounts of one owner.
 
     It is not a `Grant`, so that code which knows nothing of owners cannot take it for a grant of a whole ledger.
@@ -114,8 +119,10 @@ class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=
     role: Role
     ledger: int
     owner: str
-    credit_only: bool = False
+    credit_only: bool = msgspec.field(default_factory=bool)  # A factory keeps the field in the encoding.
     """Whether money may only move into the owner's accounts."""
+    threshold: int = 0
+    """For `PROPOSE_POST`, the minor units up to which a request needs no approval. It needs format level 13."""
 
 
 _get_name: Final = attrgetter("name")
@@ -160,6 +167,11 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def administrators(self) -> set[str]:
         """Return the identities of the callers that have the admin role, with or without the need for approval."""
         return self.list_holders(Role.ADMIN, Role.PROPOSE_ADMIN)
+
+    @property
+    def thresholds(self) -> list[OwnerGrant]:
+        """The grants that state a threshold."""
+        return [grant for grant in self.owner_grants if grant.threshold]
 
     @property
     def changes_need_approval(self) -> bool:
@@ -276,11 +288,21 @@ def check_owner(owner: str) -> str | None:
 
 def check_owner_grant(grant: OwnerGrant) -> str | None:
     """Return why a grant for an owner is invalid, or None if it is valid."""
+    if grant.threshold:
+        return _check_threshold(grant)
     if grant.role not in PER_OWNER_ROLES:
         return f"the role {grant.role} cannot be limited to an owner: leave out the owner"
     if grant.credit_only and grant.role not in CREDIT_ROLES:
         return f"only the roles post and force can be limited to credits; got {grant.role}: grant it separately"
     return check_owner(grant.owner)
+
+
+def _check_threshold(grant: OwnerGrant) -> str | None:
+    if grant.role is not Role.PROPOSE_POST or grant.credit_only or grant.ledger == ALL_LEDGERS:
+        return f"a threshold needs the role {Role.PROPOSE_POST} and one ledger, and cannot be limited to credits"
+    if grant.threshold > THRESHOLD_MAX:
+        return f"a threshold must be at most {THRESHOLD_MAX} minor units; got {grant.threshold}"
+    return None if grant.owner == ALL_OWNERS else check_owner(grant.owner)
 
 
 def check_roles(roles: Roles) -> str | None:
@@ -301,7 +323,12 @@ def check_roles(roles: Roles) -> str | None:
         proposers, approvers = roles.administrators(), roles.list_holders(Role.APPROVE)
         if all(is_same_person(proposer, approver) for proposer in proposers for approver in approvers):
             return "every administrator would need approval, but no other caller has the role approve for all ledgers"
-    return next(filter(None, map(check_owner_grant, roles.owner_grants)), None)
+    orphans = (
+        f"{grant.name} would have a threshold, but not the role {grant.role} in ledger {grant.ledger}"
+        for grant in roles.thresholds
+        if Grant(grant.name, grant.role, grant.ledger) not in roles.select_callers([grant.name]).grants
+    )
+    return next(filter(None, chain(map(check_owner_grant, roles.owner_grants), orphans)), None)
 
 
 def describe_grant(grant: Grant | OwnerGrant) -> str:
@@ -311,6 +338,7 @@ def describe_grant(grant: Grant | OwnerGrant) -> str:
     """
     text = str(grant.role)
     if isinstance(grant, OwnerGrant):
+        text += f" above {grant.threshold} minor units" * bool(grant.threshold)
         text += f" for {'credits to ' * grant.credit_only}owner {grant.owner}"
     return text if grant.ledger == ALL_LEDGERS else f"{text} in ledger {grant.ledger}"
 
@@ -323,7 +351,7 @@ def parse_grant(name: str, text: str) -> Grant | OwnerGrant | None:
     role, ledger = Role(parts["role"]), int(parts["ledger"] or ALL_LEDGERS)
     if parts["owner"] is None:
         return Grant(name, role, ledger)
-    return OwnerGrant(name, role, ledger, parts["owner"], bool(parts["credits"]))
+    return OwnerGrant(name, role, ledger, parts["owner"], bool(parts["credits"]), int(parts["threshold"] or 0))
 
 
 def describe_roles(roles: Roles) -> dict[str, str]:

@@ -179,6 +179,7 @@ class RoleChanges(SettingsCoordinator):
         removed = revoked | self._parse_owner_grants(request.revoke_for_owners) | replaced.intersection(held) - granted
         # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
         removed |= {replace(grant, name=unquote(grant.name)) for grant in removed if _is_unencoded(unquote(grant.name))}
+        removed |= _list_replaced_thresholds(current, added, removed)
         if outright := _list_administrators_grants(current, added - removed, removed):
             removed |= outright
             added |= {replace(grant, role=NEEDING_APPROVAL[grant.role]) for grant in outright}
@@ -284,7 +285,7 @@ class RoleChanges(SettingsCoordinator):
 
     def _parse_owner_grants(self, items: Iterable[admin.OwnerGrant]) -> set[OwnerGrant]:
         grants = [
-            OwnerGrant(name, _parse_role(item), item.ledger, item.owner, item.credit_only)
+            OwnerGrant(name, _parse_role(item), item.ledger, item.owner, item.credit_only, item.threshold)
             for item in items
             for name in self._list_names(item)
         ]
@@ -308,6 +309,20 @@ def _list_administrators_grants(
     old, new = before.administrators(), after.administrators()
     grants = after.select_callers(new - old if before.changes_need_approval else new | old).grants
     return {grant for grant in grants if grant.role in NEEDING_APPROVAL and grant not in added}
+
+
+def _list_replaced_thresholds(
+    roles: Roles, added: set[Grant | OwnerGrant], removed: set[Grant | OwnerGrant]
+) -> set[OwnerGrant]:
+    """Return the thresholds that get another amount, or whose grant is revoked or is repeated without a threshold."""
+    stated = {replace(grant, threshold=0) for grant in added if isinstance(grant, OwnerGrant) and grant.threshold}
+    ended = removed | added - {Grant(grant.name, grant.role, grant.ledger) for grant in stated}
+    return {
+        grant
+        for grant in roles.thresholds
+        if grant not in added
+        and (replace(grant, threshold=0) in stated or Grant(grant.name, grant.role, grant.ledger) in ended)
+    }
 
 
 def _is_unencoded(name: str) -> bool:

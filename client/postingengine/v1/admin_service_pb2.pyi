@@ -834,18 +834,20 @@ class RoleGrant(_message.Message):
     def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ...) -> None: ...
 
 class OwnerGrant(_message.Message):
-    __slots__ = ("name", "role", "ledger", "owner", "credit_only")
+    __slots__ = ("name", "role", "ledger", "owner", "credit_only", "threshold")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     CREDIT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    THRESHOLD_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     ledger: int
     owner: str
     credit_only: bool
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ..., owner: _Optional[str] = ..., credit_only: _Optional[bool] = ...) -> None: ...
+    threshold: int
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ..., owner: _Optional[str] = ..., credit_only: _Optional[bool] = ..., threshold: _Optional[int] = ...) -> None: ...
 
 class ChangeRolesRequest(_message.Message):
     __slots__ = ("grant", "revoke", "policy", "grant_for_owners", "revoke_for_owners", "only_named_callers")

@@ -57,6 +57,7 @@ from engine.service.resharding.cutover_participant import end_attempt, log_cutov
 from engine.service.resharding.transit_check import build_transit_report
 from engine.settings.ledgers import ledger_messages
 from engine.storage.sums.entry_sums import list_used_codes
+from engine.upgrade_gate.levels import LEVEL_13
 from postingengine.v1.types_pb2 import Consistency
 
 _REQUESTED_CHANGES: Final = (
@@ -104,13 +105,7 @@ async def change_ledgers(
     consistency = Consistency(stale=Consistency.Stale()) if is_standby_read else Consistency()
     settings = await replica.read(consistency, deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
-        version, payload = _choose_version(change), request.change
-        if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock | RenameLedger):
-            require_unapplied(replica, request.proposal, request.proposal_digest)
-            version = STORED_PAYMENT_RULES if isinstance(change, RenameLedger) else max(version, PAYMENT_RULES)
-            payload = encode_change(ApplyProposal(request.proposal, change))
-        elif isinstance(change, RenameLedger) and _is_first_group(replica) and settings.roles.changes_need_approval:
-            raise CallFailed(_RENAME_NEEDS_APPROVAL)
+        payload, version = _prepare_record(replica, request, change, settings)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         turn = replica.settings_turn if isinstance(change, SetCalendar | SetChart | SetPeriodLock) else nullcontext()
         try:
@@ -149,6 +144,24 @@ async def change_ledgers(
         supports_grant_changes=True,
         supports_approvals=True,
     )
+
+
+def _prepare_record(
+    replica: Replica, request: ChangeLedgersRequest, change: SettingsChange, settings: Settings
+) -> tuple[bytes, int]:
+    """Return the payload and the version of a change's log record. Raises `CallFailed` if it may not be logged."""
+    version, payload = _choose_version(change), request.change
+    match change:
+        case ChangeGrants(added=added) | SetRoles(added) if added.thresholds:
+            replica.gate.require("thresholds for approvals", LEVEL_13)
+            version = STORED_PAYMENT_RULES
+    if request.proposal and isinstance(change, SetRoles | ChangeGrants | SetPeriodLock | RenameLedger):
+        require_unapplied(replica, request.proposal, request.proposal_digest)
+        version = STORED_PAYMENT_RULES if isinstance(change, RenameLedger) else max(version, PAYMENT_RULES)
+        payload = encode_change(ApplyProposal(request.proposal, change))
+    elif isinstance(change, RenameLedger) and _is_first_group(replica) and settings.roles.changes_need_approval:
+        raise CallFailed(_RENAME_NEEDS_APPROVAL)
+    return payload, version
 
 
 def _choose_version(change: SettingsChange) -> int:

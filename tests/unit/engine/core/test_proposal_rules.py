@@ -1,5 +1,6 @@
 """The replicated rules of proposals, on a ledger state that applies logged changes."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -19,7 +20,18 @@ from engine.core.proposals import (
     ProposalState,
     find_proposal,
 )
-from engine.core.roles import ChangeGrants, Grant, Policy, Role, Roles, check_roles, collect_grants
+from engine.core.roles import (
+    ChangeGrants,
+    Grant,
+    OwnerGrant,
+    Policy,
+    Role,
+    Roles,
+    check_roles,
+    collect_grants,
+    describe_grant,
+    parse_grant,
+)
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.settings_change import ApplyProposal, BecomeCluster, decode_change, encode_change, plan_role_changes
 
@@ -152,3 +164,10 @@ def test_the_longest_names_of_an_approval_survive_a_recovery_worker():
     assert "needs a name of at most" in check_roles(
         collect_grants([Grant("a" * (PARTY_NAME_BYTES_MAX + 1), Role.APPROVE)])
     )
+
+
+def test_a_grant_without_a_threshold_keeps_the_encoding_of_earlier_releases():
+    grant = OwnerGrant("a", Role.POST, 1, "cards")
+    assert list(msgspec.to_builtins(grant)) == ["name", "role", "ledger", "owner", "credit_only"]
+    limited = replace(grant, role=Role.PROPOSE_POST, threshold=5)
+    assert parse_grant("a", describe_grant(limited)) == limited
