@@ -130,6 +130,7 @@ async def test_short_chains_need_no_task_and_keep_their_faults_replays_and_amoun
     monkeypatch.setattr(Pipeline, "wake_for", lambda *a: leg_counts.append(a[1].count) or wake_for(*a))
     async with connect(cluster, client_type) as call:
         await call.repeat_until_direct("post", bank, cluster.dollars, 1, ledger=1)
+        await call("post", bank, cluster.dollars, 1, ledger=1, description="A group's first text waits for its key.")
         leg_counts.clear()
         sale = [Transfer(bank, wallet, 9, 1, description="sale"), Transfer(wallet, bank, 2, 1)]
         first, retry = [await call("post_chain", sale) for _ in range(2)]

@@ -7,6 +7,7 @@ import pytest
 
 from engine.exit_codes import ExitCode
 from postingengine import Account, Client
+from tests.support.manual.runbook import advised
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
 pytestmark = pytest.mark.long
@@ -32,7 +33,7 @@ def test_lost_keys_are_reported_until_an_earlier_archive_restores_them(tmp_path:
             harm(folder / "store" / "keys")
         cluster.start(*cluster.nodes)
         assert client.post(1, 2, 1, ledger=1, description="Flowers", id=8).posted
-        described = run("describe", *server)
+        described = run(*advised("KeysLost"), *server)
         assert "has lost keys" in described.stdout + described.stderr
         checks = [run("backup", str(later), "--check", *server), run("verify", str(later))]
         cluster.stop(*cluster.nodes)
