@@ -184,9 +184,10 @@ class ProposalHandlers:
         )
 
     def _shows_dry_run(self, proposal: Proposal, viewer: str) -> bool:
-        if proposal.state is not ProposalState.OPEN or not proposal.content or (roles := self._directory.roles) is None:
+        if proposal.state is not ProposalState.OPEN or not proposal.content:
             return False
-        return not viewer or may_see_dry_run(roles, viewer, proposal)
+        roles = self._directory.roles
+        return not viewer or (roles is not None and may_see_dry_run(roles, viewer, proposal))
 
     async def finish_periodically(self) -> None:
         """Until cancelled, run the approved proposals that a router has left unfinished, and expire due proposals."""

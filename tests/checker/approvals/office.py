@@ -307,6 +307,7 @@ class Office:
             read = await self._call(Caller.CHECKER, admin.ListProposalsRequest(id=case.request.id), is_repaired=True)
             if self._note(case, read) is None and case.seen is not None:
                 raise Violation("proposal is lost", case.seen)
+        await self._check_dry_run()
         await self._check_effects()
         if self._customers:
             await self._check_erasures(self._customers)
@@ -320,6 +321,19 @@ class Office:
             case = next(filter(lambda case: case.request.id == proposal.id, self._cases), None)
             if case is None or case.decisions:
                 await self._call(Caller.MAKER, _decide(proposal, approves=False), is_repaired=True)
+
+    async def _check_dry_run(self) -> None:
+        """Propose a marked transfer, and require a dry run of it. `_check_effects` shows that nothing has moved."""
+        marked = transfer(0, *ACCOUNTS[:2], 7, id=id_of(f"case-{next(self._numbers)}"))
+        self._cases.append(case := self._open_case(Plan.REJECT, transfers={"transfers": [marked]}))
+        if self._note(case, await self._call(Caller.MAKER, case.request, is_repaired=True)) is None:
+            return
+        read = await self._call(Caller.SERVER, admin.ListProposalsRequest(id=case.request.id), is_repaired=True)
+        proposal = self._note(case, read)
+        if not proposal.HasField("dry_run"):
+            raise Violation("open proposal has no dry run", proposal)
+        case.decisions = [(Caller.CHECKER, _decide(proposal, approves=False))]
+        self._note(case, await self._call(*case.decisions[0], is_repaired=True))
 
     async def _check_erasures(self, customers: Customers) -> None:
         """Erase all customers, and require that their proposals show nothing and have ended."""

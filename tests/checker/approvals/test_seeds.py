@@ -44,7 +44,8 @@ FIRST_GROUP_IS_LOST = "\n".join(
 def test_no_proposal_runs_twice_or_without_its_approval():
     COUNTS.clear()
     assert main(["approvals-disasters", "--seed", "1"]) == 0
-    assert all(COUNTS[kind] for kind in ("transfers", "new_accounts", "marked runs", "marked non-runs", "dry runs"))
+    kinds = "transfers", "new_accounts", "marked runs", "marked non-runs", "dry runs", "rejections with a reason"
+    assert all(COUNTS[kind] for kind in kinds), COUNTS
 
 
 def test_proposals_are_safe_while_their_customers_are_erased():

@@ -1,6 +1,7 @@
 """Proposals of roles and unlocks, and the ways in which one administrator could try to act alone."""
 
 import json
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -8,6 +9,8 @@ import pytest
 from engine.core.roles import decode_roles
 from engine.rpc.faults import fault_from_rpc_error
 from engine.rpc.tls.certificates import router_name
+from engine.upgrade_gate.levels import LEVEL_13
+from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine import Fault, ProposalState, Unlock
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest
@@ -207,3 +210,18 @@ async def test_every_proposing_command_takes_effect_after_its_approval(bank):
     refusal = await run("checker", "proposals", "approve", listed["proposal"], listed["digest"], exit_code=1)
     assert "is refused: DEBIT_ACCOUNT_FROZEN" in refusal
     assert "client/operator can change roles alone" in await run("maker", "roles", "list")
+
+
+async def test_a_reversible_upgrade_logs_nothing_that_the_previous_release_cannot_read(bank, monkeypatch):
+    pinned = UpgradeGate(0, Mock(), float)  # The cluster's own gates stay open, because its journals are new.
+    monkeypatch.setattr(pinned, "is_pinned_below", lambda level: level == LEVEL_13)
+    monkeypatch.setattr(UpgradeGate, "find_fault", staticmethod(pinned.find_fault))
+    threshold = "roles", "grant", "client/teller", "post", "--needs-approval", "--ledger", "EUR", "--above", "1"
+    for command in (threshold, ("ledgers", "rename", "EUR", "XXX", "--propose")):
+        assert "upgrade --finalize" in await run_command(bank.cluster, "operator", *command, exit_code=1)
+    assert not decode_roles((await describe_to_router(bank, 0)).roles).thresholds
+    proposal = await bank.maker.propose(Unlock("2026-06-01"))
+    with pytest.raises(Fault, match="upgrade --finalize"):
+        await bank.checker.reject(proposal.id, proposal.digest, reason="too early")
+    rejected = await bank.checker.reject(proposal.id, proposal.digest)
+    assert (rejected.state, rejected.items) == (ProposalState.REJECTED, ())
