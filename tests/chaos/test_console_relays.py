@@ -151,6 +151,7 @@ def test_webhook_relay_with_dead_letters_is_not_shown_as_fine(cluster: Cluster, 
         pay(cluster)
         assert wait_for_row(window, "relay:webhook", "a dead letter").endswith(" 1")
         assert "has dead letters (1)" in window.read("#strip")
+        assert "journal rows behind" in window.read("#list thead").lower()
         assert "has dead letters (1)" in run("describe", "--server", cluster.router).stdout
         listing = run(*advised("RelayFailing"), "--server", cluster.router, "--json").stdout
         assert [

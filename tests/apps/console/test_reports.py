@@ -125,3 +125,15 @@ async def test_console_reports_show_only_the_ledgers_and_names_that_the_users_ro
                     response = await visitor.get(path)
                     assert (response.status in (403, 404), "Bob" in response.text) == (True, False), path
             assert (await dollars.get(f"/account/{id_text(DOLLAR_SELLER)}/history")).status == 200
+
+
+@pytest.mark.long
+async def test_weekend_of_the_business_calendar_is_shown_as_an_empty_period(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    write_cluster(config, tmp_path)
+    async with running(config) as cluster, console(tmp_path) as browser:
+        await cluster.node.make_accounts(CASH)
+        await cluster.command("day", "calendar", "--weekend=sat,sun")
+        for path in ("/trial-balance", "/financial-statements", f"/account/{id_text(CASH)}"):
+            page = await browser.get(f"{path}?start=2200-01-04&end=2200-01-05")
+            assert "The period is empty, because it has no business day" in page.text, path
