@@ -33,7 +33,17 @@ ACCOUNTS = {name: id_of_name(f"9/{name}") for name in (*FUNDS, *PAYEES)}
 
 
 def load_recording() -> dict[str, Any]:
-    return json.loads(Path(__file__).with_name("ninth.json").read_text())
+    """Return the recording, with the one cent that this release rounds differently.
+
+    Release 0.5.0 rounded a refund for each commit. It is now rounded for each reservation, as for a direct payment.
+    """
+    recording = json.loads(Path(__file__).with_name("ninth.json").read_text())
+    (refund,) = (item for item in recording["later_payments"] if item["request"]["id"] == "name:9/refund of commits")
+    for leg, payee, cents in zip(refund["result"]["legs"], ("platform", "courier"), (1, -1), strict=False):
+        leg["amount"] = str(Decimal(leg["amount"]) + Decimal(cents) / 100)
+        description, *balances = recording["later_reads"]["accounts"][payee]
+        recording["later_reads"]["accounts"][payee] = [description, *(balance - cents for balance in balances)]
+    return recording
 
 
 def send_setup(client: Client) -> Iterator[Result | AnnotationResult]:
@@ -52,12 +62,15 @@ def send_setup(client: Client) -> Iterator[Result | AnnotationResult]:
 def send_payment(stub: PostingServiceStub, request: dict[str, Any]) -> dict[str, Any]:
     """Post a recorded request, and return its result in the recorded form."""
     response = stub.PostPayments(PostPaymentsRequest(payments=[ParseDict(request, Payment())]), timeout=CALL_S)
+    response.results[0].ClearField("condition_legs")  # Release 0.5.0 had no such field.
     return MessageToDict(response.results[0], preserving_proto_field_name=True)
 
 
 def read_all(client: Client, stub: PostingServiceStub, payment_ids: list[str]) -> dict[str, Any]:
     """Return the payments by id, the accounts, and the texts of the deposits."""
     payments = {name: stub.GetPayment(GetPaymentRequest(id=name), timeout=CALL_S) for name in payment_ids}
+    for payment in payments.values():
+        payment.ClearField("requested_amount")  # Release 0.5.0 had no such field.
     return {
         "payments": {name: MessageToDict(payments[name], preserving_proto_field_name=True) for name in payment_ids},
         "accounts": {
