@@ -3,7 +3,7 @@
 import pytest
 
 from tests.checker.modes import plant
-from tests.checker.payments.test_races import CALL_NUMBERS, check, play
+from tests.checker.payments.scripts import CALL_NUMBERS, check, play
 
 HOLD = "payments reserve p amount=12 sources=promo,cash to=shop"
 SCRIPTS = {

@@ -2,39 +2,15 @@
 
 import pytest
 
-from tests.checker.history import History
-from tests.checker.modes import MODES, plant
-from tests.checker.scenario import parse_script
+from tests.checker.modes import plant
+from tests.checker.payments.scripts import CALL_NUMBERS, check, play
 
-ACCOUNTS = """
-groups 3
-account bank home=0
-account promo home=1 limit=debits
-account cash home=2 limit=debits
-account shop home=2
-account fees home=1
-post bank promo 5 id=f1 ; post bank cash 50 id=f2
-"""
 RACES = {
     "commit": ("reserve p amount=12 sources=promo,cash to=shop", "commit y amount=4 of=p keep_rest"),
     "refund": ("pay p amount=10 sources=promo,cash to=shop", "refund y amount=1 of=p"),
     "refund-of-shares": ("pay p amount=10 sources=promo,cash to=fees:share=1,shop:share=1", "refund y amount=1 of=p"),
 }
 """A payment, and a change of it that has other legs after another change like it."""
-
-
-CALL_NUMBERS = range(7, 16)
-"""The calls from the last lookup of the payment to the last step of its legs."""
-
-
-def check(script: str, call_number: int = 0, seed: int = 1) -> History:
-    return MODES["payments"].check(parse_script(ACCOUNTS + script).at_call(call_number), seed)
-
-
-def play(script: str, call_number: int = 0, seed: int = 1) -> History:
-    history = check(script, call_number, seed)
-    assert (history.violation, history.known) == (None, set()), f"{history.violation}\n{history.format()}"
-    return history
 
 
 def build_race(race: str, setting: str, action: str) -> str:
