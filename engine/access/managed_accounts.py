@@ -23,7 +23,7 @@ from typing import Final
 
 from engine.access.owner_scope import OwnerScope
 from engine.core.roles import Role
-from engine.messages.account_codec import read_stated_overdraft
+from engine.messages.stated_overdraft import read_stated_overdraft
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, refused
 from postingengine.account_settings import CONTROLS, VELOCITY_LIMITS
 from postingengine.accounts import NO_LIMIT

@@ -29,6 +29,7 @@ from engine.messages.message_codec import (
     require_at_most,
     require_id,
 )
+from engine.messages.stated_overdraft import read_stated_overdraft
 from engine.messages.texts import BLOCK_FIELDS, TextRefused, Texts, register_update_texts
 from engine.rpc.faults import Fault, Reason
 from postingengine.account_settings import LABELS, SETTINGS, AccountSetting
@@ -86,14 +87,6 @@ def encode_accounts(accounts: Sequence[Account], zones: ZoneNumbers) -> AccountC
 def encode_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> AccountCommands:
     """Convert protobuf updates to UPDATE_ACCOUNT commands. A row has zero for an omitted overdraft limit or freeze."""
     return _encode_commands(updates, zones, _encode_update)
-
-
-def read_stated_overdraft(update: AccountUpdate) -> int | None:
-    """Return the overdraft limit that an update sets, in minor units, or None if the limit stays unchanged."""
-    if update.HasField("new_overdraft_limit"):
-        return unsigned(update.new_overdraft_limit)
-    overdraft = unsigned(update.overdraft_limit)
-    return overdraft if update.HasField("overdraft_limit") and overdraft != OVERDRAFT_UNCHANGED else None
 
 
 def decode_command_settings(command: Event, block_reasons: BlockReasons, tagged: AccountSettings) -> AccountSettings:

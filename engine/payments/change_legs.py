@@ -92,9 +92,7 @@ def require_whole_payment(legs: Sequence[Leg], named_id: bytes, field: str) -> N
         problem = (
             f"{field} must be the id of the whole payment, {format_id(legs[0].id)}, which has several destinations"
         )
-        raise invalid(
-            f"{problem}; got the id of one leg: to change only that leg, post a transfer", field
-        )
+        raise invalid(f"{problem}; got the id of one leg: to change only that leg, post a transfer", field)
 
 
 def select_hold(legs: Sequence[Leg], named_id: bytes) -> Sequence[Leg]:

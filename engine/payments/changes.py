@@ -20,8 +20,9 @@ from engine.payments.change_legs import REVERSALS_MAX, ChangeLegs, MoreCommitsNe
 from engine.payments.group_messages import EndTurn, LogEntry, PaymentState, ReadPayment
 from engine.payments.open_plans import Appending, append_plan, drop_plan, finish_plan, is_permanent, report_finished
 from engine.payments.payment_call import PaymentCall, PlannedPayment
-from engine.payments.payment_state import build_not_ready, list_commits, read_state, read_terms
+from engine.payments.payment_state import read_state, read_terms
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
+from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.request_fields import build_chain, check_texts, convert_conditions
 from engine.payments.results import build_conflict, build_result, describe_result
 from engine.payments.stored_legs import Leg, has_several_payees

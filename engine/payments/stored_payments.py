@@ -6,8 +6,7 @@ from typing import Any, Final, cast
 from engine.payments.allocation import list_paid_legs, measure_refunds
 from engine.payments.caller_session import LedgerReads
 from engine.payments.group_messages import PaymentState, ReadPayment
-from engine.payments.payment_call import PaymentCall
-from engine.payments.payment_state import build_not_ready, list_commits, read_state, read_terms
+from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.results import CONDITION_OUTCOMES, choose_outcome, describe_leg, sum_legs
 from engine.payments.stored_legs import Leg, convert_leg
 from engine.payments.terms import Terms
@@ -29,17 +28,6 @@ CHANGES_MAX: Final = 100
 type ReadState = Callable[[list[Leg], ReadPayment], Awaitable[PaymentState]]
 """A function that serves a read for a payment with these legs."""
 type ReadTerms = Callable[[Sequence[Leg]], Awaitable[Terms]]
-
-
-async def serve_payment(call: PaymentCall, id: bytes) -> api.GetPaymentResponse:
-    """Return the response of GetPayment. Raises `CallFailed` or the client's `Fault`."""
-    return await read_payment(
-        id,
-        call.session,
-        call.find_ledger,
-        lambda legs, operation: read_state(call, legs[0].coordinator, operation),
-        lambda legs: read_terms(call, legs, is_read=len(legs) == 1),
-    )
 
 
 async def read_payment(

@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 
 import postingengine
 from engine.payments.caller_session import LedgerReads, to_client_fault
-from engine.payments.payment_state import read_public_state
+from engine.payments.public_state import read_public_state
 from engine.payments.results import sum_legs
 from engine.payments.stored_legs import Leg
 from engine.payments.stored_payments import read_payment

@@ -30,9 +30,10 @@ import numpy as np
 
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import ACCOUNT_DTYPE, DEBIT, ID, AccountFlag, Kind, Words, as_words, copy_word_pairs
-from engine.messages.account_codec import AccountCommands, read_stated_overdraft
+from engine.messages.account_codec import AccountCommands
 from engine.messages.batch import find_item_faults
 from engine.messages.responses import BatchResponse, empty_results
+from engine.messages.stated_overdraft import read_stated_overdraft
 from engine.rpc.faults import Fault, Reason, invalid, with_item_index
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item
