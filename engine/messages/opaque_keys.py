@@ -76,7 +76,7 @@ type Mask = npt.NDArray[np.bool_]
 
 
 class StoredKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a group knows about the texts of a stored transfer. Servers exchange it, so only append fields."""
+    """The keys of the texts of a stored transfer. Servers exchange it, so only append fields."""
 
     key: bytes
     """The reference field of the row."""

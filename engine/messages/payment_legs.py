@@ -1,4 +1,4 @@
-"""Tells the chain of a payment from a chain whose legs a caller has named, so that a redaction can cover a payment."""
+"""Recognizes the chain of a payment by the ids of its legs, so that a redaction can cover the whole payment."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -108,12 +108,13 @@ def choose_adjusted_leg(hold: Sequence[Leg], total: int) -> Leg:
     """Return the reservation that takes the difference if a hold gets a new total.
 
     A reservation whose money is gone is chosen first, so that the ledger refuses the adjustment instead of confirming a
-    total that is no longer reserved.
+    total that is no longer reserved. A last source that has reserved nothing expires despite an extension, and the last
+    source with money then takes its place.
     """
     if lost_legs := [leg for leg in hold if leg.has_ended and leg.uncommitted]:
         return lost_legs[-1]
-    is_unchanged = total == sum(leg.total for leg in hold)
-    return next((leg for leg in reversed(hold) if is_unchanged and leg.remaining), hold[-1])
+    needs_open_leg = total == sum(leg.total for leg in hold) or (hold[-1].has_ended and not hold[-1].total)
+    return next((leg for leg in reversed(hold) if needs_open_leg and leg.remaining), hold[-1])
 
 
 class PaidLeg(NamedTuple):

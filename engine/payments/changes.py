@@ -335,7 +335,7 @@ class PlannedChange(PlannedPayment):
         self._is_finished = True
         if is_conflict(result.outcome):
             return await self._resolve_conflict(result)
-        if self._is_stored:  # Another request may have posted these legs first, so the plan tells a retry.
+        if self._is_stored:  # Another request may have posted these legs first, so only the plan identifies a retry.
             result.replayed = not self._is_first_attempt
         return result
 

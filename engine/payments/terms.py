@@ -38,7 +38,7 @@ class Payee(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True):
-    """What a payment has requested. Either all destinations have a weight, or they are filled in order."""
+    """The request of a payment. Either all destinations have a weight, or they are filled in order."""
 
     amount: str
     sources: tuple[bytes, ...]

@@ -216,6 +216,17 @@ def test_an_extension_covers_every_source(on_cluster: Any) -> None:
     on_cluster(scenario)
 
 
+def test_an_extended_hold_can_be_raised_after_its_empty_last_source_has_expired(on_cluster: Any) -> None:
+    async def scenario(_: SplitCluster, player: Player) -> None:
+        await post(player, pay("h", "10", "gift wallet", "shop", reserve=True, expires_after_s=3))
+        await post(player, follow("adjust", "a", "h", "10", expires_after_s=60))
+        await play(player, "wait 6")
+        assert await post(player, follow("adjust", "tip", "h", "12")) == "POSTED 12.00 = 12.00"
+        assert await post(player, follow("commit", "c", "h", "all")) == "POSTED 12.00 = 12.00"
+
+    on_cluster(scenario)
+
+
 def test_the_id_of_one_leg_cannot_move_the_money_of_another_destination() -> None:
     async def scenario(_: SplitCluster, player: Player) -> None:
         await post(player, pay("h", "10", "gift", "shop:share=1 fees:share=1", reserve=True))

@@ -925,7 +925,7 @@ type GetPaymentResponse struct {
 	Outcome Outcome `protobuf:"varint,3,opt,name=outcome,proto3,enum=postingengine.v1.Outcome" json:"outcome,omitempty"`
 	// The ledger's code.
 	Ledger string `protobuf:"bytes,4,opt,name=ledger,proto3" json:"ledger,omitempty"`
-	// PaymentResult.amount, after any adjustments.
+	// PaymentResult.amount, after any adjustments. For the id of an adjustment, it is the adjusted leg's new total.
 	Amount string `protobuf:"bytes,5,opt,name=amount,proto3" json:"amount,omitempty"`
 	// The amount that is still reserved.
 	Reserved string `protobuf:"bytes,6,opt,name=reserved,proto3" json:"reserved,omitempty"`
@@ -956,6 +956,7 @@ type GetPaymentResponse struct {
 	// The metadata of the first leg.
 	Metadata map[string]string `protobuf:"bytes,19,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key,proto3" protobuf_val:"bytes,2,opt,name=value,proto3"`
 	// For a refused payment, the amount that it stated. It is empty for a release, and for a commit or refund of "all".
+	// For an adjustment, it is the total that the adjusted leg would have got.
 	RequestedAmount string `protobuf:"bytes,20,opt,name=requested_amount,json=requestedAmount,proto3" json:"requested_amount,omitempty"`
 }
 
@@ -1142,7 +1143,7 @@ type Payment_Pay struct {
 	// The accounts that receive. They either have shares, or have percentages, or are filled in order.
 	Destinations []*Payment_Destination `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
 	// An account that all the money passes through, or empty. Without it, each source has a leg to each destination,
-	// up to 300 legs. Several sources need it to pay debts. A reservation cannot use it.
+	// up to 300 legs. Several sources need it to pay debts. A reservation or a balancing flag cannot use it.
 	Via string `protobuf:"bytes,3,opt,name=via,proto3" json:"via,omitempty"`
 	// Whether to reserve the amount instead of moving it.
 	Reserve bool `protobuf:"varint,4,opt,name=reserve,proto3" json:"reserve,omitempty"`

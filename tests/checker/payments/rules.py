@@ -207,8 +207,15 @@ def _has_several_payees(parts: Sequence[Part]) -> bool:
     return len({part.destination for part in parts}) > 1
 
 
+def _find_last_source(parts: Sequence[Part]) -> int:
+    """Return the index of the part that takes the difference of an adjustment."""
+    open_indexes = [index for index, part in enumerate(parts) if part.reserved]
+    return open_indexes[-1] if open_indexes and parts[-1].has_ended and not parts[-1].total else len(parts) - 1
+
+
 def _may_reject_adjustment(request: Payment, parts: Sequence[Part]) -> bool:
-    total, earlier_total = sum(part.total for part in parts), sum(part.total for part in parts[:-1])
+    total = sum(part.total for part in parts)
+    earlier_total = total - parts[_find_last_source(parts)].total
     if request.amount == total:
         return 0 < request.expects < total
     return _has_several_payees(parts) or request.amount <= earlier_total or 0 < request.expects < earlier_total
@@ -304,9 +311,10 @@ def _check_commit(
 def _check_adjustment(payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:
     request, total = payment.request, sum(part.total for part in before)
     extended_ids = {leg.of for leg in (payment.result.legs[0], *payment.side_legs)}
+    differences = [(request.amount - total) * (index == _find_last_source(before)) for index in range(len(before))]
     if request.expects not in (0, total):
         yield f"be refused, because the total is {total}"
-    elif _subtract(after, before, "total") != [*[0] * len(before[1:]), request.amount - total]:
+    elif _subtract(after, before, "total") != differences:
         yield f"change the total of {total} only through the last source"
     elif payment.is_contested:
         return
