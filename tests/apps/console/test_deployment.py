@@ -1,7 +1,6 @@
 """Tests the console with real neighbors: a proxy that adds tokens, a disk that is full, and an S3-compatible server."""
 
 import asyncio
-import errno
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -43,6 +42,7 @@ listen console
     server console {host}:{console_port} ssl verify required ca-file {authority}
 """
 DISK_BYTES = 512 << 20
+SPARE_BYTES = 32 << 20
 
 
 @pytest.mark.skipif(not shutil.which("haproxy"), reason="haproxy is not installed: `make debian` installs it")
@@ -102,12 +102,8 @@ async def test_health_says_that_a_full_disk_refuses_writes_until_space_is_freed(
         async with console(cluster.folder) as browser:
             with Client(cluster.router, timeout_s=60) as client, Client(cluster.router, timeout_s=2) as impatient:
                 client.create_accounts([Account(1, 1), Account(2, 1)]).results()
-                with (
-                    filler.open("wb", buffering=0) as file,
-                    pytest.raises(OSError, check=lambda error: error.errno == errno.ENOSPC),
-                ):
-                    for _ in range(2 + (DISK_BYTES >> 20)):
-                        file.write(bytes(1 << 20))
+                # A replica stops if a write fails, so the disk must leave room for the accounts that it is saving.
+                filler.write_bytes(bytes(shutil.disk_usage(filler.parent).free - SPARE_BYTES))
                 await browser.until("/", "writes are refused")
                 with pytest.raises(Fault, match="full"):
                     impatient.post(1, 2, 5, ledger=1)
