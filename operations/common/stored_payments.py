@@ -42,7 +42,7 @@ async def read_stored_payment(
 ) -> GetPaymentResponse:
     """Return the response of GetPayment, with up to `changes_max` changes. Raises `Fault`, and the errors of `send`.
 
-    Use this in place of the RPC for stale reads, for more changes, or for the roles of somebody other than the
+    Use this in place of the RPC for stale reads, for more changes, or for the roles of a visitor who is not the
     connection's caller. The public reads do not return stored terms, so `requested_amount` is derived from the legs.
     """
 
