@@ -43,7 +43,7 @@ from engine.config import REPLICAS_MAX
 from engine.core.formats.records import AMOUNT
 from engine.rpc.sockets import open_channel
 from postingengine import Account, ChartCode
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1 import posting_service_pb2_grpc
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest

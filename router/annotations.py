@@ -12,6 +12,7 @@ from engine.access.callers import require_annotatable
 from engine.config import LimitsConfig
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status, parse_request
+from postingengine.common.wire import ANNOTATE_TRANSFERS
 from postingengine.v1.annotation_pb2 import (
     AnnotateTransfersRequest,
     AnnotateTransfersResponse,
@@ -20,7 +21,6 @@ from postingengine.v1.annotation_pb2 import (
 )
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import StoredTransfer
-from postingengine.wire import ANNOTATE_TRANSFERS
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
 from router.reading.reads import ReadHandlers

@@ -14,7 +14,7 @@ from apps.beancount.connection import call_engine
 from apps.beancount.plan import hash_values
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import wire
+from postingengine.common import wire
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account, AccountFlag
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse, ListOpenRequest, ListOpenResponse

@@ -15,7 +15,7 @@ from apps.beancount.previous_imports import ImportedLegs, PreviousImports, build
 from apps.beancount.source import BeancountFile
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import wire
+from postingengine.common import wire
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 

@@ -12,7 +12,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import build_size_limit_error, format_status
 from postingengine import Fault
 from postingengine.certificates import Shown
-from postingengine.faults import MESSAGE_TOO_LARGE, decode_status
+from postingengine.common.faults import MESSAGE_TOO_LARGE
+from postingengine.faults import decode_status
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import Attempts

@@ -19,7 +19,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.conflicts import CONFLICT_NAME_PREFIX, format_conflict_warning
 from operations.common.connection import LedgerInfo, enum_value_name
 from operations.common.values import decimal_places
-from postingengine import wire
+from postingengine.common import wire
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.outcome_pb2 import Outcome

@@ -10,14 +10,14 @@ from apps.beancount.plan import PlannedTransfer
 from engine.exit_codes import EngineStopped
 from operations.common.values import id_text
 from postingengine import Fault, Flag, Kind, Result
-from postingengine.ids import NO_ID
+from postingengine.common.ids import NO_ID
+from postingengine.common.transfers import pack
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.bulk import AttemptResults, BatchCall
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.items import PackedTransfers
 from postingengine.sending.stream import AttemptFailed
 from postingengine.texts import texts_of
-from postingengine.transfers import pack
 
 REFUSALS_KEPT_MAX: Final = 20
 

@@ -13,8 +13,8 @@ from apps.beancount.plan import PlannedTransfer, derive_child_id
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.transfer_display import explain_unknown_reversed_amount
 from operations.common.values import id_text
-from postingengine import wire
-from postingengine.amounts import unsigned
+from postingengine.common import wire
+from postingengine.common.amounts import unsigned
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import (

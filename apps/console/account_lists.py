@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from apps.console.forms import normalize_amount, parse_choice, parse_number
 from operations.common.chart import ChartOfAccounts
 from operations.common.values import parse_balance
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.finding_pb2 import AccountStatus, ListAccountsRequest
 from postingengine.v1.types_pb2 import Ledger
 

@@ -12,7 +12,7 @@ from apps.console.statement_csv import StatementPeriod, render_entries_csv
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import ChartOfAccounts
 from postingengine.account_history import AccountRevision, decode_revision
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import ListAccountChangesRequest

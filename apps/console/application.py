@@ -74,7 +74,7 @@ from operations.common.financial_report import (
 )
 from operations.common.totals_report import render_totals_csv
 from operations.common.values import NS_PER_S, format_timestamp, id_text, parse_id
-from postingengine.total_lines import LEVELS_MAX
+from postingengine.common.totals import LEVELS_MAX
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
 STATIC: Final = Path(__file__).parent / "static"

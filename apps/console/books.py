@@ -12,7 +12,7 @@ from operations.common.reconciliation import (
     find_accounting_problems,
     read_consistent_audit,
 )
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit
 
 REUSED_IDS_MAX: Final = 256

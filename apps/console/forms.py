@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import urlencode
 
-from postingengine.metadata import metadata_fault
+from postingengine.common.metadata import metadata_fault
 
 PAIR_SEPARATOR: Final = " & "
 """Separates the pairs of metadata or annotations that a visitor types."""

@@ -19,7 +19,7 @@ from operations.common.transfer_display import (
 )
 from operations.common.transfer_history import is_prepare_refusal
 from operations.common.values import format_amount
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep

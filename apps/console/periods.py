@@ -9,7 +9,7 @@ from apps.console.forms import parse_choice
 from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
 from operations.common.report_calendar import CALENDAR_NAMES, ReportCalendar
-from postingengine.periods import parse_period
+from postingengine.common.periods import parse_period
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 DATE_MAX: Final = date(2261, 12, 31)

@@ -35,7 +35,7 @@ from operations.common.transfer_display import (
 from operations.common.transfer_history import describe_wait, is_prepare_refusal
 from operations.common.values import NS_PER_S, NS_PER_US, format_amount, format_timestamp, id_text
 from postingengine import AccountRevision
-from postingengine.amounts import signed, uint128, unsigned
+from postingengine.common.amounts import signed, uint128, unsigned
 from postingengine.v1.account_pb2 import AccountFlag, AccountState
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep

@@ -18,8 +18,7 @@ from operations.common.connection import Server
 from operations.common.totals_report import LedgerReport, ReportGrouping, build_reports, read_totals, reporting_faults
 from operations.common.values import NS_PER_S, format_timestamp
 from postingengine import AsyncClient, Basis, BookSettings, FinancialStatements
-from postingengine.total_lines import LEVEL_SEPARATOR
-from postingengine.totals import WILDCARD
+from postingengine.common.totals import LEVEL_SEPARATOR, WILDCARD
 
 REPORT_ACCOUNTS_MAX: Final = 20_000
 """The most accounts in a report with a line per account. Reports per code or level have no limit."""

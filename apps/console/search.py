@@ -16,9 +16,9 @@ from engine.core.roles import Role
 from engine.exit_codes import ExitCode, require
 from operations.common.references import TEXT_PREFIX, Reference
 from operations.common.values import id_of_name, id_text, parse_id
-from postingengine.ids import NAME_PREFIX
-from postingengine.text_rules import fault_in
-from postingengine.texts import NAME_BYTES_MAX, REFERENCE_BYTES_MAX
+from postingengine.common.ids import NAME_PREFIX
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import NAME_BYTES_MAX, REFERENCE_BYTES_MAX
 from postingengine.v1.account_pb2 import Account, AccountAnswer
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.transfer_pb2 import StoredTransfer

@@ -10,7 +10,7 @@ from operations.common.chart import SideName, on_side
 from operations.common.references import format_reference
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.spreadsheet import escape_cell
-from postingengine import amounts
+from postingengine.common import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Ledger

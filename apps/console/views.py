@@ -17,7 +17,7 @@ from operations.common.chart import ChartOfAccounts, on_side
 from operations.common.cluster_warnings import ClusterWarning, list_capacity_warnings, list_warnings
 from operations.common.subscription_status import list_subscriptions
 from operations.common.values import NS_PER_S
-from postingengine.amounts import signed
+from postingengine.common.amounts import signed
 from postingengine.v1.admin_service_pb2 import Capacity, DescribeClusterResponse, GroupHeat, HotAccount
 from postingengine.v1.types_pb2 import Ledger
 

@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect
 
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import ProblemError, invalid_field, request_error
-from postingengine.spelling import QUOTED_CHARACTERS_MAX, quote_value
+from postingengine.common.spelling import QUOTED_CHARACTERS_MAX, quote_value
 
 BODY_BYTES_MAX: Final = 1 << 20
 QUERY_PARAMETERS_MAX: Final = 1024

@@ -12,7 +12,7 @@ from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.sessions import Session
 from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES, parse_id
 from postingengine import Id, leg_id, parse_named_id
-from postingengine.spelling import UUID_PATTERN
+from postingengine.common.spelling import UUID_PATTERN
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 FAIL_FAST: Final = "Fail-Fast"

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from apps.gateway.outputs import Problem
 from operations.common.output import read_member_docstrings
 from postingengine import DeadlineExceeded, Fault, NotAdmitted, NotAllowed, NotFound, Outcome, Result
-from postingengine.spelling import quote_value as quote_value  # noqa: PLC0414
+from postingengine.common.spelling import quote_value as quote_value  # noqa: PLC0414
 
 MEDIA_TYPE: Final = "application/problem+json"
 UNKNOWN_OUTCOME_ADVICE: Final = (

@@ -12,7 +12,7 @@ from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.openapi import SCHEMA_PREFIX, Json
 from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.problems import PROBLEM_TYPES
-from postingengine.spelling import AMOUNT_PATTERN, UUID_PATTERN
+from postingengine.common.spelling import AMOUNT_PATTERN, UUID_PATTERN
 
 RESPONSES_FILE: Final = "example_responses.json"
 """The response to each operation's example request, as tests/docs/test_http_examples.py has recorded it."""

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
-from postingengine.spelling import ALL, AMOUNT_PATTERN, UUID_PATTERN
+from postingengine.common.spelling import ALL, AMOUNT_PATTERN, UUID_PATTERN
 
 DATE_PATTERN: Final = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
 

@@ -12,11 +12,12 @@ from typing import Final
 
 from apps.gateway.problems import invalid_field
 from apps.gateway.schema_types import DATE_PATTERN, KindName
-from postingengine import Flag, IdBytes, Kind, spelling
-from postingengine.spelling import format_amount as format_amount  # noqa: PLC0414
-from postingengine.spelling import format_id as format_id  # noqa: PLC0414
-from postingengine.spelling import format_time as format_time  # noqa: PLC0414
-from postingengine.spelling import quote_value
+from postingengine import Flag, IdBytes, Kind
+from postingengine.common import spelling
+from postingengine.common.spelling import format_amount as format_amount  # noqa: PLC0414
+from postingengine.common.spelling import format_id as format_id  # noqa: PLC0414
+from postingengine.common.spelling import format_time as format_time  # noqa: PLC0414
+from postingengine.common.spelling import quote_value
 
 NAME_PREFIX: Final = "name:"
 NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")

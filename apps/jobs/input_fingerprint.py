@@ -15,7 +15,7 @@ from apps.jobs.transfers import IDS_PER_READ_MAX, IdArray, Job
 from operations.files.errors import MatchingError
 from postingengine import Account, AccountFlag, AsyncClient, as_id
 from postingengine.accounts import AccountState
-from postingengine.ids import IdBytes
+from postingengine.common.id_bytes import IdBytes
 from postingengine.results import Result
 
 FINGERPRINT_DIGITS: Final = 16

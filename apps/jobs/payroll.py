@@ -38,9 +38,9 @@ from operations.files.formulas import unescape_formulas, unescape_start
 from operations.files.proposals import choose_header
 from operations.files.table_reader import TableReader, TableRules
 from operations.files.vocabulary import RowKind
-from postingengine.amounts import whole_units
-from postingengine.ids import NO_ID
-from postingengine.texts import with_texts
+from postingengine.common.amounts import whole_units
+from postingengine.common.ids import NO_ID
+from postingengine.common.texts import with_texts
 
 REQUIRED_TITLES: Final = ("account", "amount")
 CURRENCY, TRANSFER = "currency", "transfer"
@@ -114,7 +114,7 @@ class Payroll(NamedTuple):
     texts: dict[bytes, bytes]
     """The packed description and text reference of the payments, keyed by the 16-byte reference that stands for them.
 
-    See `postingengine.texts.Record`.
+    See `postingengine.common.texts.Record`.
     """
     refused_ids: IdArray | None
     """The ids of the refused transfers to retry, if this is a file of unpaid lines that `--unserved` wrote.

@@ -15,7 +15,8 @@ import msgspec
 from apps.jobs.day_counts import CONVENTION_NAMES
 from apps.jobs.interest import InterestTerms
 from operations.files.errors import MatchingError
-from postingengine.ids import IdBytes, custom
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import custom
 
 BASIS_DEFAULT: Final = "ACT/365"
 _NOTE_HASH_PREFIX: Final = b"posting-engine interest note\0"

@@ -11,15 +11,16 @@ from typing import Final
 from apps.jobs.transfers import Job, as_ids
 from engine.core.formats.records import REFERENCE, Words
 from postingengine import StoredTransfer
-from postingengine.ids import NO_ID
-from postingengine.metadata import METADATA_VALUE_BYTES_MAX, NO_METADATA
-from postingengine.texts import Record, Reference, fitted, with_texts
+from postingengine.common.ids import NO_ID
+from postingengine.common.metadata import METADATA_VALUE_BYTES_MAX, NO_METADATA
+from postingengine.common.texts import Record, Reference, with_texts
+from postingengine.texts import fitted
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 RUN_KEY: Final = "run"
 
 TextsByReference = Mapping[bytes, bytes]
-"""The description and text reference of a job's transfers, packed as a `postingengine.texts.Record`.
+"""The description and text reference of a job's transfers, packed as a `postingengine.common.texts.Record`.
 
 The key is the 16-byte reference that a transfer row holds in place of these two strings.
 """

@@ -30,10 +30,11 @@ from engine.core.formats.records import (
     Words,
 )
 from postingengine import AsyncClient, NotAllowed, StoredTransfer
-from postingengine.ids import ID_BYTES, custom
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import custom
+from postingengine.common.transfers import time_ns
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
-from postingengine.transfers import time_ns
 
 IdArray: TypeAlias = npt.NDArray[np.uint64]
 """An array of 16-byte ids, each as two little-endian words. Shape (n, 2)."""

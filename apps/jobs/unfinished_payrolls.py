@@ -24,7 +24,7 @@ from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_ids, derive_retry_id, 
 from engine.core.formats.records import ID, Words
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
-from postingengine.ids import ID_BYTES, IdBytes
+from postingengine.common.id_bytes import ID_BYTES, IdBytes
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
 from postingengine.v1.outcomes import Outcome

@@ -23,7 +23,7 @@ from apps.matching.lines import (
 from operations.files.amounts import AccountCurrency, get_currency_decimals
 from operations.files.decoding import FileText, split_into_lines
 from operations.files.errors import MatchingError
-from postingengine.amounts import whole_units
+from postingengine.common.amounts import whole_units
 
 FILE_HEADER, GROUP_HEADER, ACCOUNT_HEADER, DETAIL, CONTINUATION, ACCOUNT_TRAILER, GROUP_TRAILER, FILE_TRAILER = (
     *("01", "02", "03", "16", "88", "49", "98", "99"),

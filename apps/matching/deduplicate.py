@@ -45,7 +45,8 @@ from apps.matching.lines import (
 from apps.matching.ordering import StatementNumber, find_next_statements
 from operations.files.amounts import AccountCurrency, normalize_counter
 from operations.files.errors import MatchingError
-from postingengine.ids import ID_BYTES, custom
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import custom
 
 
 def find_new_lines(

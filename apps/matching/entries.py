@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from postingengine.ids import ID_BYTES, NAME_PREFIX, NO_ID, id_of_name
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import NAME_PREFIX, NO_ID, id_of_name
+from postingengine.common.rows import Kind
 from postingengine.messages import entry_of
 from postingengine.statements import Entry, Side
-from postingengine.transfers import Kind
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 
 # Entries are read a page at a time into columns, because an account may have a million of them.

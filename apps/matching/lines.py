@@ -12,8 +12,9 @@ from operations.files.amounts import AccountCurrency
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import normalize_whitespace
 from operations.files.errors import MatchingError
-from postingengine.ids import custom
-from postingengine.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX, fitted
+from postingengine.common.ids import custom
+from postingengine.common.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX
+from postingengine.texts import fitted
 
 
 class CurrencyMismatch(MatchingError):

@@ -38,7 +38,7 @@ from apps.matching.suggestions import (
     ExhaustiveSumSearch,
     SumTerm,
 )
-from postingengine.ids import IdBytes
+from postingengine.common.id_bytes import IdBytes
 
 REPAIRED_PARTS_MAX: Final = 8
 """The maximum number of already corrected statement lines that are tested as instalments of one ledger entry.

@@ -69,7 +69,7 @@ from operations.files.vocabulary import (
     consists_of,
     split_words,
 )
-from postingengine.amounts import whole_units
+from postingengine.common.amounts import whole_units
 
 # A mapping is a TOML file that says what each CSV column means. Each supported provider has a built-in mapping.
 

@@ -35,7 +35,8 @@ from apps.matching.suggestions import ExhaustiveSumSearch, SumSearch, SumTerm
 from operations.files.errors import MatchingError
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
 from postingengine.accounts import AccountState
-from postingengine.ids import NO_ID, IdBytes, as_id, custom
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID, as_id, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
 

@@ -21,7 +21,7 @@ from engine.redaction import redact_address, redact_urls
 from operations.common.envelope import CONTENT_TYPE
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS
 from postingengine import Event, EventBatch, EventKind
-from postingengine.ids import NO_ID
+from postingengine.common.ids import NO_ID
 
 ACK_TIMEOUT_S: Final = 20.0
 """The batch is retried if Kafka acknowledges no event for this long."""

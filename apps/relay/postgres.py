@@ -57,9 +57,10 @@ from postingengine import (
     Flag,
     IdBytes,
 )
-from postingengine.account_settings import CONTROLS, list_changed_controls
+from postingengine.account_settings import list_changed_controls
+from postingengine.common.account_settings import CONTROLS
+from postingengine.common.ids import NO_ID
 from postingengine.following import Wanted
-from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
 QUOTED_INPUT: Final = re.compile(r'(?<= )"(?![=\]:/]" ).*')

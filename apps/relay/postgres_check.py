@@ -37,7 +37,8 @@ from apps.relay.runner import SinkUnavailable, fetch_end_positions, require_same
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.event_stream import read_batches_until
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
-from postingengine.account_settings import CONTROLS, list_changed_controls
+from postingengine.account_settings import list_changed_controls
+from postingengine.common.account_settings import CONTROLS
 from postingengine.events import Place, cursor_of, places_of
 
 # Each transfer row is compared with its event, up to the copy's cursor. Entries derive from transfers, and their

@@ -8,7 +8,7 @@ from psycopg import sql
 from apps.relay.rows import LIMIT_COLUMNS
 from apps.relay.runner import SinkUnavailable
 from postingengine import AMOUNT_ALL
-from postingengine.account_settings import CONTROLS
+from postingengine.common.account_settings import CONTROLS
 
 _MOVEMENTS_VIEW_SQL: Final = """
     SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from operations.common.values import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_US
 from postingengine import AMOUNT_ALL, AccountFlag, AccountState, Event, EventKind, Flag, IdBytes, Limits
-from postingengine.ids import NO_ID
+from postingengine.common.ids import NO_ID
 from postingengine.results import TOOK_EFFECT_MAX
 
 TRANSFER_COLUMNS: Final = (

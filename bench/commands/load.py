@@ -38,7 +38,7 @@ from operations.common.cluster_file import ClusterShape
 from operations.common.signals import interrupt_on_signals
 from operations.common.target import ClusterTarget
 from operations.options.common import GROUPS_MAX, TIME
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 
 FULL_SPEED_CONCURRENCY: Final = 8

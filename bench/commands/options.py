@@ -14,7 +14,7 @@ import click
 from bench.harness.plan import DURATION_S_MAX, GENERATORS_MAX, Arrivals
 from operations.common.target import ClusterTarget
 from operations.options.common import PORT_MAX, ParsedParamType
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

@@ -28,7 +28,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_file import REPLICA_NAMES, ClusterShape
 from operations.common.signals import interrupt_on_signals
 from operations.options.common import GROUPS_MAX, ParsedParamType
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 DEADLINE_S: Final = 60.0
 SHOPS_MAX: Final = 1_000_000

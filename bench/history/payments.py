@@ -17,7 +17,7 @@ from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, SHOPS, Wallet
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words
 from engine.core.formats.texts import ID_BYTES, TextKind, encode_reference_text, encode_texts
-from postingengine.texts import compute_metadata_key, encode_metadata_text, reference_of
+from postingengine.common.texts import compute_metadata_key, encode_metadata_text, reference_of
 
 FLOWS_PER_BATCH: Final = BATCH_TRANSFERS_MAX // 4
 """The longest flow, a refund, has four transfers."""

@@ -27,7 +27,7 @@ from bench.tables import format_markdown_table
 from engine.config import REPLICAS_MAX
 from operations.common.cluster_file import ClusterShape
 from postingengine import Client, Fault
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 
 SPLIT: Final = "split"

@@ -24,9 +24,9 @@ from postingengine import (
     Transfer,
     new_id,
 )
-from postingengine.annotations import CHANGES_MAX
 from postingengine.balances import IDS_PER_CALL_MAX
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.annotations import CHANGES_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 LEDGER: Final = 1
 HOT_ACCOUNTS: Final = 4

@@ -14,7 +14,8 @@ from typing import Final
 from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, InjectableFault
 from chaos.fault_injection.kinds import OVERLOAD
 from postingengine import Account, AsyncClient, Fault, Transfer, new_id
-from postingengine.transfers import RECORD_BYTES, pack_transfer
+from postingengine.common.rows import RECORD_BYTES
+from postingengine.common.transfers import pack_transfer
 
 ACCOUNT_COUNT: Final = 64
 BATCH_SIZES: Final = (8190, 256) * 96

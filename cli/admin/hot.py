@@ -16,7 +16,7 @@ from operations.common.connection import (
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.values import NS_PER_S, format_amount, id_text
 from operations.options.common import ID, with_cluster, with_server
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     GroupHeat,

@@ -24,7 +24,7 @@ from operations.common.output import print_json
 from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_amount, format_timestamp, id_text
 from operations.options.common import server_options
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 
 # The structs below are also the JSON output, so their field names are public. None means unknown, never zero.
 

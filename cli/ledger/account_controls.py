@@ -7,13 +7,9 @@ import click
 
 from operations.common.values import format_amount
 from operations.options.common import ParsedParamType
-from postingengine.account_settings import (
-    BLOCK_REASON_BYTES_MAX,
-    CONTROL_AMOUNTS,
-    CONTROLS,
-)
+from postingengine.common.account_settings import BLOCK_REASON_BYTES_MAX, CONTROL_AMOUNTS, CONTROLS
+from postingengine.common.text_rules import fault_in
 from postingengine.messages import decode_controls
-from postingengine.text_rules import fault_in
 from postingengine.v1.account_pb2 import AccountState
 
 

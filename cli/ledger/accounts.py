@@ -76,10 +76,10 @@ from operations.options.texts import (
     search_reference_option,
     text_fields_to_json,
 )
-from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import LIMITED_SIDES, left_after
-from postingengine.amounts import int128, signed, uint128, unsigned
-from postingengine.ids import NAME_PREFIX
+from postingengine.common.account_settings import CONTROL_AMOUNTS
+from postingengine.common.amounts import int128, signed, uint128, unsigned
+from postingengine.common.ids import NAME_PREFIX
 from postingengine.messages import (
     account_state,
 )

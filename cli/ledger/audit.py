@@ -17,7 +17,7 @@ from operations.common.trial_balance import (
 )
 from operations.common.values import format_amount, id_text
 from operations.options.common import with_cluster
-from postingengine.amounts import signed
+from postingengine.common.amounts import signed
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
 
 COLUMNS: Final = (

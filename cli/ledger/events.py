@@ -50,9 +50,9 @@ from operations.options.common import with_cluster, with_server
 from operations.options.events import NOW, EventFilterOptions, build_event_filter, rebind_option, with_event_filter
 from operations.options.texts import format_metadata
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
-from postingengine.account_settings import CONTROL_AMOUNTS
+from postingengine.common.account_settings import CONTROL_AMOUNTS
+from postingengine.common.ids import NO_ID
 from postingengine.following import Begin, Wanted
-from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse, SubscriptionPlace
 
 LIMIT_DEFAULT: Final = 1000

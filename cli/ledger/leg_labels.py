@@ -9,7 +9,7 @@ from typing import Final
 
 from cli.ledger.new_ids import LabelPath
 from postingengine import Client, Destination, Kind, Part, Pay, Payment, Refund, StoredTransfer, as_id
-from postingengine.spelling import format_id
+from postingengine.common.spelling import format_id
 
 COMMITS_MAX: Final = 4
 """The number of a reservation's latest commits that are read. A refund reverses those first."""

@@ -35,7 +35,7 @@ from operations.common.transfer_display import display_amount, expiry_time_ns
 from operations.common.values import NS_PER_S, format_amount, format_timestamp, id_text
 from operations.options.common import ID, stale_option, with_cluster, with_server_to_read
 from operations.options.texts import add_description_column, format_metadata, text_fields_to_json
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind

@@ -47,10 +47,11 @@ from postingengine import (
     as_id,
     minor_units,
 )
-from postingengine.conditions import is_condition
-from postingengine.ids import has_placement_key, new_id_without_placement
+from postingengine.common.conditions import is_condition
+from postingengine.common.ids import has_placement_key
+from postingengine.common.new_ids import new_id_without_placement
+from postingengine.common.spelling import ALL
 from postingengine.results import NO_POSITION, REPLAYED, as_reserved, result_of
-from postingengine.spelling import ALL
 
 _ARGUMENT_FIELDS: Final = ("amount", "conditions", "destinations", "id", "percentages", "shares", "sources", "via")
 """The fields of a payment whose faults are usage errors."""

@@ -39,7 +39,7 @@ from postingengine import (
     Refund,
     Release,
 )
-from postingengine.spelling import ALL
+from postingengine.common.spelling import ALL
 
 _PERCENT: Final = "%"
 

@@ -34,7 +34,7 @@ from operations.common.values import id_text
 from operations.options.common import ID, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import AMOUNT_ALL, Condition, Flag, Kind, Outcome, Transfer, with_conditions
-from postingengine.ids import NO_ID
+from postingengine.common.ids import NO_ID
 
 DEPENDENT_KINDS: Final = {
     "commit": Kind.COMMIT,

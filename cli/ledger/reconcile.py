@@ -25,7 +25,7 @@ from operations.common.reconciliation import (
 from operations.common.transfer_display import kind_name
 from operations.common.values import format_amount, id_text
 from operations.options.common import with_cluster
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 
 REUSED_COLUMNS: Final = ("reused id", "group", "kind", "debit", "credit", "moved", "ledger")
 

@@ -24,7 +24,7 @@ from operations.common.values import format_amount, format_timestamp, id_text
 from operations.options.common import BASIS_BY_NAME, ID, basis_option, stale_option, with_server_to_read
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import add_description_column, text_fields_to_json
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind

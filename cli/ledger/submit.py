@@ -16,7 +16,7 @@ from operations.common.output import print_json, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
 from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal
 from postingengine import Fault, Id, Kind, NotFound, Outcome, Result, Transfer, as_id
-from postingengine.faults import PERMANENT_CODES
+from postingengine.common.faults import PERMANENT_CODES
 
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
 BALANCE_COLUMNS: Final = ("debit balance", "credit balance")

@@ -37,8 +37,9 @@ from operations.options.common import basis_option, chart_option, server_options
 from operations.options.dates import DateOptions, PeriodBounds, calendar_option, period_options
 from operations.options.owners import owners_option
 from postingengine import AsyncClient, Basis, Totals
-from postingengine.total_lines import LEVELS_MAX, Grouping
-from postingengine.totals import ACCOUNTS_MAX, WILDCARD
+from postingengine.common.totals import LEVELS_MAX, WILDCARD
+from postingengine.total_lines import Grouping
+from postingengine.totals import ACCOUNTS_MAX
 
 
 @click.command()

@@ -34,7 +34,7 @@ from operations.common.values import format_timestamp, id_text
 from operations.options.common import ID, stale_option, with_server_to_read
 from operations.options.texts import format_metadata
 from postingengine import AMOUNT_ALL
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.event_pb2 import EventKind

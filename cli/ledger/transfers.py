@@ -49,9 +49,9 @@ from operations.options.texts import (
     search_reference_option,
     text_fields_to_json,
 )
-from postingengine.amounts import uint128, unsigned
-from postingengine.finding import is_audit_search
-from postingengine.metadata import contains_pairs
+from postingengine.common.amounts import uint128, unsigned
+from postingengine.common.metadata import contains_pairs
+from postingengine.common.searches import is_audit_search
 from postingengine.v1.admin_service_pb2 import OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.outcome_pb2 import Outcome

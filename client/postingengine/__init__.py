@@ -12,9 +12,8 @@ never posts a transfer twice.
 """
 
 from postingengine.account_history import AccountRevision
-from postingengine.account_settings import CONTROLS, AccountSetting, list_all_controls, list_changed_controls
+from postingengine.account_settings import list_all_controls, list_changed_controls
 from postingengine.accounts import (
-    NO_LIMIT,
     Account,
     AccountFlag,
     AccountState,
@@ -23,65 +22,49 @@ from postingengine.accounts import (
     Allowance,
     Balance,
     ControlChanges,
-    Ledger,
     Left,
     Limits,
     ReadPoint,
 )
 from postingengine.aio import AsyncClient, original_of
-from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.annotations import AnnotationChange, AnnotationOutcome, AnnotationResult, AnnotationRevision
 from postingengine.balances import TransferBalances
 from postingengine.books import BookSettings, ChartCode, FinancialLine, FinancialStatements
-from postingengine.certificates import read_key, read_pem, token_credentials
+from postingengine.certificates import token_credentials
 from postingengine.chain_amounts import amounts_moved
-from postingengine.conditions import Condition, with_conditions
+from postingengine.common.account_settings import CONTROLS, NO_LIMIT, AccountSetting
+from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
+from postingengine.common.certificates import read_key, read_pem
+from postingengine.common.conditions import Condition, with_conditions
+from postingengine.common.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
+from postingengine.common.faults import Fault, InvalidItem, InvalidRequest
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import Id, as_id, id_of_name, parse_named_id
+from postingengine.common.ledger_codes import LedgerCodes
+from postingengine.common.ledgers import Ledger
+from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.metadata import Metadata
+from postingengine.common.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.common.periods import parse_period
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.shares import key_legs, split_by_percentages, split_by_shares
+from postingengine.common.sources import legs_from_sources
+from postingengine.common.totals import AccountTotal
+from postingengine.common.transfers import Time, Transfer
+from postingengine.common.weights import Share
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
-from postingengine.destinations import DESTINATIONS_MAX, Destination, legs_to_destinations
 from postingengine.events import Event, EventBatch, EventEntry, EventKind
-from postingengine.faults import (
-    DeadlineExceeded,
-    Fault,
-    InvalidItem,
-    InvalidRequest,
-    NotAdmitted,
-    NotAllowed,
-    NotFound,
-    Unavailable,
-)
+from postingengine.faults import DeadlineExceeded, NotAdmitted, NotAllowed, NotFound, Unavailable
 from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
-from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_named_id
-from postingengine.ledger_codes import LedgerCodes
-from postingengine.metadata import Metadata
-from postingengine.payments import (
-    Adjust,
-    Commit,
-    Part,
-    Pay,
-    Payment,
-    PaymentChange,
-    PaymentLeg,
-    PaymentResult,
-    PaymentStatus,
-    Refund,
-    Release,
-    StoredPayment,
-)
-from postingengine.periods import parse_period
+from postingengine.ids import new_id
+from postingengine.payments import PaymentChange, PaymentLeg, PaymentResult, PaymentStatus, StoredPayment
 from postingengine.proposals import Proposal, ProposalState, Unlock
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_backwards, refund_in_proportion
 from postingengine.results import BatchResults, Result
-from postingengine.shares import Share, id_for, is_second_part, key_legs, leg_id, split_by_percentages, split_by_shares
-from postingengine.sources import (
-    commit_legs,
-    has_hold_changed,
-    legs_from_sources,
-    read_hold,
-    release_legs,
-    second_source_id,
-)
+from postingengine.shares import is_second_part
+from postingengine.sources import commit_legs, has_hold_changed, read_hold, release_legs, second_source_id
 from postingengine.statements import (
     Basis,
     ChainState,
@@ -93,8 +76,7 @@ from postingengine.statements import (
     StoredTransfer,
 )
 from postingengine.sync import Client
-from postingengine.totals import AccountTotal, Total, TotalLine, Totals
-from postingengine.transfers import Flag, Kind, Time, Transfer
+from postingengine.totals import Total, TotalLine, Totals
 from postingengine.v1.outcomes import Outcome
 
 __all__ = [

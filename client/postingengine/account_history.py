@@ -3,11 +3,12 @@
 from typing import NamedTuple
 
 from postingengine.accounts import Account, AccountFlag, AccountUpdate
-from postingengine.amounts import unsigned
-from postingengine.ids import NO_ID, IdBytes
+from postingengine.common.amounts import unsigned
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID
+from postingengine.common.texts import reference_told
 from postingengine.messages import decode_controls, limits_of
 from postingengine.metadata import decode_metadata
-from postingengine.texts import reference_told
 from postingengine.v1 import account_pb2, history_pb2
 
 

@@ -7,11 +7,13 @@ from decimal import Decimal
 from enum import IntEnum, IntFlag
 from typing import Any, Final, NamedTuple
 
-from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, whole_units
-from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
-from postingengine.metadata import NO_METADATA, Metadata
+from postingengine.common.amounts import Amount, LedgerName, whole_units
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID, Id
+from postingengine.common.metadata import NO_METADATA, Metadata
+from postingengine.common.new_ids import new_returned_id
+from postingengine.common.texts import Reference
 from postingengine.shared import Extended
-from postingengine.texts import Reference
 from postingengine.v1.outcomes import Outcome
 
 
@@ -49,12 +51,6 @@ class AccountStatus(IntEnum):
     """The account's debits are blocked."""
     CREDITS_BLOCKED = 5
     """The account's credits are blocked."""
-
-
-NO_LIMIT: Final = AMOUNT_MAX
-"""Use this value in an `AccountUpdate` to remove a velocity limit or the maximum balance."""
-OVERDRAFT_UNCHANGED: Final = AMOUNT_MAX - 1
-"""The `overdraft_limit` with which the Python client of release 0.5.0 leaves the limit unchanged."""
 
 
 class Limits(NamedTuple):
@@ -424,14 +420,3 @@ def left_after(outcome: int, account: AccountState) -> Left | None:
     return Left(
         account, side, limit, payment_max, remaining_amount, None if remaining_amount == payment_max else free_at
     )
-
-
-class Ledger(NamedTuple):
-    """A currency or asset."""
-
-    ledger: int
-    """The number that identifies the ledger in accounts and transfers."""
-    code: str
-    """ISO 4217 code, ticker, or any name."""
-    scale: int
-    """Number of decimal places, such as 2 for EUR."""

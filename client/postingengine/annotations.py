@@ -5,13 +5,16 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from postingengine.faults import InvalidItem, invalid, wrong_type
-from postingengine.ids import ID_BYTES, Id, IdBytes, as_id, new_id
+from postingengine.common.annotations import CHANGES_MAX, find_change_problem
+from postingengine.common.faults import InvalidItem, invalid, wrong_type
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import Id, as_id
+from postingengine.common.metadata import NO_METADATA, Metadata, check_metadata
+from postingengine.ids import new_id
 from postingengine.messages import whole
-from postingengine.metadata import NO_METADATA, Metadata, check_metadata, decode_metadata, metadata_fault
+from postingengine.metadata import decode_metadata
 from postingengine.v1 import annotation_pb2
 
-CHANGES_MAX: Final = 1000
 VERSION_MAX: Final = (1 << 32) - 1
 
 
@@ -90,34 +93,6 @@ class AnnotationRevision(NamedTuple):
     """The keys that the change removed. Empty if the transfer is redacted by now."""
     redact: bool
     """Whether the change redacted the transfer."""
-
-
-class ChangeProblem(NamedTuple):
-    """The reason why a change is invalid, in the argument order of `postingengine.faults.invalid`."""
-
-    message: str
-    field: str
-    reason: str
-
-
-def find_change_problem(change: annotation_pb2.AnnotationChange) -> ChangeProblem | None:
-    """Return why a change is invalid, or None if it is valid. The servers apply the same checks."""
-    for name, value in (("id", change.id), ("transfer", change.transfer)):
-        if len(value) != ID_BYTES or not any(value):
-            message = f"{name} must be {ID_BYTES} bytes and not all zeros; got {len(value)} bytes"
-            return ChangeProblem(message, name, "ID_LENGTH_INVALID")
-    pairs, removed = dict(change.set), dict.fromkeys(change.remove, "")
-    for name, values in (("set", pairs), ("remove", removed)):
-        if (fault := metadata_fault(values, name)) is not None:
-            return ChangeProblem(fault, name, "TEXT_INVALID")
-    if both := sorted(pairs.keys() & removed.keys()):
-        return ChangeProblem(f"the key {both[0]!r} is both set and removed: choose one", "remove", "REQUEST_INVALID")
-    if change.redact and (pairs or removed):
-        message = "a redaction removes all annotations, so it cannot set or remove keys: send it alone"
-        return ChangeProblem(message, "redact", "REQUEST_INVALID")
-    if not (change.redact or pairs or removed):
-        return ChangeProblem("the change is empty: set a pair, or remove a key", "set", "REQUEST_INVALID")
-    return None
 
 
 def encode_annotation_changes(changes: Iterable[AnnotationChange]) -> annotation_pb2.AnnotateTransfersRequest:

@@ -8,18 +8,23 @@ from typing import Any, cast
 
 from google.protobuf.message import Message
 
-from postingengine import wire
-from postingengine.accounts import Account, AccountUpdate, Ledger
+from postingengine.accounts import Account, AccountUpdate
+from postingengine.common import wire
+from postingengine.common.faults import Fault, invalid, wrong_type
+from postingengine.common.ids import Id, as_id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.payments import Payment
+from postingengine.common.rows import Flag
+from postingengine.common.transfers import Transfer
 from postingengine.days import format_day
-from postingengine.faults import Fault, each, fault_of, invalid, wrong_type
-from postingengine.ids import Id, as_id, new_id
+from postingengine.faults import each, fault_of
+from postingengine.ids import new_id
 from postingengine.messages import account_message, transfer_message, update_message, whole
 from postingengine.payment_messages import encode_payments
-from postingengine.payments import Payment
 from postingengine.posting import Posting
 from postingengine.proposals import Proposal, Unlock, decode_proposal, encode_decision
 from postingengine.sending.retry import Attempts
-from postingengine.transfers import Flag, Transfer, pack_transfers
+from postingengine.transfers import pack_transfers
 from postingengine.v1 import admin_service_pb2 as admin
 
 type Command = (

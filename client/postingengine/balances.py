@@ -6,9 +6,10 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from postingengine import wire
-from postingengine.amounts import signed
-from postingengine.faults import Fault, decode_status, fault_of
+from postingengine.common import wire
+from postingengine.common.amounts import signed
+from postingengine.common.faults import Fault
+from postingengine.faults import decode_status, fault_of
 from postingengine.reading import Reader
 from postingengine.results import Result
 from postingengine.v1 import transfer_pb2

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Final
 
-from postingengine.accounts import Ledger
-from postingengine.faults import invalid
+from postingengine.common.faults import invalid
+from postingengine.common.ledgers import Ledger
 from postingengine.v1 import admin_service_pb2, chart_pb2
 
 STATEMENT_SUMS: Final = (

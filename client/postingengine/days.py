@@ -5,17 +5,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import date, datetime
 from typing import Final, NamedTuple
 
-from postingengine.accounts import Ledger
-from postingengine.amounts import signed, unsigned
-from postingengine.faults import wrong_type
-from postingengine.ids import IdBytes
+from postingengine.common.amounts import signed, unsigned
+from postingengine.common.faults import wrong_type
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ledgers import Ledger
+from postingengine.common.rows import Kind
+from postingengine.common.totals import STATEMENT_LEDGER_SUFFIX
 from postingengine.shared import Extended
-from postingengine.transfers import Kind
 from postingengine.v1 import admin_service_pb2, day_report_pb2
 from postingengine.v1.outcomes import Outcome
 
-STATEMENT_LEDGER_SUFFIX: Final = "-STATEMENTS"
-"""Ends the code of each internal ledger in which `posting-engine match` stores bank statements."""
 AGE_RANGE_LABELS: Final = {0: "0-1", 2: "2-7", 8: "8-30"}
 """Maps the minimum age in days of each reservation age range to its label. The oldest range has no upper bound."""
 _EXPIRED: Final = "EXPIRED"

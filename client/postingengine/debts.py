@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from postingengine.accounts import AccountFlag, AccountState
-from postingengine.destinations import Destination
-from postingengine.faults import NotAllowed, invalid
-from postingengine.ids import Id
+from postingengine.common.destinations import Destination
+from postingengine.common.faults import invalid
+from postingengine.common.ids import Id
+from postingengine.faults import NotAllowed
 from postingengine.statements import StoredTransfer
 
 

@@ -11,17 +11,19 @@ from sys import byteorder
 from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import ControlChanges, Limits
-from postingengine.amounts import signed, unsigned
 from postingengine.annotations import AnnotationRevision, decode_annotation_revision
-from postingengine.faults import invalid
-from postingengine.ids import IdBytes
+from postingengine.common.amounts import signed, unsigned
+from postingengine.common.faults import invalid
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.metadata import NO_METADATA, Metadata
+from postingengine.common.rows import EVENT_RECORD, RECORD_BYTES
+from postingengine.common.texts import reference_told
+from postingengine.common.transfers import decode_flags
 from postingengine.messages import decode_control_changes, limits_of
-from postingengine.metadata import NO_METADATA, Metadata, decode_metadata
+from postingengine.metadata import decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.statements import Side
-from postingengine.texts import reference_told
-from postingengine.transfers import EVENT_RECORD, RECORD_BYTES, decode_flags
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 

@@ -6,15 +6,16 @@ from typing import Final, Literal, TypedDict, cast
 import grpc
 
 from postingengine.accounts import AccountStatus
-from postingengine.amounts import AMOUNT_MAX, LedgerName, int128, uint128
-from postingengine.faults import ErrorStatus, invalid, wrong_type
-from postingengine.ids import NO_ID, Id, as_id
+from postingengine.common.amounts import AMOUNT_MAX, LedgerName, int128, uint128
+from postingengine.common.faults import ErrorStatus, invalid, wrong_type
+from postingengine.common.ids import NO_ID, Id, as_id
+from postingengine.common.metadata import NO_METADATA, check_metadata
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.texts import OWNER_BYTES_MAX, REFERENCE_BYTES_MAX, Reference, checked, reference_of
+from postingengine.common.transfers import Time, time_ns
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
-from postingengine.metadata import NO_METADATA, check_metadata
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Page, Side, StoredTransfer
-from postingengine.texts import OWNER_BYTES_MAX, REFERENCE_BYTES_MAX, Reference, checked, reference_of
-from postingengine.transfers import Flag, Kind, Time, time_ns
 from postingengine.v1 import finding_pb2, types_pb2
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
@@ -183,11 +184,6 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     if "caller" in search:
         request.caller = _check_caller(search["caller"])
     return request
-
-
-def is_audit_search(request: ListTransfersRequest) -> bool:
-    """Return whether a search has a filter by flag or caller."""
-    return bool(request.flags or request.caller)
 
 
 def _check_flags(flags: Flag | Iterable[Flag]) -> list[TransferFlag]:

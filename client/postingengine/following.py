@@ -11,21 +11,14 @@ from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 import grpc
 import grpc.aio
 
-from postingengine.amounts import LedgerName, signed
+from postingengine.common.amounts import LedgerName, signed
+from postingengine.common.faults import ErrorStatus, Fault, invalid, wrong_type
+from postingengine.common.ids import Id, as_id
+from postingengine.common.transfers import Time, time_ns
+from postingengine.common.wire import read_answer
 from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of
-from postingengine.faults import (
-    ErrorStatus,
-    Fault,
-    NotAllowed,
-    NotFound,
-    Unavailable,
-    decode_rpc_error,
-    fault_of,
-    invalid,
-    wrong_type,
-)
+from postingengine.faults import NotAllowed, NotFound, Unavailable, decode_rpc_error, fault_of
 from postingengine.finding import check_owners
-from postingengine.ids import Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import ClientReader, Consistency
 from postingengine.sending.balancer import Endpoints
@@ -35,9 +28,7 @@ from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import AttemptFailed
 from postingengine.statements import Basis
 from postingengine.subscriptions import STALL_WARNING, TAKEN, Subscription
-from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from postingengine.wire import read_answer
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -5,14 +5,14 @@ releases and reversals.
 from enum import IntEnum
 from typing import NamedTuple
 
-from postingengine.amounts import signed, unsigned
 from postingengine.annotations import AnnotationRevision, decode_annotation_revision
+from postingengine.common.amounts import signed, unsigned
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.rows import Flag
 from postingengine.events import EventKind
-from postingengine.ids import IdBytes
 from postingengine.messages import stored_transfer
 from postingengine.shared import Extended
 from postingengine.statements import StoredTransfer
-from postingengine.transfers import Flag
 from postingengine.v1 import history_pb2
 from postingengine.v1.outcomes import Outcome
 

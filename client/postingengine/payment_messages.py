@@ -4,31 +4,23 @@ from collections.abc import Iterable
 from decimal import Decimal
 from typing import Any, cast
 
-from postingengine.accounts import Ledger
-from postingengine.amounts import AMOUNT_ALL, Amount, minor_units
-from postingengine.conditions import Condition
-from postingengine.destinations import Destination
-from postingengine.faults import InvalidItem, decode_status, fault_of, invalid, wrong_type
-from postingengine.ids import Id, IdBytes, as_id
-from postingengine.ledger_codes import FindLedger
-from postingengine.metadata import check_metadata, decode_metadata
-from postingengine.payments import (
-    Adjust,
-    Commit,
-    Part,
-    Pay,
-    Payment,
-    PaymentChange,
-    PaymentLeg,
-    PaymentResult,
-    PaymentStatus,
-    Refund,
-    Release,
-    StoredPayment,
-)
-from postingengine.spelling import ALL, format_amount, format_id, format_time, spell_reference
-from postingengine.texts import reference_fields
-from postingengine.transfers import Flag, Kind, time_ns
+from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units
+from postingengine.common.conditions import Condition
+from postingengine.common.destinations import Destination
+from postingengine.common.faults import InvalidItem, invalid, wrong_type
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import Id, as_id
+from postingengine.common.ledger_codes import FindLedger
+from postingengine.common.ledgers import Ledger
+from postingengine.common.metadata import check_metadata
+from postingengine.common.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.spelling import ALL, format_amount, format_id, format_time, spell_reference
+from postingengine.common.texts import reference_fields
+from postingengine.common.transfers import time_ns
+from postingengine.faults import decode_status, fault_of
+from postingengine.metadata import decode_metadata
+from postingengine.payments import PaymentChange, PaymentLeg, PaymentResult, PaymentStatus, StoredPayment
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
 

@@ -11,36 +11,31 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
-from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.backoff import Backoff
+from postingengine.common.account_settings import CONTROL_AMOUNTS
+from postingengine.common.amounts import AMOUNT_ALL, Amount, LedgerName
+from postingengine.common.destinations import Destination, fill_in_order, parse_destinations
+from postingengine.common.faults import Fault, InvalidItem, wrong_type
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID, Id, as_id, has_placement_key
+from postingengine.common.metadata import NO_METADATA
+from postingengine.common.new_ids import new_id_bytes, new_id_without_placement
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.shares import key_legs
+from postingengine.common.sources import legs_from_sources
+from postingengine.common.texts import Reference
+from postingengine.common.transfers import Time, Transfer, TransferDraft, follower, pack, pack_transfer
 from postingengine.debts import check_debts
-from postingengine.destinations import Destination, fill_in_order, parse_destinations
-from postingengine.faults import Fault, InvalidItem, NotFound, wrong_type
-from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
-from postingengine.metadata import NO_METADATA
+from postingengine.faults import NotFound
 from postingengine.queries import Queries
 from postingengine.refunds import BackwardRefund
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
 from postingengine.sending.routes import Routes
-from postingengine.shares import key_legs
-from postingengine.sources import legs_from_sources, new_chain_id
+from postingengine.sources import new_chain_id
 from postingengine.statements import StoredTransfer
-from postingengine.texts import Reference
-from postingengine.transfers import (
-    Flag,
-    Kind,
-    Time,
-    Transfer,
-    TransferDraft,
-    chain_records,
-    follower,
-    pack,
-    pack_transfer,
-    require_chain_end,
-)
+from postingengine.transfers import chain_records, require_chain_end
 
 
 class Posting(ABC):

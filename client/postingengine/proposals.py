@@ -11,13 +11,16 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from postingengine.accounts import OVERDRAFT_UNCHANGED, Ledger
-from postingengine.amounts import AMOUNT_ALL, unsigned
-from postingengine.conditions import is_condition, read_condition
-from postingengine.faults import invalid
-from postingengine.ids import NO_ID, Id, IdBytes, as_id
-from postingengine.spelling import ALL, format_amount, format_id, format_time
-from postingengine.transfers import Flag, Kind, Transfer
+from postingengine.common.account_settings import OVERDRAFT_UNCHANGED
+from postingengine.common.amounts import AMOUNT_ALL, unsigned
+from postingengine.common.conditions import is_condition, read_condition
+from postingengine.common.faults import invalid
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID, Id, as_id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.spelling import ALL, format_amount, format_id, format_time
+from postingengine.common.transfers import Transfer
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.account_pb2 import AccountUpdate

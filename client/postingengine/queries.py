@@ -7,7 +7,6 @@ from typing import Unpack
 
 import grpc
 
-from postingengine import wire
 from postingengine.account_history import AccountRevision, decode_revision
 from postingengine.accounts import (
     LIMITED_SIDES,
@@ -16,9 +15,13 @@ from postingengine.accounts import (
     Left,
     left_after,
 )
-from postingengine.amounts import Amount, LedgerName, unsigned
 from postingengine.balances import TransferBalances, read_balances
-from postingengine.faults import ErrorStatus, Fault, NotFound
+from postingengine.common import wire
+from postingengine.common.amounts import Amount, LedgerName, unsigned
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.common.ids import Id, as_id
+from postingengine.common.transfers import Time, time_ns
+from postingengine.faults import NotFound
 from postingengine.finding import (
     PAGE_ITEMS,
     STATE_FILTERS_IGNORED,
@@ -30,7 +33,6 @@ from postingengine.finding import (
     transfers_request,
 )
 from postingengine.history import TransferHistory, history_of
-from postingengine.ids import Id, as_id
 from postingengine.messages import (
     decode_balance,
     decode_read_points,
@@ -42,7 +44,6 @@ from postingengine.reading import PAGE_ENTRIES, Consistency, Freshness, Reader
 from postingengine.results import Result
 from postingengine.shared import flatten_pages
 from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
-from postingengine.transfers import Time, time_ns
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.history_pb2 import (

@@ -3,7 +3,7 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from math import inf
@@ -11,24 +11,25 @@ from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
-from google.rpc.status_pb2 import Status
 
-from postingengine import wire
-from postingengine.accounts import AccountState, Ledger
-from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_type
-from postingengine.ids import Id, as_id
-from postingengine.ledger_codes import LedgerCodes, Ledgers, by_name, no_ledger
+from postingengine.accounts import AccountState
+from postingengine.common import wire
+from postingengine.common.faults import ErrorStatus, item_faults, wrong_type
+from postingengine.common.ids import Id, as_id
+from postingengine.common.ledger_codes import LedgerCodes, Ledgers, by_name, no_ledger
+from postingengine.common.ledgers import Ledger
+from postingengine.common.read_frames import METHOD_NUMBERS
+from postingengine.common.transfers import Time
+from postingengine.faults import decode_status, fault_of
 from postingengine.messages import account_state, at_least
-from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.load_shedding import LoadShedder, Ticket, build_rejection
 from postingengine.sending.retry import ATTEMPT_S_MAX, Attempts, pause_s
 from postingengine.statements import Basis
-from postingengine.transfers import Time, inclusive_time_ns
+from postingengine.transfers import inclusive_time_ns
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1 import types_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
-from postingengine.v1.finding_pb2 import ListAccountsResponse
 
 PAGE_ENTRIES: Final = 1000
 CONCURRENT_READS_MAX: Final = 128
@@ -304,22 +305,12 @@ class ClientReader(Reader):
 
 def find_item_error(response: Message) -> ErrorStatus | None:
     """Return the first error of an account or transfer in a read response, apart from NOT_FOUND."""
+    if isinstance(response, messages.GetTransferBalancesResponse):  # A permanent fault concerns only its own transfer.
+        statuses = (decode_status(item.fault) for item in response.balances[:] if item.HasField("fault"))
+        return next(
+            (status for status in statuses if status.is_transient and status.code != grpc.StatusCode.NOT_FOUND), None
+        )
     for fault in item_faults(response):
         if (status := decode_status(fault)).code != grpc.StatusCode.NOT_FOUND:
             return status
     return None
-
-
-def item_faults(response: Message) -> Iterable[Status]:
-    """Return the error statuses of the individual accounts or transfers that a read response could not provide."""
-    if isinstance(response, (messages.GetAccountsResponse, ListAccountsResponse)):
-        return [item.fault for item in response.accounts[:] if not item.HasField("state")]
-    if isinstance(response, messages.GetTransfersResponse):
-        return [item.fault for item in response.transfers[:] if not item.HasField("stored")]
-    if isinstance(response, messages.GetTransferBalancesResponse):  # A permanent fault concerns only its own transfer.
-        return [
-            item.fault
-            for item in response.balances[:]
-            if item.HasField("fault") and decode_status(item.fault).is_transient
-        ]
-    return ()

@@ -5,11 +5,11 @@ import uuid
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, overload
 
-from postingengine.amounts import AMOUNT_ALL
-from postingengine.faults import Fault
-from postingengine.ids import IdBytes
+from postingengine.common.amounts import AMOUNT_ALL
+from postingengine.common.faults import Fault
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.rows import RECORD_BYTES, Flag, Kind
 from postingengine.shared import Extended
-from postingengine.transfers import RECORD_BYTES, Flag, Kind
 from postingengine.v1.outcomes import Outcome
 
 PACKED_RESULT: Final = struct.Struct("<QQHHI")

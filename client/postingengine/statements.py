@@ -7,11 +7,12 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from postingengine.accounts import ReadPoint
-from postingengine.amounts import whole_units
-from postingengine.ids import IdBytes
-from postingengine.metadata import NO_METADATA, Metadata
+from postingengine.common.amounts import whole_units
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.metadata import NO_METADATA, Metadata
+from postingengine.common.rows import Kind
+from postingengine.common.transfers import Transfer
 from postingengine.shared import Extended
-from postingengine.transfers import Kind, Transfer
 from postingengine.v1.outcomes import Outcome
 
 

@@ -9,10 +9,11 @@ from typing import Final
 
 import grpc
 
-from postingengine import wire
+from postingengine.common import wire
+from postingengine.common.faults import Fault
+from postingengine.common.new_ids import new_id_bytes
 from postingengine.events import Event, EventBatch, Place, places_of
-from postingengine.faults import Fault, Unavailable
-from postingengine.ids import new_id_bytes
+from postingengine.faults import Unavailable
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.coalescer import CLOSED
 from postingengine.sending.retry import Attempts

@@ -19,17 +19,20 @@ from typing import Any, Concatenate, Final, Unpack
 import grpc
 from google.protobuf.message import Message
 
-from postingengine import real_time
-from postingengine.accounts import Ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
-from postingengine.amounts import Amount, LedgerName
 from postingengine.balances import add_balances
-from postingengine.certificates import Pem, Shown, chosen
+from postingengine.certificates import Shown, chosen
+from postingengine.common import real_time
+from postingengine.common.amounts import Amount, LedgerName
+from postingengine.common.certificates import Pem
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.common.id_bytes import ID_BYTES, IdBytes
+from postingengine.common.ids import Id
+from postingengine.common.ledger_codes import CODES_REFRESH_S_MAX, LedgerCache, Ledgers, by_name, measured, no_ledger
+from postingengine.common.ledgers import Ledger
 from postingengine.events import Event, EventBatch
-from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable, fault_of
+from postingengine.faults import DeadlineExceeded, Unavailable, fault_of
 from postingengine.following import Begin, Wanted
-from postingengine.ids import ID_BYTES, Id, IdBytes
-from postingengine.ledger_codes import CODES_REFRESH_S_MAX, LedgerCache, Ledgers, by_name, measured, no_ledger
 from postingengine.posting import Posting
 from postingengine.queries import Queries
 from postingengine.reading import Reader, find_item_error

@@ -25,8 +25,8 @@ from typing import Final, TypedDict
 
 import grpc
 
-from postingengine import real_time
 from postingengine.aio import TIMEOUT_S, AsyncClient
+from postingengine.common import real_time
 from postingengine.sync import Client
 from postingengine.v1.admin_service_pb2 import ListOpenRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub

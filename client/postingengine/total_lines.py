@@ -1,20 +1,16 @@
 """Totals per account code or per level of the names, as the engine sends them."""
 
-from typing import Final, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
-from postingengine.accounts import Ledger
 from postingengine.books import decode_statements
-from postingengine.ids import IdBytes
-from postingengine.totals import AccountTotal, Total, TotalLine, Totals
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ledgers import Ledger
+from postingengine.common.totals import LEVEL_SEPARATOR, AccountTotal
+from postingengine.totals import Total, TotalLine, Totals
 from postingengine.v1 import totals_pb2
 
 Grouping: TypeAlias = Literal["ledger", "code", "level", "account"]
 """The accounts that share a line: those of a ledger, of a code, of the next level of their names, or none."""
-
-LEVEL_SEPARATOR: Final = ":"
-"""Separates the levels of an account name, as in Assets:Cash:EUR."""
-LEVELS_MAX: Final = 8190
-"""The most levels that one response holds."""
 
 
 def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:

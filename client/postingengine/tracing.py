@@ -7,7 +7,7 @@ of the first traced caller's span and has links to the others.
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext

@@ -59,7 +59,8 @@ def render() -> Iterator[str]:
         yield from _render_class(owner, "####")
     yield "## Constants and aliases"
     docs: dict[str, str] = {}
-    for path in sorted((ROOT / "client" / "postingengine").glob("*.py")):
+    package = ROOT / "client" / "postingengine"
+    for path in sorted([*package.glob("*.py"), *package.glob("common/*.py")]):
         docs |= read_assignment_docs(ast.parse(path.read_text()).body)
     # A module may use the name of a public class for something else, such as the type variable `Client`.
     constants = [name for name in exported if name in docs and not (inspect.isclass(exported[name]) and not docs[name])]

@@ -30,7 +30,7 @@ from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.tls.certificates import Security, read_certificate_expiry
 from engine.rpc.tls.mixed_tls_port import PEER_ADDRESS_SEPARATOR
 from engine.telemetry.tracing import TRACEPARENT
-from postingengine.read_frames import STREAM_READS
+from postingengine.common.read_frames import STREAM_READS
 from postingengine.v1.transfer_pb2 import Transfer
 
 if TYPE_CHECKING:

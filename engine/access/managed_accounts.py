@@ -25,9 +25,8 @@ from engine.access.owner_scope import OwnerScope
 from engine.core.roles import Role
 from engine.messages.stated_overdraft import read_stated_overdraft
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, refused
-from postingengine.account_settings import CONTROLS, VELOCITY_LIMITS
-from postingengine.accounts import NO_LIMIT
-from postingengine.amounts import unsigned
+from postingengine.common.account_settings import CONTROLS, NO_LIMIT, VELOCITY_LIMITS
+from postingengine.common.amounts import unsigned
 from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate
 from postingengine.v1.history_pb2 import ListAccountChangesRequest, ListAccountChangesResponse
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse

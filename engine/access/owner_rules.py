@@ -28,7 +28,7 @@ from engine.rpc.faults import (
     parse_request,
     with_item_index,
 )
-from postingengine.read_frames import STREAM_READS
+from postingengine.common.read_frames import STREAM_READS
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest

@@ -20,7 +20,7 @@ from engine.core.formats.records import Flag, Kind, Words
 from engine.core.outcomes import took_effect
 from engine.core.roles import Role
 from engine.rpc.faults import NOT_FOUND, CallFailed, fault_from_status
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_RESERVE, StoredTransfer

@@ -1,6 +1,7 @@
 """Converts protobuf account commands to rows with tagged settings, and stored commands back to protobuf fields.
 
-The settings in the table of `postingengine.account_settings` are read, validated and written by their declaration.
+The settings in the table of `postingengine.common.account_settings` are read, validated and written by their
+declaration.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -32,10 +33,9 @@ from engine.messages.message_codec import (
 from engine.messages.stated_overdraft import read_stated_overdraft
 from engine.messages.texts import BLOCK_FIELDS, TextRefused, Texts, register_update_texts
 from engine.rpc.faults import Fault, Reason
-from postingengine.account_settings import LABELS, SETTINGS, AccountSetting
-from postingengine.accounts import OVERDRAFT_UNCHANGED
-from postingengine.amounts import uint128, unsigned
-from postingengine.text_rules import fault_in
+from postingengine.common.account_settings import LABELS, OVERDRAFT_UNCHANGED, SETTINGS, AccountSetting
+from postingengine.common.amounts import uint128, unsigned
+from postingengine.common.text_rules import fault_in
 from postingengine.v1 import account_pb2
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 

@@ -2,8 +2,8 @@
 
 from engine.core.annotations import BOTH_SIDES
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason, invalid
-from postingengine.annotations import CHANGES_MAX, find_change_problem
-from postingengine.ids import IdBytes
+from postingengine.common.annotations import CHANGES_MAX, find_change_problem
+from postingengine.common.id_bytes import IdBytes
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
 
 

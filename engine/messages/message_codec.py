@@ -15,7 +15,7 @@ from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons, is_opaque_
 from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, encode_reversed_total
 from engine.messages.texts import TextRefused, Texts, register_item_texts
 from engine.rpc.faults import Fault, Reason, invalid
-from postingengine.amounts import int128, unsigned
+from postingengine.common.amounts import int128, unsigned
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Int128

@@ -17,7 +17,7 @@ from engine.core.placement import compute_account_slots
 from engine.core.settings import Settings
 from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import CallFailed, Reason, invalid
-from postingengine.spelling import MisspelledField, parse_id
+from postingengine.common.spelling import MisspelledField, parse_id
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest, MakeIdsResponse
 
 ID_BYTES: Final = 16

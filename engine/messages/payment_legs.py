@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from postingengine.ids import copy_placement_key, id_of_name
-from postingengine.spelling import format_id
+from postingengine.common.ids import copy_placement_key, id_of_name
+from postingengine.common.spelling import format_id
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 _LABELS: Final = ("source:{}", "{}", "share:{}", "part:{}", "extension:{}")

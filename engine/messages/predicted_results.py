@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from postingengine.amounts import unsigned
-from postingengine.spelling import format_amount, format_id
+from postingengine.common.amounts import unsigned
+from postingengine.common.spelling import format_amount, format_id
 from postingengine.v1.payment_pb2 import PaymentLeg, PaymentResult
 from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 from postingengine.v1.types_pb2 import Ledger

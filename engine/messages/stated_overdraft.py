@@ -1,7 +1,7 @@
 """Reads the overdraft limit of an account update, without loading the kernels as `account_codec` does."""
 
-from postingengine.accounts import OVERDRAFT_UNCHANGED
-from postingengine.amounts import unsigned
+from postingengine.common.account_settings import OVERDRAFT_UNCHANGED
+from postingengine.common.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountUpdate
 
 

@@ -33,9 +33,9 @@ from engine.core.formats.texts import (
 from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, invalid
 from engine.rpc.groups.group_client import GroupClient
-from postingengine.metadata import encode_pairs, metadata_fault
-from postingengine.text_rules import fault_in
-from postingengine.texts import (
+from postingengine.common.metadata import encode_pairs, metadata_fault
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import (
     DESCRIPTION_BYTES_MAX,
     REFERENCE_BYTES_MAX,
     compute_metadata_key,

@@ -2,7 +2,7 @@
 
 `allocate` divides an amount among destinations or sources, for payments and commits alike. A commit is divided as a
 payment of all commits so far would be, so several commits end like one. A refund follows the money back through the
-legs (`postingengine.money_flow`). All amounts are in minor units.
+legs (`postingengine.common.money_flow`). All amounts are in minor units.
 """
 
 from collections import Counter
@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 from engine.payments.history import Commit, CommitTotals
 from engine.payments.stored_legs import Leg
 from engine.payments.terms import Terms
-from postingengine.amounts import AMOUNT_ALL
-from postingengine.faults import invalid
-from postingengine.money_flow import FlowLeg, MoneyFlow, sort_by_money_flow
-from postingengine.transfers import Kind
+from postingengine.common.amounts import AMOUNT_ALL
+from postingengine.common.faults import invalid
+from postingengine.common.money_flow import FlowLeg, MoneyFlow, sort_by_money_flow
+from postingengine.common.rows import Kind
 
 _NO_COMMITS: Final = CommitTotals(0, 0, 0, [])
 

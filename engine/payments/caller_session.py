@@ -7,7 +7,7 @@ from typing import cast
 
 from google.protobuf.message import Message
 
-import postingengine.faults as client_faults
+import postingengine.common.faults as client_faults
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.payments.stored_legs import Leg, convert_chain, convert_leg
 from engine.rpc.faults import (
@@ -23,7 +23,8 @@ from engine.rpc.faults import (
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import NestedCall
 from postingengine.accounts import AccountState
-from postingengine.ids import Id, as_id
+from postingengine.common.ids import Id, as_id
+from postingengine.faults import decode_status, fault_of
 from postingengine.messages import account_state, stored_transfer
 from postingengine.statements import StoredTransfer
 from postingengine.v1 import posting_service_pb2 as api
@@ -32,8 +33,8 @@ from postingengine.v1.account_pb2 import AccountAnswer
 
 def to_client_fault(fault: Fault) -> client_faults.Fault:
     """Return a server's fault as the exception that the shared payment logic expects."""
-    status = client_faults.decode_status(fault_to_status(fault._replace(item=None)))
-    return client_faults.fault_of(status, outcome_unknown=status.may_be_logged)
+    status = decode_status(fault_to_status(fault._replace(item=None)))
+    return fault_of(status, outcome_unknown=status.may_be_logged)
 
 
 def to_server_fault(fault: client_faults.Fault) -> Fault:

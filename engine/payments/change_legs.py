@@ -22,15 +22,17 @@ from engine.payments.history import Commit as StoredCommit
 from engine.payments.history import CommitTotals
 from engine.payments.stored_legs import Leg, has_several_payees
 from engine.payments.terms import Terms, find_reservation_label
-from postingengine.accounts import Ledger
-from postingengine.amounts import AMOUNT_ALL, minor_units, whole_units
-from postingengine.faults import invalid
-from postingengine.ids import NO_ID, Id
-from postingengine.payments import Adjust, Commit, Payment, Refund
-from postingengine.shares import key_legs, leg_id
-from postingengine.spelling import format_id
-from postingengine.texts import reference_told
-from postingengine.transfers import Flag, Kind, Transfer, copy_with, follower
+from postingengine.common.amounts import AMOUNT_ALL, minor_units, whole_units
+from postingengine.common.faults import invalid
+from postingengine.common.ids import NO_ID, Id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.leg_ids import leg_id
+from postingengine.common.payments import Adjust, Commit, Payment, Refund
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.shares import key_legs
+from postingengine.common.spelling import format_id
+from postingengine.common.texts import reference_told
+from postingengine.common.transfers import Transfer, copy_with, follower
 
 REVERSALS_MAX: Final = 2400
 """The most legs of one refund. With the largest texts on each leg, their request still fits into one message."""

@@ -36,14 +36,14 @@ from engine.rpc.faults import (
     after_unknown,
     outcome_unknown,
 )
-from postingengine.accounts import Ledger
-from postingengine.amounts import unsigned
-from postingengine.faults import invalid
-from postingengine.ids import as_id
+from postingengine.common.amounts import unsigned
+from postingengine.common.faults import invalid
+from postingengine.common.ids import as_id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.payments import Adjust, Commit, Payment, Refund
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.spelling import format_id
 from postingengine.messages import transfer_message
-from postingengine.payments import Adjust, Commit, Payment, Refund
-from postingengine.spelling import format_id
-from postingengine.transfers import Flag, Kind
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult

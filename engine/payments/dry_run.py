@@ -33,11 +33,11 @@ from engine.payments.caller_session import CallerSession
 from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.grpc.server import Context
 from postingengine.accounts import AccountState, Allowance, Limits
-from postingengine.amounts import uint128, unsigned
-from postingengine.ids import as_id
+from postingengine.common.amounts import uint128, unsigned
+from postingengine.common.ids import as_id
+from postingengine.common.rows import Flag as ClientFlag
 from postingengine.messages import transfer_message
 from postingengine.statements import ReservationState, StoredTransfer
-from postingengine.transfers import Flag as ClientFlag
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferResult

@@ -16,7 +16,7 @@ import msgspec
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.payments.results import sum_legs
 from engine.payments.stored_legs import Leg
-from postingengine.transfers import Kind
+from postingengine.common.rows import Kind
 
 
 class Commit(msgspec.Struct, array_like=True, gc=False):

@@ -15,13 +15,15 @@ from typing import Final, TypeAlias
 
 from engine.payments.allocation import allocate
 from engine.payments.terms import INTO_VIA, PART_LABEL, SHARE_LABEL, Terms, get_account
-from postingengine.destinations import LEGS_MAX, Destination, fill_in_order
-from postingengine.faults import invalid
-from postingengine.ids import as_id
-from postingengine.payments import Pay
-from postingengine.shares import id_for, key_legs, leg_id
-from postingengine.sources import legs_from_sources
-from postingengine.transfers import Flag, Kind, Transfer, copy_with
+from postingengine.common.destinations import LEGS_MAX, Destination, fill_in_order
+from postingengine.common.faults import invalid
+from postingengine.common.ids import as_id
+from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.payments import Pay
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.shares import key_legs
+from postingengine.common.sources import legs_from_sources
+from postingengine.common.transfers import Transfer, copy_with
 
 ACCOUNTS_MAX: Final = 1000
 """The most sources, and the most parts, of one payment."""

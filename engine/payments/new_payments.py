@@ -22,14 +22,16 @@ from engine.payments.preventions import honor_prevention
 from engine.payments.request_fields import build_chain, check_texts, convert_amount, convert_conditions
 from engine.payments.results import build_conflict
 from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms, parse_terms
-from postingengine.accounts import AccountFlag, AccountState, Ledger
-from postingengine.amounts import unsigned
-from postingengine.conditions import Condition
+from postingengine.accounts import AccountFlag, AccountState
+from postingengine.common.amounts import unsigned
+from postingengine.common.conditions import Condition
+from postingengine.common.faults import invalid
+from postingengine.common.ids import NO_ID, as_id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.payments import Part, Pay, Payment
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.transfers import Transfer, TransferDraft, copy_with
 from postingengine.debts import check_debts
-from postingengine.faults import invalid
-from postingengine.ids import NO_ID, as_id
-from postingengine.payments import Part, Pay, Payment
-from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, copy_with
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
 from postingengine.v1.transfer_pb2 import TransferResult

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Final, cast
 
-import postingengine.faults as client_faults
+import postingengine.common.faults as client_faults
 from engine.core.payment_log import SetFact
 from engine.messages.batch import Batch, batch_from_request
 from engine.payments.caller_session import CallerSession
@@ -17,9 +17,9 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import InternalContext
-from postingengine.accounts import Ledger
-from postingengine.amounts import LedgerName
-from postingengine.ledger_codes import LedgerCodes
+from postingengine.common.amounts import LedgerName
+from postingengine.common.ledger_codes import LedgerCodes
+from postingengine.common.ledgers import Ledger
 from postingengine.v1.payment_pb2 import PaymentResult, PostPaymentsRequest
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer, TransferResult

@@ -10,7 +10,7 @@ from engine.payments.payment_call import PaymentCall
 from engine.payments.public_state import read_public_state
 from engine.payments.stored_legs import Leg
 from engine.payments.terms import Terms, decode_terms, derive_terms, name_stored_terms
-from postingengine.transfers import Kind
+from postingengine.common.rows import Kind
 
 
 async def read_state(call: PaymentCall, group: int, operation: ReadPayment) -> PaymentState:

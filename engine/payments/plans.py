@@ -11,12 +11,13 @@ from typing import Final
 import msgspec
 
 from engine.payments.request_fields import convert_amount, convert_conditions
-from postingengine.accounts import Ledger
-from postingengine.amounts import minor_units
-from postingengine.ids import as_id
-from postingengine.payments import Adjust, Commit, Pay, Payment, Refund, Release
-from postingengine.texts import reference_fields
-from postingengine.transfers import Kind, time_ns
+from postingengine.common.amounts import minor_units
+from postingengine.common.ids import as_id
+from postingengine.common.ledgers import Ledger
+from postingengine.common.payments import Adjust, Commit, Pay, Payment, Refund, Release
+from postingengine.common.rows import Kind
+from postingengine.common.texts import reference_fields
+from postingengine.common.transfers import time_ns
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.transfer_pb2 import Transfer
 

@@ -27,14 +27,15 @@ from engine.payments.changes import PlannedChange
 from engine.payments.payment_call import PaymentCall, PlannedPayment, require_outcomes
 from engine.payments.request_fields import build_chain, convert_amount
 from engine.rpc.faults import CallFailed, after_unknown
-from postingengine.accounts import Ledger
-from postingengine.amounts import minor_units
-from postingengine.faults import invalid
-from postingengine.ids import Id, as_id, has_placement_key
-from postingengine.payments import Payment, Release
-from postingengine.shares import id_for, leg_id
-from postingengine.spelling import format_amount
-from postingengine.transfers import Flag, Kind, Transfer, copy_with
+from postingengine.common.amounts import minor_units
+from postingengine.common.faults import invalid
+from postingengine.common.ids import Id, as_id, has_placement_key
+from postingengine.common.ledgers import Ledger
+from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.payments import Payment, Release
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.spelling import format_amount
+from postingengine.common.transfers import Transfer, copy_with
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.payment_pb2 import PaymentResult

@@ -5,16 +5,17 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import Final
 
-from postingengine.accounts import Ledger
-from postingengine.amounts import AMOUNT_ALL, Amount, minor_units
-from postingengine.conditions import Condition, with_conditions
-from postingengine.faults import invalid
+from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units
+from postingengine.common.conditions import Condition, with_conditions
+from postingengine.common.faults import invalid
+from postingengine.common.ledgers import Ledger
+from postingengine.common.metadata import metadata_fault
+from postingengine.common.payments import Adjust, Commit, Pay, Payment, Refund, Release
+from postingengine.common.rows import Flag
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import DESCRIPTION_BYTES_MAX
+from postingengine.common.transfers import Transfer
 from postingengine.messages import transfer_message
-from postingengine.metadata import metadata_fault
-from postingengine.payments import Adjust, Commit, Pay, Payment, Refund, Release
-from postingengine.text_rules import fault_in
-from postingengine.texts import DESCRIPTION_BYTES_MAX
-from postingengine.transfers import Flag, Transfer
 from postingengine.v1 import transfer_pb2
 
 _FLAGS: Final = int(Flag.FORCE | Flag.LATE | Flag.LIMIT_EXEMPT)

@@ -7,10 +7,10 @@ import msgspec
 
 from engine.core.conditions import CONDITION_FLAGS
 from engine.core.cross_group.move_legs import is_move_leg
-from postingengine.amounts import unsigned
-from postingengine.ids import NO_ID
+from postingengine.common.amounts import unsigned
+from postingengine.common.ids import NO_ID
+from postingengine.common.rows import Kind
 from postingengine.statements import ReservationState
-from postingengine.transfers import Kind
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.transfer_pb2 import CHAIN_STATE_OPEN, StoredTransfer
 

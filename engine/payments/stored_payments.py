@@ -10,14 +10,14 @@ from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.results import CONDITION_OUTCOMES, choose_outcome, describe_leg, sum_legs
 from engine.payments.stored_legs import Leg, convert_leg
 from engine.payments.terms import Terms
-from postingengine.accounts import Ledger
-from postingengine.conditions import read_condition
-from postingengine.ids import as_id
-from postingengine.ledger_codes import FindLedger
+from postingengine.common.conditions import read_condition
+from postingengine.common.ids import as_id
+from postingengine.common.ledger_codes import FindLedger
+from postingengine.common.ledgers import Ledger
+from postingengine.common.rows import Kind
+from postingengine.common.spelling import format_amount, format_id, spell_reference
 from postingengine.messages import transfer_of
-from postingengine.spelling import format_amount, format_id, spell_reference
 from postingengine.statements import ReservationState
-from postingengine.transfers import Kind
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.posting_service_pb2 import GetChainRequest, GetChainResponse

@@ -13,14 +13,15 @@ from typing import Final
 import msgspec
 
 from engine.payments.stored_legs import Leg
-from postingengine.amounts import AMOUNT_ALL, minor_units
-from postingengine.destinations import Destination
-from postingengine.faults import invalid
-from postingengine.ids import Id, as_id, has_placement_key
-from postingengine.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
-from postingengine.payments import Part, Pay
-from postingengine.shares import id_for, leg_id, weigh_percentages
-from postingengine.transfers import Flag, Kind
+from postingengine.common.amounts import AMOUNT_ALL, minor_units
+from postingengine.common.destinations import Destination
+from postingengine.common.faults import invalid
+from postingengine.common.ids import Id, as_id, has_placement_key
+from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
+from postingengine.common.payments import Part, Pay
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.weights import weigh_percentages
 
 SHARE_LABEL: Final = "share"
 PART_LABEL: Final = "part"

@@ -10,12 +10,13 @@ from collections.abc import Collection, Sequence
 from engine.payments.allocation import trace_money
 from engine.payments.change_legs import ChangeLegs
 from engine.payments.stored_legs import Leg
-from postingengine.accounts import Ledger
-from postingengine.amounts import AMOUNT_ALL, minor_units
-from postingengine.ids import NO_ID
-from postingengine.payments import Adjust, Commit, Payment, Refund
-from postingengine.texts import reference_told
-from postingengine.transfers import Flag, Kind, Transfer, copy_with, follower
+from postingengine.common.amounts import AMOUNT_ALL, minor_units
+from postingengine.common.ids import NO_ID
+from postingengine.common.ledgers import Ledger
+from postingengine.common.payments import Adjust, Commit, Payment, Refund
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.texts import reference_told
+from postingengine.common.transfers import Transfer, copy_with, follower
 from postingengine.v1.outcomes import Outcome
 
 

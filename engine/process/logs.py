@@ -21,7 +21,7 @@ from engine.host.files import list_open_descriptors
 from engine.host.forking import IS_FORK_SAFE
 from engine.host.process_title import add_role_to_title
 from engine.host.unix import fcntl
-from postingengine.certificates import why_by_grpc
+from postingengine.common.certificates import why_by_grpc
 
 # Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.
 #

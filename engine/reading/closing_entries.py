@@ -26,7 +26,7 @@ from typing import Final
 from engine.core.books import RESULT_TYPES, Chart
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.read_batches.internal_reads import ReadRpc
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse

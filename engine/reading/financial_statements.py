@@ -14,7 +14,7 @@ from typing import Final
 
 from engine.core.books import DEBIT_TYPES, RESULT_TYPES, Chart, ChartCode
 from engine.reading.closing_entries import ClosingEntries
-from postingengine.days import STATEMENT_LEDGER_SUFFIX
+from postingengine.common.totals import STATEMENT_LEDGER_SUFFIX
 from postingengine.v1.chart_pb2 import FinancialLine, FinancialStatements
 from postingengine.v1.totals_pb2 import TotalLine
 

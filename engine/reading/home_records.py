@@ -19,7 +19,7 @@ from engine.core.outcomes import Outcome, is_conflict
 from engine.formatting import NS_PER_S
 from engine.reading.page_tokens import make_token, read_token, token_arguments
 from engine.rpc import faults
-from postingengine.amounts import uint128, unsigned
+from postingengine.common.amounts import uint128, unsigned
 from postingengine.v1 import account_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse

@@ -6,7 +6,7 @@ from typing import Final
 from engine.core.roles import check_owner
 from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
-from postingengine.metadata import contains_pairs
+from postingengine.common.metadata import contains_pairs
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 

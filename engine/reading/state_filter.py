@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from engine.rpc.faults import CallFailed, Reason, invalid
-from postingengine.amounts import signed
+from postingengine.common.amounts import signed
 from postingengine.v1 import account_pb2
 from postingengine.v1.account_pb2 import AccountAnswer, AccountState
 from postingengine.v1.finding_pb2 import AccountStatus, ListAccountsRequest

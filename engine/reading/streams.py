@@ -1,4 +1,4 @@
-"""Serves the streams on which clients send many reads per frame (`postingengine.read_frames`).
+"""Serves the streams on which clients send many reads per frame (`postingengine.common.read_frames`).
 
 A stream runs over gRPC or over the binary transport. Each of its reads is authorized, limited and counted like a
 separate call. If the caller may read only some ledgers, or if tracing is on, the read reaches its queue through the
@@ -21,7 +21,7 @@ from engine.rpc.read_batches.queue import Read, ReadResult
 from engine.rpc.read_batches.results import DECLINED, ResultWriter
 from engine.rpc.streams import STREAMS_MAX
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.read_frames import HEARTBEAT, RequestFrame, count_results, decode_requests
+from postingengine.common.read_frames import HEARTBEAT, RequestFrame, count_results, decode_requests
 
 STREAM_READS_MAX: Final = 1024
 """A stream is not read while this many of its reads have no result, or a result that the client has not accepted."""

@@ -3,16 +3,12 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from engine.peer.v1.peer_service_pb2 import AccountSums, SumAccountsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
-from postingengine.total_lines import LEVELS_MAX
-from postingengine.totals import WILDCARD, AccountTotal
+from postingengine.common.totals import LEVEL_SEPARATOR, LEVELS_MAX, WILDCARD, AccountTotal
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse, LedgerTotal
 from postingengine.v1.types_pb2 import Ledger
-
-LEVEL_SEPARATOR: Final = ":"
 
 
 @dataclass(slots=True)

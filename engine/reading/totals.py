@@ -3,8 +3,7 @@
 The cutoff is the latest time of any group, so it includes every acknowledged transfer. The groups send only sums
 (`engine.service.reading.account_sums`), and `engine.reading.total_lines` combines them.
 
-If the caller wants each account's part, the server instead runs the Python client's `TotalsReader` on its own read
-handlers.
+If the caller wants each account's part, the server instead runs `TotalsReader` on its own read handlers.
 """
 
 import asyncio
@@ -14,6 +13,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Final, TypeAlias
 
+import grpc
 from google.protobuf.message import Message
 
 from engine.core.accounts.metadata import normalize_account_name
@@ -30,12 +30,16 @@ from engine.reading.total_lines import build_totals, list_account_sums, list_gro
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.read_batches.internal_reads import ReadRpc, read_when_admitted
-from postingengine import wire
-from postingengine.faults import Fault as ClientFault
-from postingengine.ids import as_id, new_id
-from postingengine.reading import Reader, item_faults
-from postingengine.statements import Basis
-from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader, name_matches
+from postingengine.common import wire
+from postingengine.common.faults import item_faults
+from postingengine.common.totals import (
+    WILDCARD,
+    AccountTotal,
+    TotalsReader,
+    list_account_totals,
+    name_matches,
+    new_unused_id,
+)
 from postingengine.v1 import totals_pb2, types_pb2
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -57,11 +61,7 @@ INLINE_LINES_MAX: Final = 200
 """More lines than this are added up on another thread, so that payments on the event loop need not wait."""
 NS_PER_MICROSECOND: Final = 1000
 _TIME_MAX: Final = (1 << 63) - 1
-_BASES: Final = {
-    types_pb2.BASIS_UNSPECIFIED: Basis.BOOKED,
-    types_pb2.BASIS_BOOKED: Basis.BOOKED,
-    types_pb2.BASIS_VALUE: Basis.VALUE,
-}
+_BASES: Final = (types_pb2.BASIS_UNSPECIFIED, types_pb2.BASIS_BOOKED, types_pb2.BASIS_VALUE)
 _EXCLUSIVE_FIELDS: Final = (
     *(("period", "time"), ("period", "from_time"), ("with_statements", "with_accounts")),
     *(("metadata_key", "by_level"), ("metadata_key", "with_accounts")),
@@ -71,29 +71,39 @@ TOTALS_LATE: Final = faults.deadline_passed(
 )
 
 
-class _ServerReader(Reader):
-    """Gives `TotalsReader` the reads of this server. Failed reads raise `CallFailed`."""
+class _ServerTotalsReader(TotalsReader):
+    """Reads totals through this server's own read handlers. All methods raise `CallFailed`."""
 
-    def __init__(self, read: ReadRpc) -> None:
-        super().__init__(dict)
-        self._read = read
+    def __init__(self, read: ReadRpc, search: ListAccountsRequest, accounts_max: int, deadline_s: float) -> None:
+        super().__init__(search, accounts_max)
+        self._read, self._deadline_s = read, deadline_s
 
-    async def read[Response: Message](
-        self, path: str, request: Message, kind: type[Response], deadline_s: float
-    ) -> Response:
-        """Serve a read. An item that could not be read fails it, because the totals would be incomplete."""
-        response = await read_when_admitted(self._read, path.rpartition("/")[2], request, kind, deadline_s)
-        for status in item_faults(response):
-            if status.code != faults.NOT_FOUND:
-                raise CallFailed((faults.fault_from_status(status) or TOTALS_LATE)._replace(item=None))
-        return response
+    async def _call[Response: Message](self, path: str, request: Message, kind: type[Response]) -> Response:
+        return await _read_all_items(self._read, path, request, kind, self._deadline_s)
+
+    def _build_error(self, code: grpc.StatusCode, reason: str, message: str, field: str = "") -> Exception:
+        return CallFailed(faults.Fault(faults.status_code_number(code), reason, message, field=field))
+
+    def _now_ns(self) -> int:
+        return time.time_ns()
+
+
+async def _read_all_items[Response: Message](
+    read: ReadRpc, path: str, request: Message, kind: type[Response], deadline_s: float
+) -> Response:
+    """Serve a read. An item that could not be read raises `CallFailed`, because the totals would be incomplete."""
+    response = await read_when_admitted(read, path.rpartition("/")[2], request, kind, deadline_s)
+    for status in item_faults(response):
+        if status.code != faults.NOT_FOUND:
+            raise CallFailed((faults.fault_from_status(status) or TOTALS_LATE)._replace(item=None))
+    return response
 
 
 class TotalsHandler:
     """Serves GetTotals for a server whose reads cover the whole cluster. Use it only on the event loop."""
 
     def __init__(self, read: ReadRpc, sum_groups: SumGroups, resolve_period: ResolvePeriod) -> None:
-        self._reader, self._sum_groups, self._resolve_period = _ServerReader(read), sum_groups, resolve_period
+        self._read, self._sum_groups, self._resolve_period = read, sum_groups, resolve_period
         self._permits = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
     async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
@@ -110,17 +120,14 @@ class TotalsHandler:
                 return response
         except TimeoutError:
             raise CallFailed(TOTALS_LATE) from None
-        except ClientFault as fault:
-            status = fault.told
-            raise CallFailed(
-                faults.Fault(faults.status_code_number(status.code), status.reason, status.message, field=status.field)
-            ) from None
 
     async def _add_up_in_groups(
         self, query: totals_pb2.GetTotalsRequest, deadline_s: float
     ) -> totals_pb2.GetTotalsResponse:
-        lookup = GetTransfersRequest(ids=[as_id(new_id())])  # Every group must respond to a lookup of an unused id.
-        points = (await self._reader.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, deadline_s)).read_at
+        lookup = GetTransfersRequest(ids=[new_unused_id()])  # Every group must respond to a lookup of an unused id.
+        points = (
+            await _read_all_items(self._read, wire.GET_TRANSFERS, lookup, GetTransfersResponse, deadline_s)
+        ).read_at
         latest_ns = max(point.as_of for point in points)
         if query.basis == types_pb2.BASIS_VALUE and latest_ns < (due_ns := min(query.time, time.time_ns())):
             try:  # A value date may have come due while the groups were idle.
@@ -153,7 +160,7 @@ class TotalsHandler:
             chart = (await asyncio.to_thread(merge_books, map(decode_books, copies))).chart
             is_selected = partial(_is_selected, query)
             reader = ClosingEntryReader(
-                self._reader.read, request.query, chart, is_selected, request.cutoff, deadline_s
+                partial(_read_all_items, self._read), request.query, chart, is_selected, request.cutoff, deadline_s
             )
             closings = await reader.read(response.codes)
             statements = build_statements(response.codes, chart, closings, TimeSlicer().pause_if_due)
@@ -165,24 +172,29 @@ class TotalsHandler:
     async def _read_each_account(
         self, query: totals_pb2.GetTotalsRequest, deadline_s: float
     ) -> totals_pb2.GetTotalsResponse:
-        limit = BATCH_TRANSFERS_MAX if query.with_accounts else ACCOUNTS_MAX
+        accounts_max = min(query.accounts_max or BATCH_TRANSFERS_MAX, BATCH_TRANSFERS_MAX)
         search = ListAccountsRequest(name=query.name, codes=query.codes, ledger=query.ledger, with_kept=True)
         search.visible_ledgers.extend(query.visible_ledgers)
         search.owners.extend(query.owners)
-        reader = TotalsReader(self._reader, search, min(query.accounts_max or limit, limit), lambda: deadline_s)
-        totals = await reader.read(query.from_time, query.time, _BASES[query.basis])
+        reader = _ServerTotalsReader(self._read, search, accounts_max, deadline_s)
+        period = await reader.read_period(
+            query.from_time, query.time, by_value_date=query.basis == types_pb2.BASIS_VALUE
+        )
         ledgers = await self._read_ledgers(deadline_s)
 
         def build() -> totals_pb2.GetTotalsResponse:
-            response = build_totals(query, list_account_sums(totals.accounts, query.name), ledgers)
-            response.time, response.is_unordered = totals.at, totals.is_unordered
-            response.accounts.extend(map(_encode_account, totals.accounts if query.with_accounts else ()))
+            accounts = list_account_totals(period)
+            response = build_totals(query, list_account_sums(accounts, query.name), ledgers)
+            response.time, response.is_unordered = period.until_ns, period.is_unordered
+            response.accounts.extend(map(_encode_account, accounts))
             return response
 
-        return build() if len(totals.accounts) <= INLINE_LINES_MAX else await asyncio.to_thread(build)
+        return build() if len(period.accounts) <= INLINE_LINES_MAX else await asyncio.to_thread(build)
 
     async def _read_ledgers(self, deadline_s: float) -> dict[int, types_pb2.Ledger]:
-        response = await self._reader.read(wire.LIST_LEDGERS, ListLedgersRequest(), ListLedgersResponse, deadline_s)
+        response = await _read_all_items(
+            self._read, wire.LIST_LEDGERS, ListLedgersRequest(), ListLedgersResponse, deadline_s
+        )
         return {ledger.ledger: ledger for ledger in response.ledgers}
 
 

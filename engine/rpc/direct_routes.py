@@ -15,7 +15,7 @@ from typing import Final
 
 from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION, Settings
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, ROUTES_KEY, TURNS_KEY
+from postingengine.common.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, ROUTES_KEY, TURNS_KEY
 
 HEADER_BYTES_MAX: Final = 6000
 """Larger routes are not advertised, because gRPC clients may reject a response with more than 8 KiB of headers."""

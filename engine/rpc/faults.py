@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
-from postingengine.wire import NEEDS_CLAIMS
+from postingengine.common.wire import NEEDS_CLAIMS
 
 DOMAIN: Final = "postingengine"
 DETAILS_KEY: Final = "grpc-status-details-bin"

@@ -34,7 +34,7 @@ from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.service.pipeline.write import Caller, RouteCheck
 from engine.service.replica import Replica
-from postingengine.read_frames import READ_PATHS
+from postingengine.common.read_frames import READ_PATHS
 
 ROUTER_OUTDATED: Final = stale_placement(
     "this cluster has chain routing, so transfers must come through a router of this release: upgrade the router"

@@ -111,8 +111,8 @@ from engine.storage.folder import DataFolder, FolderIdentity, open_folder, recor
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.telemetry.metrics_server import MetricsServer
 from engine.telemetry.tracing import set_up_tracing
+from postingengine.common.wire import leader_greeting_number
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
-from postingengine.wire import leader_greeting_number
 
 # Direct posting: clients post to the leader over the binary transport, which saves the hop through a router.
 #

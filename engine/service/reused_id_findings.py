@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from engine.core.outcomes import took_effect
 from engine.peer.v1.peer_service_pb2 import ComparedIds, ReadReusedIdsResponse
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
 

@@ -14,7 +14,7 @@ from engine.core.business_days import DAY_NS, CalendarState, ClosedDay
 from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.settings.days import FIRST_DAY, compute_cutoff
-from postingengine.periods import parse_period
+from postingengine.common.periods import parse_period
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import BASIS_VALUE
 

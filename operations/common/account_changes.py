@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal, TypeAlias
 
 from postingengine import NO_LIMIT, Account, AccountFlag, AccountRevision, AccountUpdate, Amount, Limits, whole_units
-from postingengine.account_settings import CONTROL_AMOUNTS, CONTROLS
+from postingengine.common.account_settings import CONTROL_AMOUNTS, CONTROLS
 
 SettingValue: TypeAlias = str | bool | dict[str, str | None] | None
 """The new value of a setting. Amounts are decimal strings in major units, and None means that it was removed."""

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from operations.common.connection import enum_value_name
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate, Balances
 
 LIMIT_PERIODS: Final = {"payment_max": "one payment", "day_max": "a day", "month_max": "a month"}

@@ -11,7 +11,7 @@ import click
 from engine.core.accounts.metadata import normalize_account_name
 from engine.exit_codes import EngineStopped
 from operations.common.values import id_of_name, id_text
-from postingengine.ids import NAME_PREFIX, NAMED_PREFIXES, parse_named_id
+from postingengine.common.ids import NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 
 ACCOUNT_COLUMNS: Final = frozenset({"account", "debit", "credit", "other account", "bucket of"})
 IDS_PER_CALL_MAX: Final = 1000

@@ -7,7 +7,7 @@ from engine.exit_codes import EngineStopped
 from engine.rpc.faults import Reason, fault_from_status
 from operations.common.account_names import format_typed_id
 from operations.common.connection import STALE, Server, is_group_unavailable
-from postingengine.days import STATEMENT_LEDGER_SUFFIX
+from postingengine.common.totals import STATEMENT_LEDGER_SUFFIX
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.types_pb2 import Consistency

@@ -26,7 +26,7 @@ from operations.common.connection import (
     format_unreachable_group,
     is_permission_denied,
 )
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import (
     AuditRequest,

@@ -36,10 +36,13 @@ from operations.common.credentials import speaks_tls
 from operations.common.incomplete_results import note_incomplete
 from operations.common.tenant_clients import TenantClient
 from postingengine import Client, NotAllowed
-from postingengine.certificates import Shown, refused_by_grpc
-from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error
+from postingengine.certificates import Shown
+from postingengine.common.certificates import refused_by_grpc
+from postingengine.common.faults import MESSAGE_TOO_LARGE, ErrorStatus
+from postingengine.common.ledger_codes import LedgerCache
+from postingengine.common.wire import PROCESS_KEY
+from postingengine.faults import decode_rpc_error
 from postingengine.finding import STATE_FILTERS_IGNORED, filters_by_state
-from postingengine.ledger_codes import LedgerCache
 from postingengine.sending.link import parse_router_process
 from postingengine.sending.retry import plan_retry_s
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
@@ -48,7 +51,6 @@ from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsRespon
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
-from postingengine.wire import PROCESS_KEY
 
 # Standard gRPC health checks.
 

@@ -9,9 +9,10 @@ from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subjec
 from operations.common.values import format_amount as format_decimal
 from operations.common.values import format_timestamp, id_text
 from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag, Ledger
-from postingengine.account_settings import CONTROLS, list_changed_controls
+from postingengine.account_settings import list_changed_controls
+from postingengine.common.account_settings import CONTROLS
+from postingengine.common.ids import NO_ID
 from postingengine.events import CLUSTER_ID_PREFIX_LENGTH
-from postingengine.ids import NO_ID
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
 SOURCE_PREFIX: Final = "/posting-engine/"

@@ -11,7 +11,7 @@ from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import require_complete
 from operations.common.trial_balance import require_balanced
 from operations.common.values import id_text
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, OpenChain, OpenLeg, ReusedId, UnreachableGroup
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
 

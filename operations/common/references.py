@@ -4,8 +4,8 @@ from typing import Final, NamedTuple
 
 from engine.messages.texts import MessageWithTexts
 from operations.common.values import id_text
-from postingengine.text_rules import fault_in
-from postingengine.texts import REFERENCE_BYTES_MAX
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import REFERENCE_BYTES_MAX
 
 TEXT_PREFIX: Final = "text:"
 """Prefix that marks a reference as text, for text that could also be parsed as an id."""

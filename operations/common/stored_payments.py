@@ -14,7 +14,7 @@ from engine.payments.stored_payments import read_payment
 from engine.payments.terms import Terms, derive_terms
 from engine.rpc.faults import CallFailed
 from operations.common.transfer_display import display_amount
-from postingengine.amounts import LedgerName
+from postingengine.common.amounts import LedgerName
 from postingengine.v1.payment_pb2 import GetPaymentResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Ledger

@@ -15,8 +15,8 @@ from operations.common.report_calendar import format_instant
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.spreadsheet import escape_cell
 from postingengine import Fault, IdBytes, Total, TotalLine, Totals
+from postingengine.common.totals import TOO_MANY_ACCOUNTS
 from postingengine.total_lines import Grouping, find_level
-from postingengine.totals import TOO_MANY_ACCOUNTS
 
 ReportGrouping: TypeAlias = Grouping | Literal["metadata"]
 """The accounts that share a line. "metadata" stands for those with the same value of a metadata key."""

@@ -8,7 +8,7 @@ from engine.core.conditions import AT_MOST, AVAILABLE, CONDITION_FLAGS, NEGATIVE
 from engine.core.formats.records import AMOUNT_ALL, Flag
 from engine.formatting import NS_PER_S
 from operations.common.connection import enum_value_name
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.messages import stored_transfer
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferKind

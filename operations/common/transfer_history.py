@@ -9,7 +9,7 @@ from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
 from operations.common.transfer_display import chain_state_name, expiry_time_ns
 from operations.common.values import format_timestamp
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.history_pb2 import (
     GetTransferHistoryResponse,
     TransferEvent,

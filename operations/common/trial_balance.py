@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance
 
 TOTAL_FIELDS: Final = (

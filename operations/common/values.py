@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US, format_amount, format_timestamp
-from postingengine import ids
-from postingengine.ids import ID_BYTES, NAMED_PREFIXES
+from postingengine.common import ids
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import NAMED_PREFIXES
 
 ID_MAX: Final = (1 << 128) - 1
 _HEXADECIMAL: Final = re.compile(r"[0-9a-fA-F]{32}")

@@ -6,8 +6,8 @@ from itertools import batched, chain
 from typing import Final, NamedTuple
 
 from operations.common.connection import Server
-from postingengine.annotations import CHANGES_MAX
-from postingengine.ids import new_id_bytes
+from postingengine.common.annotations import CHANGES_MAX
+from postingengine.common.new_ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange, AnnotationResult
 
 CALLS_IN_FLIGHT: Final = 3

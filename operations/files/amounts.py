@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Final, NamedTuple
 
 from operations.files.currencies import CURRENCIES_BY_DECIMALS, is_currency, names_currency
-from postingengine.amounts import minor_units, whole_units
+from postingengine.common.amounts import minor_units, whole_units
 
 _PLAIN: Final = re.compile(r"[0-9]+(\.[0-9]*)?|\.[0-9]+", re.ASCII)
 _IGNORED_CHARACTERS: Final = re.compile(r"[\s'’_$€£¥\u200e\u200f\u202a-\u202e]")

@@ -41,7 +41,7 @@ from operations.files.dates import is_epoch_time
 from operations.files.decisions import Decisions, format_rule
 from operations.files.errors import MatchingError
 from operations.files.vocabulary import RowKind, consists_of, find_sign, split_words
-from postingengine.amounts import whole_units
+from postingengine.common.amounts import whole_units
 
 VALUE_CHARACTERS_MAX: Final = 40
 BALANCE_CANDIDATES_MAX: Final = 3

@@ -23,8 +23,9 @@ from engine.messages.account_codec import AccountCommands, encode_accounts, enco
 from operations.history_import.mapping import METADATA_PREFIX
 from operations.history_import.rows import OPEN_STATE, AccountState, EncodedRows
 from operations.history_import.spool import BatchFiles, read_sections, write_sections
-from postingengine.amounts import uint128
-from postingengine.ids import ID_BYTES, custom
+from postingengine.common.amounts import uint128
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import custom
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 
 _UPDATE_HASH_PREFIX: Final = b"posting-engine imported account update\0"

@@ -17,7 +17,8 @@ from operations.files.decisions import format_rule
 from operations.files.errors import MatchingError
 from operations.history_import.mapping import ID_FIELDS, Column, FileKind, Source
 from operations.history_import.tables import Chunk, FileFormats, Table
-from postingengine.ids import ID_BYTES, NAME_PREFIX, NAMED_PREFIXES, parse_named_id
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.ids import NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9a-fA-F]{32}")
 _LITERAL_ID: Final = re.compile(f"[0-9]+|{_UUID.pattern}")

@@ -18,7 +18,7 @@ from operations.history_import.cells import AmountColumn, choose_values, require
 from operations.history_import.mapping import METADATA_PREFIX, Layout, Source
 from operations.history_import.rows import AccountDirectory
 from operations.history_import.tables import Chunk, FileFormats, Table
-from postingengine.ids import NAME_PREFIX
+from postingengine.common.ids import NAME_PREFIX
 
 _COPIED_FIELDS: Final = ("booked_at", "value_date", "code", "reference", "force", "description")
 _LEG_FIELDS: Final = ("id", "debit", "credit", "amount_minor", "linked")

@@ -11,7 +11,7 @@ from operations.files.decisions import format_rule
 from operations.history_import.mapping import FileKind
 from operations.history_import.problems import Problems, format_location
 from operations.history_import.tables import Chunk, Table
-from postingengine.ids import NAMED_PREFIXES
+from postingengine.common.ids import NAMED_PREFIXES
 
 _ACCOUNT_LABEL: Final = re.compile(
     rf"{SUBTOTAL_LABEL.pattern}(?:$|[\s(])|[-=_*+|\s]+$|#(?![0-9]+$)|--|\(?[0-9]+ (?:rows?|records?)\b", re.IGNORECASE

@@ -12,7 +12,7 @@ from operations.files.decisions import Decisions
 from operations.files.errors import MatchingError
 from operations.history_import.mapping import METADATA_PREFIX, FileKind, Layout, Source
 from operations.history_import.parquet import ParquetReader, is_parquet
-from postingengine.accounts import OVERDRAFT_UNCHANGED
+from postingengine.common.account_settings import OVERDRAFT_UNCHANGED
 
 Event = dict[str, Any]
 _SIGNATURE: Final = frozenset({"kind", "flags", "timestamp", "asked_by", "group", "position", "reference_text"})

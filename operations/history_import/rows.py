@@ -30,11 +30,12 @@ from operations.history_import.cells import (
 from operations.history_import.mapping import METADATA_PREFIX, STATE_FIELDS, Column, FileKind
 from operations.history_import.tables import Chunk, FileFormats, Table
 from operations.history_import.times import FileOrder, TimeColumn
-from postingengine import texts
-from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
+from postingengine.common import texts
+from postingengine.common.account_settings import BLOCK_REASON_BYTES_MAX
+from postingengine.common.metadata import check_metadata
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import METADATA_TEXT_KIND, checked
 from postingengine.messages import CODE_MAX
-from postingengine.metadata import check_metadata
-from postingengine.text_rules import fault_in
 
 NS_PER_S: Final = 1_000_000_000
 CACHED_ACCOUNTS_MAX: Final = 1 << 18
@@ -326,7 +327,7 @@ def _convert_to_reversals(rows: Words, originals: Column) -> None:
 
 
 def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]], list[bytes]]:
-    """Return the keys that `postingengine.texts.with_texts` would give the rows, and the texts of `EncodedRows`."""
+    """Return the keys that the client's `with_texts` would give the rows, and the texts of `EncodedRows`."""
     keys, reference_values, columns = [NO_ID] * len(chunk.lines), [b""] * len(chunk.lines), list[list[bytes]]()
     if chunk.has("reference"):
         references = _clean_texts(chunk.read("reference"), "reference", texts.REFERENCE_BYTES_MAX)
@@ -345,7 +346,7 @@ def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]], list[by
     for index, cells in enumerate(zip(*metadata.values(), strict=True)):
         if pairs := {name: cell for name, cell in zip(metadata, cells, strict=True) if cell}:
             check_metadata(pairs)
-            values[index] = texts.encode_metadata_text(texts.METADATA_TEXT_KIND, *described[index], pairs)
+            values[index] = texts.encode_metadata_text(METADATA_TEXT_KIND, *described[index], pairs)
             keys[index] = texts.compute_metadata_key(values[index])
     row_texts = values
     if chunk.has("reference"):
@@ -363,7 +364,7 @@ def _clean_texts(cells: Column, field: str, bytes_max: int) -> Column:
     if "".join(cells).isprintable() and max(map(len, map(str.encode, cells))) <= bytes_max:
         return cells
     return [
-        texts.checked(" ".join(text.split()), field, bytes_max) if fault_in(text, field, bytes_max) else text
+        checked(" ".join(text.split()), field, bytes_max) if fault_in(text, field, bytes_max) else text
         for text in cells
     ]
 

@@ -14,7 +14,7 @@ from operations.common.output import print_line, print_note
 from operations.common.report_calendar import CALENDAR_NAMES, CalendarName, ReportCalendar
 from operations.common.values import PointInTime, parse_date_or_time, parse_point_in_time
 from operations.options.common import ParsedParamType
-from postingengine.periods import YEAR_MAX, parse_period
+from postingengine.common.periods import YEAR_MAX, parse_period
 from postingengine.v1.admin_service_pb2 import BusinessDays, ReadDaysRequest
 
 PERIOD_BOUND: Final = ParsedParamType("time", parse_date_or_time)

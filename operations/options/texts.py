@@ -11,10 +11,10 @@ import click
 from operations.common.references import TEXT_PREFIX, Reference, candidate_references
 from operations.common.values import parse_id
 from operations.options.common import ParsedParamType
-from postingengine.ids import NAME_PREFIX
-from postingengine.metadata import metadata_fault
-from postingengine.text_rules import fault_in
-from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX
+from postingengine.common.ids import NAME_PREFIX
+from postingengine.common.metadata import metadata_fault
+from postingengine.common.text_rules import fault_in
+from postingengine.common.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX
 
 NO_REFERENCE: Final = Reference()
 

@@ -14,7 +14,7 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,

@@ -23,8 +23,8 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.rpc.wire.journal import encode_events
+from postingengine.common.wire import view_answer
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from postingengine.wire import view_answer
 
 RESPONSE_EVENTS_MAX: Final = 8190
 LOOKUP_TIMEOUT_S: Final = 5.0

@@ -24,7 +24,7 @@ from engine.reading.home_records import (
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.groups.outages import is_outage
 from engine.rpc.read_batches.queue import Read, ReadResult
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse

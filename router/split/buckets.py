@@ -32,7 +32,7 @@ from engine.peer.v1.peer_service_pb2 import (
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable, unreachable_fault
 from engine.rpc.groups.group_client import ROUTER_CALLER, epoch_metadata
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from router.directory import ClusterDirectory

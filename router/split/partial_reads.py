@@ -13,7 +13,7 @@ from typing import Final
 from engine.messages.message_codec import encode_available
 from engine.rpc.faults import Fault, fault_to_status, with_item_index
 from engine.rpc.groups.near_replicas import reading_from_leaders
-from postingengine.amounts import int128, signed, unsigned
+from postingengine.common.amounts import int128, signed, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS, AccountAnswer, Balances
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.types_pb2 import Consistency

@@ -37,7 +37,7 @@ from engine.reading.page_tokens import (
     statement_token_arguments,
 )
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
-from postingengine.amounts import int128, signed, uint128, unsigned
+from postingengine.common.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import (

@@ -19,7 +19,7 @@ from engine.messages.message_codec import ID_BYTES
 from engine.peer.v1.peer_service_pb2 import MergeBucketsRequest, MergeBucketsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
-from postingengine.amounts import uint128, unsigned
+from postingengine.common.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
     MergeAccountRequest,

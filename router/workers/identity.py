@@ -11,7 +11,7 @@ import grpc
 from engine.config import ClusterConfig
 from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.caller_connections import Handler
-from postingengine.wire import PROCESS_KEY, PROCESS_QUERY
+from postingengine.common.wire import PROCESS_KEY, PROCESS_QUERY
 
 PROCESS_ID_BYTES: Final = 8
 

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import pytest
 
 from postingengine import Account, AccountFlag, Client, Condition, Flag, Kind, Transfer, id_of_name, leg_id
-from postingengine.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.common.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
 from tests.support.browser import NEEDS_CHROMIUM, Window, launch_chromium, start_console
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.cluster import Cluster, run

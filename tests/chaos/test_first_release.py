@@ -16,7 +16,7 @@ from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Fault, NotAllowed, Outcome, new_id
-from postingengine.conditions import is_condition
+from postingengine.common.conditions import is_condition
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from tests.release import eighth, fifth, fourth, ninth, requests, second, seventh, sixth, third
 from tests.support.ports import LOOPBACK, free_address

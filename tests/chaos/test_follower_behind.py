@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from postingengine import Account, AsyncClient, Transfer, new_id
-from postingengine.transfers import pack_transfer
+from postingengine.common.transfers import pack_transfer
 from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long

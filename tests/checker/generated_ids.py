@@ -17,7 +17,7 @@ from engine.core.placement import compute_account_slot
 from engine.core.settings import NEWEST_HASH_VERSION
 from engine.rpc.faults import Fault, Reason
 from postingengine import Kind, id_of_name
-from postingengine.ids import KEY_MARKER, as_id
+from postingengine.common.ids import KEY_MARKER, as_id
 from tests.checker.history import History, Request
 from tests.checker.recorder import Recorder
 from tests.checker.scenario import Operation, Scenario, Start

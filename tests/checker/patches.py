@@ -63,6 +63,6 @@ def deterministic(cluster: Cluster, seed: int) -> Iterator[None]:
         patches.enter_context(mock.patch("os.urandom", random_bytes))
         # `GetTotals` looks up a new id, which determines the first group that it calls.
         new_id = partial(random.Random(f"lookups {seed}").randbytes, 16)
-        for module in ("engine.reading.totals", "postingengine.totals"):
-            patches.enter_context(mock.patch(f"{module}.new_id", new_id))
+        for module in ("engine.reading.totals", "postingengine.common.totals"):
+            patches.enter_context(mock.patch(f"{module}.new_unused_id", new_id))
         yield

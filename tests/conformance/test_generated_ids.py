@@ -11,8 +11,8 @@ import pytest
 
 from engine.core.placement import compute_account_slot
 from postingengine import Account, id_of_name, new_id
+from postingengine.common.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY
 from postingengine.testing import Engine
-from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY
 from tests.conformance.driver import Driver
 from tests.conformance.vectors import KEYED_IDS, PLACEMENTS, PlacementVector
 from tests.support.ports import free_address

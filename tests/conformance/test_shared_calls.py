@@ -14,7 +14,7 @@ from grpc_status import rpc_status
 
 from engine.rpc.faults import Reason, fault_to_status, invalid
 from postingengine import new_id
-from postingengine.read_frames import CONTINUED, FAILED, decode_requests, encode_results
+from postingengine.common.read_frames import CONTINUED, FAILED, decode_requests, encode_results
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, add_PostingServiceServicer_to_server
 from tests.conformance.driver import Driver, Json

@@ -17,7 +17,7 @@ from google.protobuf import json_format
 import postingengine
 from engine.payments.requests import parse_payment
 from postingengine import Account, Client, id_of_name
-from postingengine.ids import NameId
+from postingengine.common.ids import NameId
 from postingengine.v1.payment_pb2 import PostPaymentsRequest
 from tests.support.clients.typescript_client import build_client, run
 from tests.support.manual.example_cluster import ExampleCluster

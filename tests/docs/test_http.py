@@ -19,7 +19,7 @@ REFERENCE: Final = render_reference_page(build_document(OPERATIONS, needs_tokens
 
 
 def test_every_code_that_the_gateway_reports_is_documented() -> None:
-    paths = [*(ROOT / "apps/gateway").rglob("*.py"), ROOT / "client/postingengine/spelling.py"]
+    paths = [*(ROOT / "apps/gateway").rglob("*.py"), ROOT / "client/postingengine/common/spelling.py"]
     source = "".join(path.read_text() for path in paths)
     with_status = set(re.findall(r'\(\s*([45]\d\d),\s+"([A-Z_]+)"', source))
     of_fields = {("400", name) for name in re.findall(r'(?:_field|Field)\(.*"([A-Z]+_[A-Z_]+)"\)', source)}

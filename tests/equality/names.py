@@ -5,7 +5,7 @@ An id that contains no text, such as a leg id that a server has derived, has the
 
 import re
 
-from postingengine.ids import KEY_MARKER
+from postingengine.common.ids import KEY_MARKER
 
 KEYED_NAME_CHARACTERS_MAX = 11
 _KEYED_NAME = re.compile(rf"(.{{1,{KEYED_NAME_CHARACTERS_MAX}}})_(k\w)")

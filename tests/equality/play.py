@@ -16,8 +16,9 @@ from engine.core.formats.records import AccountFlag
 from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.faults import Fault, fault_from_rpc_error, fault_from_status
 from engine.rpc.wire.accounts import LIMIT_FIELDS
-from postingengine import Flag, wire
-from postingengine.amounts import uint128
+from postingengine import Flag
+from postingengine.common import wire
+from postingengine.common.amounts import uint128
 from postingengine.v1 import (
     account_pb2,
     admin_service_pb2,

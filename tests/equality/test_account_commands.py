@@ -14,7 +14,7 @@ from engine.service.api.post_requests import post
 from engine.service.pipeline.write import Caller
 from engine.storage.accounts import account_metadata
 from engine.storage.journal.block import Block
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate, Limits
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest

@@ -9,7 +9,7 @@ import pytest
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_from_status
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.account_pb2 import Account, AccountResult, AccountState, AccountUpdate, Limits
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse

@@ -7,7 +7,7 @@ import pytest
 from engine.rpc.faults import Reason
 from engine.rpc.groups.group_client import FROM_SERVER
 from engine.service.reading import account_search, state_scan
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.finding_pb2 import AccountStatus, ListAccountsRequest, ListAccountsResponse
 from tests.equality.cluster import Layout
 from tests.equality.play import CALL_S, Player, name_of

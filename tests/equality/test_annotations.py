@@ -10,7 +10,8 @@ import pytest
 from engine.core import annotations as rules
 from engine.rpc.faults import Fault, Logged, Reason, fault_from_rpc_error
 from engine.storage.views.queries import annotation_search
-from postingengine import AnnotationOutcome, metadata
+from postingengine import AnnotationOutcome
+from postingengine.common import metadata
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse, AnnotationChange
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse

@@ -15,7 +15,7 @@ from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.rpc.groups.group_client import SNAPSHOT_TIME_KEY
 from engine.service.reading import history, transfers
 from engine.service.reading.statements import StatementReader
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,

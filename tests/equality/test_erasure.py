@@ -8,7 +8,7 @@ from engine.core.outcomes import Outcome
 from engine.storage.erasure.key_file import RECOVERED_FILE, KeyFile
 from engine.storage.erasure.key_ring import KEYS_FILE
 from operations.common.cluster_warnings import list_warnings
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest

@@ -11,7 +11,7 @@ from engine.rpc.faults import fault_from_status
 from engine.service.erasure.key_exchange import RETRY_PAUSE_S_MAX
 from engine.service.erasure.leader_sealer import HOLD_S_MAX
 from engine.storage.erasure.key_file import KeyFile
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetTransfersRequest, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer

@@ -7,7 +7,7 @@ import pytest
 from engine.core.business_days import NO_CLOSED_DAY, ClosedDay
 from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_totals import ReportWindow, compute_day_totals
-from postingengine import wire
+from postingengine.common import wire
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
 from tests.checker.lifecycle.backups import restore_cluster

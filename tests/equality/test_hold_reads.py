@@ -13,7 +13,7 @@ from engine.rpc.read_batches.queue import Read
 from engine.service.reading.transfers import build_transfers_handler
 from engine.storage.reading.ending_events import complete_ending_events, find_ending_events, read_ended_reservations
 from engine.storage.reading.events import EventReader, JournalEventCursor, JournalEventFilter
-from postingengine.amounts import uint128, unsigned
+from postingengine.common.amounts import uint128, unsigned
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from tests.equality.cluster import Layout

@@ -15,7 +15,7 @@ from engine.storage.accounts import account_texts
 from engine.storage.views.index import pair_hashes
 from engine.storage.views.queries import transfer_search
 from engine.storage.views.views import Views
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,

@@ -7,8 +7,8 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_from_status
 from engine.service.api import account_updates
-from postingengine.accounts import OVERDRAFT_UNCHANGED
-from postingengine.amounts import uint128, unsigned
+from postingengine.common.account_settings import OVERDRAFT_UNCHANGED
+from postingengine.common.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
 from tests.equality.cluster import Layout

@@ -12,7 +12,7 @@ from engine.messages.opaque_keys import BULK_PAIRS_MIN
 from engine.rpc.faults import fault_from_status
 from engine.upgrade_gate.levels import LEVEL_12
 from engine.upgrade_gate.log_gate import UpgradeGate
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange, AnnotationOutcome
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment

@@ -8,7 +8,7 @@ import pytest
 
 from engine.rpc.faults import Fault, Logged, fault_from_rpc_error, fault_from_status
 from engine.rpc.groups import outages
-from postingengine.amounts import signed
+from postingengine.common.amounts import signed
 from postingengine.finding import transfers_request
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse

@@ -12,7 +12,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.payments.payment_call import REQUEST_LEGS_MAX
 from engine.service.payments.histories import _IndexedDependents
-from postingengine.spelling import format_time
+from postingengine.common.spelling import format_time
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPaymentsRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import (

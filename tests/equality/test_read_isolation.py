@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from engine.core.cross_group.states import Step
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,

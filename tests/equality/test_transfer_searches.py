@@ -8,7 +8,7 @@ import pytest
 from apps.matching.entries import to_entry_page
 from engine.storage.views.queries import dependents, journal_scan, transfer_search
 from engine.storage.views.views import Views
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.messages import entry_of
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import (

@@ -13,10 +13,10 @@ from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from engine.service.api.step_requests import ClaimsPart, build_invalid_part_error
 from engine.service.pipeline.write import MustWait
+from postingengine.common.wire import ROUTES_KEY
 from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from postingengine.wire import ROUTES_KEY
 from router.post_handlers import PostHandlers
 from tests.equality.acts import Batch, read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER

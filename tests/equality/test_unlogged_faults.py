@@ -19,7 +19,7 @@ from engine.rpc.faults import (
 from engine.service.api import post_requests
 from engine.service.cross_group import transaction_steps
 from engine.service.pipeline.leader import Pipeline
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, Transfer
 from tests.equality.play import id_of

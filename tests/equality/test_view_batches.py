@@ -12,7 +12,7 @@ from engine.service.reading import list_batches, view_batches
 from engine.service.reading.statements import StatementReader
 from engine.storage.journal.journal import Journal
 from engine.storage.views.queries import term_search
-from postingengine.amounts import signed, uint128
+from postingengine.common.amounts import signed, uint128
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,

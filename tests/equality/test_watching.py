@@ -6,8 +6,8 @@ import pytest
 
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from postingengine import wire
-from postingengine.amounts import uint128
+from postingengine.common import wire
+from postingengine.common.amounts import uint128
 from postingengine.v1 import account_pb2, finding_pb2, posting_service_pb2, transfer_pb2
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import CALL_S, id_of, number

@@ -18,7 +18,7 @@ PRODUCT: Final = (
     "bench/harness/",
     "bench/commands/",
 )
-WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire.py")
+WIRE: Final = ("engine/rpc/wire/", "client/postingengine/wire.py", "client/postingengine/common/wire.py")
 GATE: Final = "engine/upgrade_gate/"
 OTHER_VARINTS: Final = ("bench/harness/histograms.py",)
 """HdrHistogram has varints too."""

@@ -16,7 +16,7 @@ from operations.files.csv_tables import CsvDialect
 from operations.history_import.problems import BadRows
 from operations.history_import.tables import FileFormats
 from postingengine import id_of_name
-from postingengine.texts import with_texts
+from postingengine.common.texts import with_texts
 from tests.support.apps.old_books import import_books, read_rows, write_parquet
 from tests.support.seeds import seeds
 

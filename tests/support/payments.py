@@ -3,8 +3,8 @@
 from typing import Any
 
 from engine.rpc.faults import fault_from_status
-from postingengine.amounts import signed
-from postingengine.spelling import format_id
+from postingengine.common.amounts import signed
+from postingengine.common.spelling import format_id
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import (
     GetPaymentRequest,

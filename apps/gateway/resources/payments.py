@@ -45,7 +45,7 @@ from postingengine import (
     Transfer,
     as_id,
 )
-from postingengine.spelling import ALL
+from postingengine.common.spelling import ALL
 
 type _Parse = Callable[[Call, Any], Awaitable[Payment]]
 """A function that converts a request to a payment without conditions. Its name and docstring describe the operation."""

@@ -56,7 +56,7 @@ from postingengine import (
     second_source_id,
     with_conditions,
 )
-from postingengine.spelling import ALL
+from postingengine.common.spelling import ALL
 
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})

@@ -14,7 +14,7 @@ from engine.settings.days import FIRST_DAY, LAST_DAY
 from operations.common.connection import Server
 from operations.common.output import json_option
 from operations.options.common import DateType
-from postingengine.text_rules import fault_in
+from postingengine.common.text_rules import fault_in
 
 NAME_BYTES_MAX: Final = 64
 

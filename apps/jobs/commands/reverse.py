@@ -25,8 +25,8 @@ from operations.options.common import CODE_MAX, ID, with_server
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import build_metadata_option, description_option, search_reference_option
 from postingengine import Flag
+from postingengine.common.ids import NO_ID
 from postingengine.finding import Search
-from postingengine.ids import NO_ID
 
 
 @click.command()

@@ -27,8 +27,8 @@ from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server
 from operations.common.values import format_amount, id_text
 from postingengine import AccountFlag, AccountState, AsyncClient, Kind, Side
-from postingengine.ids import NO_ID
-from postingengine.texts import with_texts
+from postingengine.common.ids import NO_ID
+from postingengine.common.texts import with_texts
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 CONCURRENT_COUNTS_MAX: Final = 32

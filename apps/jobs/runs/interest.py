@@ -50,9 +50,9 @@ from operations.common.transfer_display import explain_unknown_reversed_amount
 from operations.common.values import format_timestamp, id_text
 from operations.files.errors import MatchingError
 from postingengine import AsyncClient
-from postingengine.amounts import signed, unsigned
+from postingengine.common.amounts import signed, unsigned
+from postingengine.common.texts import with_texts
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, TOOK_EFFECT_MAX
-from postingengine.texts import with_texts
 from postingengine.v1.account_pb2 import Account, AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, ReadDaysRequest
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse

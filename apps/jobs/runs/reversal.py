@@ -41,10 +41,10 @@ from postingengine import (
     as_id,
 )
 from postingengine.accounts import AccountState
-from postingengine.conditions import is_condition
+from postingengine.common.conditions import is_condition
+from postingengine.common.ids import copy_placement_key, custom, has_placement_key
+from postingengine.common.money_flow import sort_by_money_flow
 from postingengine.finding import Search
-from postingengine.ids import copy_placement_key, custom, has_placement_key
-from postingengine.money_flow import sort_by_money_flow
 from postingengine.v1.outcomes import Outcome
 
 _REVERSAL_HASH_PREFIX: Final = b"posting-engine reversal\0"

@@ -9,7 +9,7 @@ from uuid import UUID
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, FlowLedger, Leg
 from operations.common.target import ClusterTarget
 from postingengine import AsyncClient, Client, Kind, Result, Transfer
-from postingengine.ids import has_placement_key
+from postingengine.common.ids import has_placement_key
 
 
 class ClientConnector(NamedTuple):

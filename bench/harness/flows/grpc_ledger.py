@@ -11,7 +11,7 @@ from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, Fl
 from engine.core.outcomes import took_effect
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from operations.common.target import ClusterTarget
-from postingengine import amounts
+from postingengine.common import amounts
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.payment_pb2 import Payment, PostPaymentsRequest

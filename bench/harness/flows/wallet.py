@@ -16,8 +16,8 @@ import numpy.typing as npt
 from bench.harness.balances import ExpectedBalances, Ids
 from bench.harness.flows.ledger import Leg
 from postingengine import id_of_name
-from postingengine.ids import copy_placement_key
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.ids import copy_placement_key
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 CUSTOMERS_MAX: Final = 1_000_000
 """With `CASH_DEPOSIT`, this keeps the bank's balance within 64 bits."""

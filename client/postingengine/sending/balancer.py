@@ -22,10 +22,10 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from postingengine import real_time
 from postingengine.backoff import Backoff
 from postingengine.certificates import Shown
-from postingengine.faults import ErrorStatus
+from postingengine.common import real_time
+from postingengine.common.faults import ErrorStatus
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.link import RouterProcess
 from postingengine.sending.outages import OutageQueue

@@ -3,12 +3,14 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from postingengine.faults import ErrorStatus, Fault, fault_of
-from postingengine.ids import ID_BYTES
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.rows import RECORD_BYTES, REFERENCE_AT
+from postingengine.common.texts import Record
+from postingengine.faults import fault_of
 from postingengine.results import Result
-from postingengine.texts import Record
 from postingengine.tracing import LINKS_MAX
-from postingengine.transfers import RECORD_BYTES, REFERENCE_AT, chain_of
+from postingengine.transfers import chain_of
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext

@@ -8,7 +8,8 @@ from typing import Final, NamedTuple, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from postingengine.faults import ErrorStatus, Fault, fault_of
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.faults import fault_of
 from postingengine.results import MOVED_BYTES, PACKED_RESULT, UNREPORTED, BatchResults, require_answers
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint

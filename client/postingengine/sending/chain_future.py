@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from postingengine.faults import Fault
+from postingengine.common.faults import Fault
 from postingengine.results import Result
 
 ChainFuture = asyncio.Future[list[Result | Fault]]

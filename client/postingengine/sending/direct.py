@@ -19,10 +19,13 @@ from typing import Final, NamedTuple, NoReturn
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from postingengine import read_frames, real_time
 from postingengine.certificates import Shown
-from postingengine.faults import ErrorStatus, decode_status
-from postingengine.ids import ID_BYTES
+from postingengine.common import read_frames, real_time
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.rows import RECORD_BYTES
+from postingengine.common.wire import POST_TRANSFERS, PROCESS_KEY, STREAM_TRANSFERS
+from postingengine.faults import decode_status
 from postingengine.results import PACKED_RESULT, Result, read_moved, result_of
 from postingengine.sending import forking
 from postingengine.sending.balancer import (
@@ -57,14 +60,10 @@ from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, 
 from postingengine.sending.stream import BATCH_TIMED_OUT, PostingStream
 from postingengine.texts import texts_of
 from postingengine.tracing import ClientTracing
-from postingengine.transfers import RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import (
     ACCEPTS,
     ACCEPTS_KEY,
-    POST_TRANSFERS,
-    PROCESS_KEY,
-    STREAM_TRANSFERS,
     SingleResult,
     decode_single_result,
     numbered_request,

@@ -13,10 +13,13 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from postingengine import read_frames, real_time
 from postingengine.backoff import Backoff
-from postingengine.certificates import HUNG_UP, Shown
-from postingengine.faults import ErrorStatus, decode_rpc_error
+from postingengine.certificates import Shown
+from postingengine.common import read_frames, real_time
+from postingengine.common.certificates import HUNG_UP
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, SERVING, STREAM_TRANSFERS, SUBSCRIBE
+from postingengine.faults import decode_rpc_error
 from postingengine.sending.connection_policy import (
     GRPC_PROXY,
     HOST_AND_PORT,
@@ -44,7 +47,6 @@ from postingengine.sending.stream import (
 )
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, SERVING, STREAM_TRANSFERS, SUBSCRIBE
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext

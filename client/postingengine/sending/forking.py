@@ -16,8 +16,9 @@ from weakref import WeakSet
 
 import grpc
 
-from postingengine import real_time
-from postingengine.faults import ErrorStatus, Unavailable
+from postingengine.common import real_time
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import Unavailable
 from postingengine.sending import greenlets
 
 DISCONNECT_S_MAX: Final = 2.0

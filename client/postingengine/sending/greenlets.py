@@ -24,9 +24,10 @@ from typing import Any, Final
 
 import grpc
 
-from postingengine import real_time
 from postingengine.certificates import TokenPlugin
-from postingengine.faults import ErrorStatus, Unavailable
+from postingengine.common import real_time
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import Unavailable
 
 THREAD_NAME: Final = "posting-engine-client"
 _PATCH_LOCK: Final = threading.RLock()

@@ -5,17 +5,19 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from postingengine import wire
-from postingengine.faults import invalid
+from postingengine.common import wire
+from postingengine.common.faults import invalid
+from postingengine.common.rows import BATCH_TRANSFERS_MAX, RECORD_BYTES
 from postingengine.messages import account_answers, post_answers
 from postingengine.results import PackedIds
 from postingengine.sending.bulk import AttemptResults
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.routes import RecentPosts
 from postingengine.sending.stream import REQUEST_BYTES_MAX
-from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES, chain_of
+from postingengine.transfers import chain_of
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
+from postingengine.wire import STRICT_ORDER, packed_request
 
 PARTIAL_RECORD_REASON: Final = "BATCH_LENGTH_ODD"
 
@@ -57,7 +59,7 @@ class PackedTransfers:
             )
         _require_count(count, "transfers")
         self._packed, self._texts, self._recent_posts = packed, texts, recent_posts
-        self._options = wire.STRICT_ORDER if strict_order else b""
+        self._options = STRICT_ORDER if strict_order else b""
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
         self.is_small_post = len(packed) < REQUEST_BYTES_MAX
 
@@ -70,7 +72,7 @@ class PackedTransfers:
             packed_transfers = b"".join(
                 packed_transfers[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items
             )
-        request = wire.packed_request(packed_transfers, attempt, texts=self._texts) + self._options
+        request = packed_request(packed_transfers, attempt, texts=self._texts) + self._options
         if self._recent_posts is not None:
             request = self._recent_posts.announce(packed_transfers) + request
         return post_answers(await endpoint.post(request, timeout_s))

@@ -16,10 +16,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final, NamedTuple
 
-from postingengine import read_frames, real_time
+from postingengine.common import read_frames, real_time
+from postingengine.common.wire import SHARED_TAG
 from postingengine.sending.connection_policy import UpgradeSchedule
 from postingengine.sending.read_batcher import ReadResult, decode_failure
-from postingengine.wire import ACCEPTS_KEY, SHARED_TAG, wrap_request
+from postingengine.wire import ACCEPTS_KEY, wrap_request
 
 _HAS_DESCRIPTORS: Final = sys.platform != "win32"
 if sys.platform != "win32":  # eventlet replaces the functions of `os` with functions that wait.

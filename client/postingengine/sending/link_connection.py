@@ -10,9 +10,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, cast
 
+from postingengine.common.wire import PROCESS_QUERY, SHARED_TAG
 from postingengine.sending.link import RESPONSE_BYTES_MAX, TransportOffer, expect_greeting
 from postingengine.sending.routes import Routes
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY, SHARED_TAG
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY
 
 RECEIVE_BUFFER_BYTES: Final = 64 << 10
 """Size of the receive buffer."""

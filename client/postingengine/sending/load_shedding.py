@@ -30,7 +30,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 import grpc
 
-from postingengine.faults import ErrorStatus, Fault, NotAdmitted
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.faults import NotAdmitted
 from postingengine.sending.full_collections import FULL_COLLECTIONS
 
 BACKLOG_CALLS_MIN: Final = 256

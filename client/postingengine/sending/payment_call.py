@@ -2,15 +2,16 @@
 
 from collections.abc import Sequence
 
-from postingengine import wire
-from postingengine.faults import ErrorStatus, Fault, decode_status, fault_of
+from postingengine.common import wire
+from postingengine.common.faults import ErrorStatus, Fault
+from postingengine.common.spelling import parse_id
+from postingengine.faults import decode_status, fault_of
 from postingengine.messages import log_index_pairs
 from postingengine.payment_messages import decode_payment_result
 from postingengine.payments import PaymentResult
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import Attempts
 from postingengine.sending.stream import AttemptFailed
-from postingengine.spelling import parse_id
 from postingengine.v1.payment_pb2 import Payment, PostPaymentsRequest, PostPaymentsResponse
 
 

@@ -8,7 +8,8 @@ from typing import Final
 import grpc
 
 from postingengine.backoff import Backoff
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import fault_of
 from postingengine.sending.balancer import Endpoints, is_still_posting
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.outages import PROBE_PAUSE_S

@@ -7,8 +7,8 @@ because a leader stores nothing unless its own state proves the route (`engine.c
 
 from typing import Final
 
-from postingengine.ids import ID_BYTES
-from postingengine.transfers import RECORD_BYTES
+from postingengine.common.id_bytes import ID_BYTES
+from postingengine.common.rows import RECORD_BYTES
 
 ACCOUNTS_MAX: Final = 1 << 16
 """The number of remembered accounts at which all are forgotten."""

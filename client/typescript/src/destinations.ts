@@ -1,5 +1,5 @@
-// Builds the chain that pays an amount to several accounts in order. client/postingengine/destinations.py explains the
-// method.
+// Builds the chain that pays an amount to several accounts in order.
+// client/postingengine/common/destinations.py explains the method.
 
 import { status } from "@grpc/grpc-js";
 

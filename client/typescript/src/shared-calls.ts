@@ -1,4 +1,5 @@
-// Sends the requests of several callers in one call. client/postingengine/read_frames.py gives the format of the frames.
+// Sends the requests of several callers in one call.
+// client/postingengine/common/read_frames.py gives the format of the frames.
 
 import { type ServiceError, status } from "@grpc/grpc-js";
 

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 AccountSettings: TypeAlias = Mapping[str, str | int]
-"""The settings that one command sets, by name (`postingengine.account_settings`). Amounts are in minor units."""
+"""The settings that one command sets, by name (`postingengine.common.account_settings`). Amounts are in minor units."""
 NO_SETTINGS: Final[AccountSettings] = {}
 REDACT: Final = "redact"
 """The tag that marks a redaction. Its value is an empty string."""

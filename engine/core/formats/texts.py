@@ -6,8 +6,8 @@ are unaffected.
 
 The key of a reference text acts like a 16-byte reference chosen by the caller. The key of a description is derived from
 the description and the transfer's reference, and replaces the reference in the row. Metadata is stored together with
-the description, under one key that is derived from both and from the reference. `postingengine.texts` generates all
-keys as version 8 UUIDs, so that readers can skip the lookup for all other references.
+the description, under one key that is derived from both and from the reference. `postingengine.common.texts` generates
+all keys as version 8 UUIDs, so that readers can skip the lookup for all other references.
 
 From format level 13 on, servers replace the key of a transfer's description and metadata with an *opaque key*, which
 does not depend on them (`engine.messages.opaque_keys`). It consists of six bytes of a hash of a transfer's id, the five

@@ -25,7 +25,7 @@ from engine.replication.transport.messages import (
 )
 from engine.rpc import sockets
 from engine.upgrade_gate.levels import is_too_old
-from postingengine.certificates import why
+from postingengine.common.certificates import why
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 PENDING_HANDSHAKES_MAX: Final = 64

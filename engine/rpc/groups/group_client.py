@@ -43,10 +43,10 @@ from engine.rpc.tcp_transport.frames import (
     join_parts,
 )
 from engine.rpc.tls.certificates import Security
-from postingengine import read_frames
+from postingengine.common import read_frames
+from postingengine.common.wire import GET_TRANSFERS, POST_TRANSFERS
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse, ServedAt
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
-from postingengine.wire import GET_TRANSFERS, POST_TRANSFERS
 
 LINK_REQUEST_BYTES_MAX: Final = FRAME_BYTES_MAX - 192
 """A larger request goes by gRPC, because it does not fit into a frame of the binary transport with a usual header."""

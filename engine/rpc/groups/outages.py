@@ -22,7 +22,7 @@ from typing import Final
 
 from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Logged, Reason
-from postingengine.faults import OUTAGE_RETRY_MS
+from postingengine.common.faults import OUTAGE_RETRY_MS
 
 DOWN_AFTER_S: Final = 1.0
 """This is longer than a usual election. A group that is known to be slow gets more time."""

@@ -1,4 +1,4 @@
-"""Sends the concurrent reads for one group's leader in shared frames (`postingengine.read_frames`)."""
+"""Sends the concurrent reads for one group's leader in shared frames (`postingengine.common.read_frames`)."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -12,7 +12,7 @@ from engine.rpc.groups.outages import OutageDetector
 from engine.rpc.read_batches.queue import QueueLimits, Read, ReadQueue
 from engine.rpc.tcp_transport.client import FailedCall, TransportCallFailed
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.read_frames import (
+from postingengine.common.read_frames import (
     FAILED,
     FRAME_READS_MAX,
     METHOD_NUMBERS,

@@ -34,7 +34,7 @@ from engine.rpc.faults import (
 from engine.rpc.grpc.server import Context, UnaryHandler, deadline_s
 from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.read_frames import TIMEOUT_MS_MAX
+from postingengine.common.read_frames import TIMEOUT_MS_MAX
 
 OVERLAP_AFTER_S: Final = 0.005
 """Age of a running batch at which the next batch starts, so that distant replicas cost a read only one round trip."""

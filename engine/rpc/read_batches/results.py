@@ -1,4 +1,4 @@
-"""Collects the results of reads into frames (`postingengine.read_frames`)."""
+"""Collects the results of reads into frames (`postingengine.common.read_frames`)."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from typing import Final
 
 from engine.rpc.faults import Reason, fault_to_status, refused
 from engine.rpc.read_batches.queue import ReadResult
-from postingengine.read_frames import CONTINUED, FAILED, RESULT_BYTES_MAX, RESULTS_BYTES_MAX, encode_results
+from postingengine.common.read_frames import CONTINUED, FAILED, RESULT_BYTES_MAX, RESULTS_BYTES_MAX, encode_results
 
 DECLINED: Final = refused(Reason.ROUTER_REQUIRED, "this group cannot finish the read alone: send it to a router")
 """The result of a read that its sender must repeat in another way. It travels as an empty status."""

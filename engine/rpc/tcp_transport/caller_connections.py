@@ -7,8 +7,8 @@ little-endian), and an empty frame ends the stream. The gRPC handler of the stre
 callers are authenticated, counted and rejected in the same way. A rejected client learns the reason from gRPC, to which
 it falls back when the connection closes.
 
-A connection for posts also carries reads (`postingengine.read_frames`). Their stream starts with the first read, so a
-caller needs only the roles that it uses. If either stream ends, the other ends after its pending responses.
+A connection for posts also carries reads (`postingengine.common.read_frames`). Their stream starts with the first read,
+so a caller needs only the roles that it uses. If either stream ends, the other ends after its pending responses.
 """
 
 import asyncio
@@ -29,8 +29,8 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import Metadata, encode_greeting
 from engine.rpc.tcp_transport.listener import AcceptedConnection, FrameListener
 from engine.rpc.tls.certificates import Security
-from postingengine.read_frames import READS_MAGIC
-from postingengine.wire import SHARED_HEAD_BYTES, SHARED_TAG
+from postingengine.common.read_frames import READS_MAGIC
+from postingengine.common.wire import SHARED_HEAD_BYTES, SHARED_TAG
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from engine.rpc.tcp_transport.frames import (
     decode_response,
     encode_request,
 )
-from postingengine.certificates import why
+from postingengine.common.certificates import why
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ READ_METHODS: Final = tuple(
     )
 )
 READ_FRAME: Final = "ReadFrame"
-"""The method that carries many reads (`postingengine.read_frames`). gRPC does not serve it."""
+"""The method that carries many reads (`postingengine.common.read_frames`). gRPC does not serve it."""
 RETIRED_METHOD: Final = "Retired"
 """Keeps the number of a method that no supported release calls."""
 METHODS: Final = (

@@ -21,7 +21,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.tls.tls_tunnel import TlsTunnels
-from postingengine.certificates import REVOKED, context_of, read_key, read_pem, tried, why
+from postingengine.common.certificates import REVOKED, context_of, read_key, read_pem, tried, why
 
 if TYPE_CHECKING:
     from cryptography import x509

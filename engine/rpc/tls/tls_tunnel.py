@@ -22,7 +22,7 @@ from engine.config import split_address
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.sockets import HANDSHAKE_S_MAX, dial
 from engine.rpc.tls.mixed_tls_port import ProxyEnd
-from postingengine.certificates import why
+from postingengine.common.certificates import why
 
 _PEER_CREDENTIALS: Final = struct.Struct("3i")
 """The layout of SO_PEERCRED: the ids of the process, the user and the group."""

@@ -13,7 +13,7 @@ from engine.core.formats.records import AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.wire.fields import encode_varint
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse

@@ -9,8 +9,8 @@ from engine.core.formats.records import RECORD_BYTES, Words
 from engine.rpc.faults import parse_request
 from engine.rpc.tcp_transport.frames import MessageParts
 from engine.rpc.wire.fields import decode_varint, encode_varint, prepend_field, read_fields, split_leading_field
+from postingengine.common.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse, StreamTransfersRequest
-from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 
 # A `PostTransfersRequest` with packed transfers.
 

@@ -33,8 +33,8 @@ from engine.service.replica import Replica
 from engine.storage.erasure.sealing import NoKey
 from engine.storage.journal.row_reader import SIDES
 from engine.upgrade_gate.levels import LEVEL_13
-from postingengine.ids import IdBytes
-from postingengine.metadata import encode_pairs
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.metadata import encode_pairs
 from postingengine.v1.annotation_pb2 import (
     AnnotateTransfersRequest,
     AnnotateTransfersResponse,

@@ -1,4 +1,4 @@
-"""Serves the frames in which a router sends many reads to a leader (`postingengine.read_frames`)."""
+"""Serves the frames in which a router sends many reads to a leader (`postingengine.common.read_frames`)."""
 
 import asyncio
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from engine.rpc.read_batches.results import DECLINED, ResultWriter
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.service.callers import parse_request_metadata
 from engine.service.replica import Replica
-from postingengine.read_frames import READ_PATHS, decode_requests
+from postingengine.common.read_frames import READ_PATHS, decode_requests
 
 
 class ReadFrameHandler:

@@ -41,7 +41,7 @@ from engine.storage.erasure.sealing import SEALED_KIND, has_erasable_texts, open
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.row_callers import read_row_callers
 from engine.storage.views.views import Views
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest, ListAccountChangesResponse

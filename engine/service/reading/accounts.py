@@ -36,7 +36,7 @@ from engine.rpc.wire.accounts import AccountSnapshot, LimitPeriods, encode_accou
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_atomically
 from engine.service.replica import Replica
 from engine.storage.apply.state_machine import StateMachine
-from postingengine.account_settings import LABELS
+from postingengine.common.account_settings import LABELS
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 

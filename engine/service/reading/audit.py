@@ -35,7 +35,7 @@ from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
-from postingengine.amounts import int128, uint128
+from postingengine.common.amounts import int128, uint128
 from postingengine.v1.admin_service_pb2 import (
     AuditedBucket,
     AuditRequest,

@@ -42,7 +42,7 @@ from engine.storage.sums.day_totals import (
 )
 from engine.storage.sums.settings_changes import replay_settings
 from engine.storage.views.views import Views
-from postingengine.amounts import int128, uint128
+from postingengine.common.amounts import int128, uint128
 from postingengine.v1.day_report_pb2 import (
     DayCount,
     DayLine,

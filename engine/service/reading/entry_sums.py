@@ -40,7 +40,7 @@ from engine.storage.sums.entry_sums import (
 )
 from engine.storage.sums.settings_changes import find_first_calendar
 from engine.storage.views.views import Views
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.entry_sums_pb2 import DatedSum, SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.types_pb2 import Consistency
 

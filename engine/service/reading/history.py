@@ -43,7 +43,7 @@ from engine.storage.journal.step_rows import LATER_STEPS, read_block_sides, read
 from engine.storage.reading.row_callers import read_row_caller
 from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
-from postingengine.amounts import int128, uint128
+from postingengine.common.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import (
     GetTransferHistoryRequest,

@@ -25,8 +25,8 @@ from engine.storage.views.queries.dependents import lacks_reference
 from engine.storage.views.queries.entry_ranges import SortKey
 from engine.storage.views.queries.query_types import ViewsProgress
 from engine.storage.views.queries.transfer_search import AMOUNT_MAX, TransferSearchQuery
-from postingengine.amounts import unsigned
-from postingengine.metadata import encode_pairs
+from postingengine.common.amounts import unsigned
+from postingengine.common.metadata import encode_pairs
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN, StoredTransfer
 

@@ -30,7 +30,7 @@ from engine.service.reading.annotations import update_open_items
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
 from postingengine.v1.transfer_pb2 import TransferKind

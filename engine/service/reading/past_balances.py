@@ -22,7 +22,7 @@ from engine.storage.views.queries.query_types import (
     encode_side_totals,
 )
 from engine.storage.views.views import Views
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, GetBalanceAtResponse
 from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.types_pb2 import Consistency

@@ -32,7 +32,7 @@ from engine.storage.views.queries.transfer_search import (
     TransferSearchQuery,
 )
 from engine.storage.views.views import Views
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
 )

@@ -44,7 +44,7 @@ from engine.storage.apply.state_machine import StateMachine
 from engine.storage.reading.ending_events import compute_uncommitted_amounts
 from engine.storage.reading.transfer_lookup import look_up_ids
 from engine.storage.reading.transfer_status import COMMITTED_TOTALS_VERSION
-from postingengine.amounts import int128, uint128, unsigned
+from postingengine.common.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer

@@ -46,7 +46,7 @@ from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
 from engine.storage.journal.row_reader import COORDINATOR
 from engine.storage.reading.transfer_lookup import ListedRows, TransferRecords, look_up_ids, look_up_positions
-from postingengine.amounts import unsigned
+from postingengine.common.amounts import unsigned
 from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import StoredTransfer

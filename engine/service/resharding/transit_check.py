@@ -18,7 +18,7 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.replica import Replica
 from engine.storage.sums.audit import TransitBalance
 from engine.storage.sums.balance_check import GroupTotals, find_balance_problems
-from postingengine.amounts import int128, signed
+from postingengine.common.amounts import int128, signed
 
 TRANSIT_FIELD: Final = "transit_balances"
 """The `field` of the fault with which the source group refuses a cutover because transit accounts differ."""

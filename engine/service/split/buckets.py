@@ -67,7 +67,7 @@ from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKETS_PAGE_MAX: Final = 4096

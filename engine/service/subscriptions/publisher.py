@@ -44,7 +44,7 @@ from engine.storage.reading.events import (
     JournalEventFilter,
     JournalEvents,
 )
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.event_pb2 import (
     AdjustedAmount,
     BookingTime,

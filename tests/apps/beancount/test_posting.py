@@ -16,8 +16,8 @@ from apps.beancount.plan import PlannedTransfer
 from apps.beancount.posting import ChainPoster, PostingPace, PostingTally, split_into_batches
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_to_status, invalid
+from postingengine.common.rows import FLAGS_AT, RECORD_BYTES
 from postingengine.results import PACKED_RESULT
-from postingengine.transfers import FLAGS_AT, RECORD_BYTES
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, add_PostingServiceServicer_to_server

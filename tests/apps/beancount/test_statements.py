@@ -14,7 +14,7 @@ import pytest
 
 from apps.beancount.demo import generate_example_ledger
 from apps.beancount.plan import ACCOUNT_CODE_BY_ROOT
-from postingengine.periods import parse_period
+from postingengine.common.periods import parse_period
 from tests.support.clusters.running_cluster import running, two_groups
 
 TYPES = {"Assets": "asset", "Liabilities": "liability", "Income": "income", "Expenses": "expense"}

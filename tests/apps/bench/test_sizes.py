@@ -10,7 +10,7 @@ from bench.sizes import meter
 from bench.sizes.growth import measure_growth
 from bench.sizes.meter import Cost
 from postingengine import InvalidRequest
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
 
 
 @pytest.mark.parametrize(

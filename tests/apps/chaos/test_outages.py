@@ -13,7 +13,7 @@ from chaos.fault_injection.injector import FaultContext
 from chaos.history import BALANCES, LOOKUPS, POST, History, HistoryNote, LegResult, ObservedBalance, RecordedLeg
 from chaos.judge.facts import HistoryFacts
 from chaos.report.availability import Availability, measure_availability
-from postingengine.transfers import RECORD
+from postingengine.common.rows import RECORD
 from postingengine.v1.admin_service_pb2 import GroupDescription, ReplicaDescription
 from tests.simulation.virtual_loop import virtually
 from tests.support.chaos.histories import call

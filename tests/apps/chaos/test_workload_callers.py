@@ -10,7 +10,8 @@ from chaos.history import HistoryWriter, read_history
 from chaos.judge import judge
 from chaos.workload.callers import Scenarios, build_run_accounts
 from chaos.workload.recorder import CallRecorder
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import fault_of
 from tests.simulation.virtual_loop import virtually
 from tests.support.chaos.plain_ledger import Book, PlainLedger
 

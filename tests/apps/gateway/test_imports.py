@@ -10,7 +10,7 @@ from pathlib import Path
 import postingengine
 from apps import gateway
 
-SHARED_MODULES = ("spelling",)
+SHARED_MODULES = ("postingengine.common.spelling",)
 
 
 def find_private_uses(source: str) -> list[str]:
@@ -19,10 +19,11 @@ def find_private_uses(source: str) -> list[str]:
         if isinstance(node, ast.Import):
             uses += [alias.name for alias in node.names if alias.name.startswith("postingengine")]
         elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("postingengine"):
-            if node.module.removeprefix("postingengine.") in SHARED_MODULES:
+            if node.module in SHARED_MODULES:
                 continue
-            public_names = (*postingengine.__all__, *SHARED_MODULES) if node.module == "postingengine" else []
-            uses += [f"{node.module}.{alias.name}" for alias in node.names if alias.name not in public_names]
+            public_names = postingengine.__all__ if node.module == "postingengine" else []
+            names = [f"{node.module}.{alias.name}" for alias in node.names if alias.name not in public_names]
+            uses += [name for name in names if name not in SHARED_MODULES]
         elif isinstance(node, ast.ClassDef):
             uses += [node.name for base in node.bases if ast.unparse(base) in ("AsyncClient", "Client")]
         elif isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
@@ -41,7 +42,7 @@ def test_gateway_import_lint_detects_each_way_of_using_private_client_names() ->
     for source in (
         "import postingengine.wire",
         "from postingengine import wire",
-        "from postingengine.ids import NO_ID",
+        "from postingengine.common.ids import NO_ID",
         "class Paging(AsyncClient): ...",
         "self.client._deadline_s(None)",
     ):

@@ -8,7 +8,8 @@ import pytest
 from apps.gateway import sessions
 from apps.gateway.problems import ProblemError
 from apps.gateway.sessions import Session, SessionPool
-from postingengine import Ledger, NotAllowed, ledger_codes
+from postingengine import Ledger, NotAllowed
+from postingengine.common import ledger_codes
 from tests.support.apps.gateway_fakes import FakeClient
 
 

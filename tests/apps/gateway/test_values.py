@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from apps.gateway import values
 from apps.gateway.problems import ProblemError
-from postingengine import Ledger, id_of_name, spelling, whole_units
+from postingengine import Ledger, id_of_name, whole_units
+from postingengine.common import spelling
 
 
 @given(st.text(st.characters(codec="utf-8"), max_size=20) | st.text(st.characters(codec="ascii"), max_size=20))

@@ -16,9 +16,10 @@ from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, de
 from engine.core.formats.records import CREDIT, ID, REFERENCE, Words
 from operations.files.errors import MatchingError
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded, NotAllowed
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.texts import with_texts
+from postingengine.faults import fault_of
 from postingengine.statements import ChainState
-from postingengine.texts import with_texts
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import cluster, identity, running_node
 

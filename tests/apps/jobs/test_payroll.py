@@ -15,8 +15,8 @@ from operations.common.values import format_amount, id_of_name, parse_id
 from operations.files.amounts import AccountCurrency
 from operations.files.errors import MatchingError
 from operations.files.spreadsheet import escape_cell
-from postingengine.ids import id_of_name as named
-from postingengine.texts import with_texts
+from postingengine.common.ids import id_of_name as named
+from postingengine.common.texts import with_texts
 from tests.support.apps.statement_files import EURO
 
 

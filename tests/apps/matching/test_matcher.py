@@ -12,7 +12,7 @@ from apps.matching.lines import LineKind, ParsedLine, ParsedStatement, StoredLin
 from apps.matching.matcher import MatchResult, MatchState, match_lines
 from apps.matching.statement_ledger import build_repair, find_open_item, suggest_match_over_repair
 from postingengine import Entry, Side, Transfer
-from postingengine.ids import id_of_name
+from postingengine.common.ids import id_of_name
 from tests.support.apps.matching_samples import BANK, OURS, entry, lines
 from tests.support.apps.statement_files import ADYEN, EURO, read
 from tests.support.seeds import seeds

@@ -15,9 +15,9 @@ from apps.relay.postgres_check import compare_rows
 from apps.relay.postgres_tables import MIGRATIONS
 from apps.relay.runner import Relay
 from postingengine import Account, AccountFlag, Client, EventBatch, EventKind, Flag, IdBytes, id_of_name
+from postingengine.common.rows import EVENT_RECORD
 from postingengine.events import Place, cursor_of
 from postingengine.testing import Engine
-from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from tests.support.servers.postgres_server import PostgresServer, postgres_server
 

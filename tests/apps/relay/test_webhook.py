@@ -25,8 +25,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
 from operations.options.events import EventFilterOptions
 from postingengine import Account, Client, EventBatch, EventKind, Ledger, new_id
+from postingengine.common.rows import EVENT_RECORD
 from postingengine.testing import Engine, executable
-from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from tests.support.servers.webhook_receiver import Receiver, receiving
 

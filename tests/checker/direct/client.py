@@ -9,13 +9,13 @@ import grpc
 from engine.messages.batch import read_batch
 from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import Logged, fault_from_rpc_error, fault_from_status
+from postingengine.common.read_frames import METHOD_NUMBERS
+from postingengine.common.wire import POST_TRANSFERS, SERVICE
 from postingengine.faults import decode_status
-from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
 from postingengine.sending.routes import Routes, list_read_accounts
 from postingengine.sending.split_accounts import list_accounts
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
-from postingengine.wire import POST_TRANSFERS, SERVICE
 from tests.equality.cluster import ROUTER, Cluster
 from tests.simulation.groups.node import DIRECT_READ_PREFIX, Node
 from tests.simulation.groups.wire import CLIENTS

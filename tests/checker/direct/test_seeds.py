@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from engine.service.api import post_requests
-from postingengine.ids import KEY_MARKER
+from postingengine.common.ids import KEY_MARKER
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds

@@ -14,9 +14,9 @@ from engine.core.outcomes import Outcome
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine import AccountFlag, ControlChanges, Flag
+from postingengine.common.wire import read_answer
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.v1.event_pb2 import SubscribeRequest
-from postingengine.wire import read_answer
 from router.subscriptions import SubscribeHandler
 from tests.checker.caller import GIVE_UP_S
 from tests.checker.lifecycle.deployment import Deployment

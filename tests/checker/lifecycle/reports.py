@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Any
 
 from engine.core.formats.records import AccountFlag
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.finding_pb2 import AccountStatus, ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import ListAccountChangesRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest

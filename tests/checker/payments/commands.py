@@ -14,7 +14,7 @@ from decimal import Decimal
 from typing import Final, TypeAlias
 
 from postingengine import Flag, id_of_name
-from postingengine.spelling import format_amount, format_id
+from postingengine.common.spelling import format_amount, format_id
 from postingengine.v1 import payment_pb2 as api
 from tests.equality.acts import _named, _options
 from tests.equality.names import id_of, name_of

@@ -6,7 +6,7 @@ from typing import Final
 from engine.payments.allocation import measure_refunds
 from engine.payments.change_legs import build_adjustment
 from engine.payments.terms import Payee, Terms
-from postingengine.money_flow import MoneyFlow
+from postingengine.common.money_flow import MoneyFlow
 
 
 async def _do_nothing(*_):
@@ -42,7 +42,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "leg-id-names-every-destination": {"engine.payments.change_legs.require_whole_payment": lambda *_: None},
     "routers-finish-no-plans": {"engine.payments.handlers.finish_overdue_plans": _do_nothing},
     "each-refund-rounds-by-itself": {
-        "postingengine.money_flow.MoneyFlow.distribute_further": lambda flow, _, refund, is_backward: (
+        "postingengine.common.money_flow.MoneyFlow.distribute_further": lambda flow, _, refund, is_backward: (
             MoneyFlow.distribute(flow, refund, is_backward)
         )
     },

@@ -12,8 +12,8 @@ from engine.rpc.faults import Logged, fault_from_rpc_error, mark_status_unknown
 from engine.rpc.groups.group_client import ROUTER_CALLER, SEARCHES_ORIGINALS, epoch_metadata
 from engine.upgrade_gate.levels import FORMAT_LEVEL
 from engine.upgrade_gate.log_gate import UpgradeGate
+from postingengine.common.wire import SERVICE
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
-from postingengine.wire import SERVICE
 from tests.checker.history import History
 from tests.checker.scenario import Scenario
 from tests.checker.violations import Violation

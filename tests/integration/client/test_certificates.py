@@ -20,7 +20,8 @@ from operations.common.direct_nodes import DirectNodeClient
 from operations.common.target import ClusterTarget
 from operations.local_cluster.certificates import AUTHORITY_KEY, CertificateSpec, build_client_specs, issue_certificates
 from postingengine import AsyncClient, Client, Fault
-from postingengine.certificates import chosen, read_key
+from postingengine.certificates import chosen
+from postingengine.common.certificates import read_key
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.security.secure_cluster import Shown, secured, shop, strangers
@@ -190,7 +191,7 @@ def test_group_readable_key_is_accepted_only_if_root_owns_it(tmp_path: Path, mon
     key.chmod(0o440)
     with pytest.raises(ValueError, match="that other users can read"):
         read_key(key)
-    monkeypatch.setattr("postingengine.certificates.ROOT_UID", own)
+    monkeypatch.setattr("postingengine.common.certificates.ROOT_UID", own)
     monkeypatch.setattr(os, "geteuid", lambda: own + 1)
     assert read_key(key) == b"secret"
     for mode in (0o444, 0o460):

@@ -27,9 +27,10 @@ from postingengine import (
     Transfer,
     new_id,
 )
+from postingengine.common.transfers import pack_transfer
 from postingengine.faults import decode_status
 from postingengine.testing import Engine
-from postingengine.transfers import chain_records, pack_transfer
+from postingengine.transfers import chain_records
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS

@@ -29,13 +29,13 @@ from postingengine import (
     new_id,
     subscriptions,
 )
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.wire import read_answer
 from postingengine.events import EventBatch, Place
-from postingengine.faults import ErrorStatus
 from postingengine.sending.stream import AttemptFailed
 from postingengine.testing import Engine
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from postingengine.wire import read_answer
 from tests.simulation.virtual_loop import virtually
 
 WAIT_S_MAX = 30.0

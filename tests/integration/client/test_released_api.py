@@ -26,10 +26,10 @@ from postingengine import (
     Unavailable,
     testing,
 )
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.texts import Record, TextReference
+from postingengine.common.transfers import time_ns
 from postingengine.events import EventKind
-from postingengine.faults import ErrorStatus
-from postingengine.texts import Record, TextReference
-from postingengine.transfers import time_ns
 from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 

@@ -14,9 +14,9 @@ import pytest
 
 from operations.common.envelope import encode_envelope, get_metadata_fields
 from postingengine import Account, AsyncClient, Client, Event, Kind, Limits, Transfer, new_id
+from postingengine.common.texts import described, reference_of
+from postingengine.common.transfers import pack_transfer
 from postingengine.testing import Engine
-from postingengine.texts import described, reference_of
-from postingengine.transfers import pack_transfer
 
 PAYERS: Final = 16
 LONG: Final = "ü" * 128

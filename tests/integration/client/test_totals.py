@@ -26,8 +26,8 @@ from postingengine import (
     finding,
     sync,
 )
+from postingengine.common.totals import TotalsReader
 from postingengine.total_lines import Grouping
-from postingengine.totals import TotalsReader
 from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
 from tests.support.clusters.running_node import running_node
 

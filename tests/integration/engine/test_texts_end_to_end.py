@@ -14,7 +14,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.core.outcomes import Outcome, is_conflict
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
-from postingengine.texts import reference_of
+from postingengine.common.texts import reference_of
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2 import ListOpenRequest
 from postingengine.v1.event_pb2 import SubscribeRequest

@@ -22,7 +22,7 @@ from engine.service.reading import moved_amounts
 from engine.service.reading import transfers as transfer_reads
 from engine.service.reading.statements import StatementReader
 from operations.common.connection import status_of
-from postingengine.amounts import AMOUNT_ALL, signed, unsigned
+from postingengine.common.amounts import AMOUNT_ALL, signed, unsigned
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1 import transfer_pb2 as transfers
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS

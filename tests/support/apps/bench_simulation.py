@@ -14,7 +14,7 @@ from bench.harness.plan import Plan, Stream, build_single_phase
 from bench.harness.results import GeneratorResult, ProcessResult
 from engine.core.formats.records import RECORD_DTYPE
 from postingengine import Fault, Outcome
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
 from postingengine.results import PACKED_RESULT, BatchResults
 from tests.simulation.virtual_loop import virtually
 

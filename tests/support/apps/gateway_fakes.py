@@ -7,7 +7,8 @@ from typing import Any
 import grpc
 
 from postingengine import AsyncClient, Fault, Ledger, Outcome, Result
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import fault_of
 from postingengine.results import result_of
 
 EUR = Ledger(1, "EUR", 2)

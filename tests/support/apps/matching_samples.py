@@ -8,8 +8,9 @@ from apps.matching.entries import NS_PER_DAY
 from apps.matching.lines import ParsedLine, ParsedStatement, StoredLine
 from postingengine import Entry, Side
 from postingengine import Kind as TransferKind
-from postingengine.ids import NO_ID, IdBytes
-from postingengine.texts import TextReference
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID
+from postingengine.common.texts import TextReference
 from tests.support.apps.statement_files import EURO
 
 OURS, BANK = b"o" * 16, b"b" * 16

@@ -4,9 +4,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from types import SimpleNamespace
 
 from postingengine import Account, Entry, Id, Kind, Result, Side, Transfer, as_id, id_of_name
-from postingengine.amounts import uint128
-from postingengine.ids import NO_ID, IdBytes
-from postingengine.texts import reference_told
+from postingengine.common.amounts import uint128
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import NO_ID
+from postingengine.common.texts import reference_told
 from postingengine.v1 import statement_pb2
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse

@@ -31,9 +31,10 @@ from postingengine import (
     Side,
     Transfer,
 )
-from postingengine.conditions import is_condition
+from postingengine.common.conditions import is_condition
+from postingengine.common.faults import ErrorStatus
 from postingengine.events import Place, cursor_of, places_of
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.faults import fault_of
 from postingengine.results import NO_POSITION
 from postingengine.statements import ReservationState
 

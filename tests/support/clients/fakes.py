@@ -12,8 +12,8 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.grpc.server import CallLimiter, Service, method_handlers
 from engine.rpc.streams import NumberedBatch, Streams
+from postingengine.common.rows import RECORD_BYTES
 from postingengine.results import PACKED_RESULT
-from postingengine.transfers import RECORD_BYTES
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, types_pb2
 from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.outcomes import Outcome

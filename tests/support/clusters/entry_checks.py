@@ -2,9 +2,9 @@
 
 from collections import Counter
 
+from postingengine.common.ids import NO_ID
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.following import TRANSFER_EVENT_KINDS
-from postingengine.ids import NO_ID
 from tests.checker.violations import require_equal
 from tests.equality.play import name_of
 

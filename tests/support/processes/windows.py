@@ -39,7 +39,7 @@ def hide_unix() -> None:
 
 
 def run_commands(key_file: str, *commands: str) -> None:
-    importlib.import_module("postingengine.certificates").read_key(key_file)
+    importlib.import_module("postingengine.common.certificates").read_key(key_file)
     command_line = importlib.import_module("cli.main")
     for command in commands:
         sys.argv[1:] = shlex.split(command)

@@ -3,7 +3,7 @@
 from typing import Any
 
 from engine.core.roles import Role
-from postingengine.spelling import format_id
+from postingengine.common.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting

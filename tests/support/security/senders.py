@@ -14,7 +14,7 @@ from google.rpc.status_pb2 import Status
 from engine.config import split_address
 from engine.rpc.faults import DETAILS_KEY, Reason, fault_from_status
 from engine.rpc.tcp_transport.frames import GREETING, Metadata
-from postingengine.read_frames import FAILED, HEARTBEAT, decode_results
+from postingengine.common.read_frames import FAILED, HEARTBEAT, decode_results
 from postingengine.v1.posting_service_pb2 import StreamTransfersResponse
 from tests.support.security.secure_cluster import Shown
 

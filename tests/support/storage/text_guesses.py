@@ -10,9 +10,9 @@ from blake3 import blake3
 from engine.core.formats.annotation_pairs import list_index_digests
 from engine.storage.views.index.pair_hashes import build_short_digests, hash_pairs
 from engine.storage.views.index.search_index import HASH_MASK
-from postingengine.ids import NO_ID
-from postingengine.metadata import encode_pairs
-from postingengine.texts import with_texts
+from postingengine.common.ids import NO_ID
+from postingengine.common.metadata import encode_pairs
+from postingengine.common.texts import with_texts
 from tests.support.storage.recoverable_texts import read_contents
 
 

@@ -5,7 +5,7 @@ from apps.relay.postgres_tables import MIGRATIONS
 from engine.core.accounts.amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
 from engine.core.accounts.metadata import NO_METADATA, list_labels
 from postingengine import Account, AccountState, AccountUpdate, ControlChanges
-from postingengine.account_settings import CONTROLS, LABELS, SETTINGS
+from postingengine.common.account_settings import CONTROLS, LABELS, SETTINGS
 from postingengine.v1 import account_pb2
 
 

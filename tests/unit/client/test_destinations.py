@@ -21,7 +21,7 @@ from postingengine import (
     legs_to_destinations,
     refund_backwards,
 )
-from postingengine.transfers import BATCH_TRANSFERS_MAX
+from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 PAYER = 1000
 

@@ -5,7 +5,8 @@ from decimal import Decimal
 
 import pytest
 
-from postingengine import AsyncClient, Client, Fault, ledger_codes, reading
+from postingengine import AsyncClient, Client, Fault, reading
+from postingengine.common import ledger_codes
 from postingengine.v1.posting_service_pb2 import ListLedgersResponse
 from tests.support.apps.gateway_fakes import build_fault
 

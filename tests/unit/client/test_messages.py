@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from postingengine import Flag, Kind, Outcome, Transfer
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.messages import stored_transfer, transfer_of
 from postingengine.statements import ChainState, ReservationState, StoredTransfer
 from postingengine.v1 import transfer_pb2

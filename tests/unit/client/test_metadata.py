@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from postingengine import Account, AccountUpdate, InvalidItem, Metadata, Transfer
+from postingengine.common.metadata import check_metadata
+from postingengine.common.texts import Record
+from postingengine.common.transfers import pack_transfer
 from postingengine.messages import account_message, update_message
-from postingengine.metadata import check_metadata
-from postingengine.texts import Record
-from postingengine.transfers import pack_transfer
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 A, B, ID = (bytes([number]) * 16 for number in (1, 2, 3))

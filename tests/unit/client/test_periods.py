@@ -2,7 +2,7 @@
 
 import pytest
 
-from postingengine.periods import parse_period
+from postingengine.common.periods import parse_period
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from postingengine import AsyncClient, Fault, InvalidItem, second_source_id
-from postingengine.ids import IdBytes, as_id
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.ids import as_id
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag, TransferKind

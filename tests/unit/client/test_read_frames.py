@@ -4,7 +4,7 @@ import pytest
 
 from engine.rpc.read_batches.results import ResultWriter
 from engine.rpc.tcp_transport.caller_connections import MESSAGE_BYTES_MAX
-from postingengine import read_frames as frames
+from postingengine.common import read_frames as frames
 
 FRAME = frames.encode_requests(2, 7, [1.5, -1, float("inf")], [b"ab", b"", b"c"])
 

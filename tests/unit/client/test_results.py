@@ -10,8 +10,8 @@ import grpc
 
 from engine.rpc import faults
 from postingengine import AMOUNT_ALL, AsyncClient, Client, Flag, NotAllowed, Outcome, Result, Transfer, new_id
-from postingengine.amounts import int128
-from postingengine.ids import as_id
+from postingengine.common.amounts import int128
+from postingengine.common.ids import as_id
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.transfer_pb2 import TransferBalances
 from tests.support.clients.fakes import FakePosting, serving

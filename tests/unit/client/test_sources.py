@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, Outcome, ReservationState, Transfer, id_of_name, leg_id
-from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs
+from postingengine.common.sources import legs_from_sources
+from postingengine.sources import commit_legs, has_hold_changed, release_legs
 
 PROMO, GIFT, CASH, SHOP, ORDER, CAPTURE = map(id_of_name, ("promo", "gift", "cash", "shop", "order", "capture"))
 PAYMENT = Transfer(PROMO, SHOP, 100, 1, Kind.RESERVE, ORDER, Flag.LATE, code=7)

@@ -15,9 +15,10 @@ from postingengine import Account, Outcome, Result, Transfer
 from postingengine import AccountFlag as ClientAccountFlag
 from postingengine import Flag as ClientFlag
 from postingengine import Kind as ClientKind
+from postingengine.common.transfers import pack_transfer, time_ns
 from postingengine.messages import account_message
 from postingengine.results import PACKED_RESULT
-from postingengine.transfers import chain_of, chain_records, pack_transfer, time_ns
+from postingengine.transfers import chain_of, chain_records
 
 A, B, R = bytes([1]) * 16, bytes([2]) * 16, bytes([3]) * 16
 

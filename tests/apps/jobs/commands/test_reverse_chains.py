@@ -8,7 +8,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine as command
 from postingengine import Account, AccountFlag, AsyncClient, Client, Commit, Part, Pay, Payment, new_id
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import fault_of
 
 NAMES = ("employer", "clearing", "ann", "ben", "bank")
 

@@ -30,8 +30,8 @@ from operations.common.values import format_timestamp, id_text, parse_time
 from operations.files.amounts import AccountCurrency
 from postingengine import Account, AccountFlag, AsyncClient, Balance, Entry, Kind, Ledger, ReadPoint, Side, Transfer
 from postingengine.accounts import AccountState
-from postingengine.ids import IdBytes
-from postingengine.texts import reference_told
+from postingengine.common.id_bytes import IdBytes
+from postingengine.common.texts import reference_told
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, BusinessDay, BusinessDays
 from postingengine.v1.transfer_pb2 import TransferFlag
 from tests.support.apps.statement_files import CAMT

@@ -29,7 +29,7 @@ from engine.exit_codes import EngineStopped
 from operations.common.values import id_text
 from operations.files.errors import MatchingError
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
 from tests.support.apps.matching_session import (
     DAY,
     OTHER,

@@ -49,7 +49,7 @@ from postingengine import (
     whole_units,
     with_conditions,
 )
-from postingengine.ids import NAMED_PREFIXES, parse_named_id
+from postingengine.common.ids import NAMED_PREFIXES, parse_named_id
 from tests.conformance.drivers.python.payments import format_payment, parse_payment
 
 Json = dict[str, Any]

@@ -20,7 +20,7 @@ from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_reservations import count_by_age
 from operations.common.values import id_text
 from postingengine import Ledger
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.days import build_day_report
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome

@@ -22,7 +22,7 @@ from postingengine import (
     Outcome,
     new_id,
 )
-from postingengine.ids import NO_ID
+from postingengine.common.ids import NO_ID
 from postingengine.testing import Engine
 
 ACCOUNTS = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)

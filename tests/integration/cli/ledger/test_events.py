@@ -13,7 +13,7 @@ from engine.exit_codes import EngineStopped
 from operations.common import signals
 from operations.common.connection import Server
 from postingengine import Account, AccountUpdate, Client, EventKind, Kind, Transfer, id_of_name, new_id
-from postingengine.ledger_codes import CODES_AGE_S_MAX
+from postingengine.common.ledger_codes import CODES_AGE_S_MAX
 from postingengine.testing import Engine
 
 WAIT_S_MAX = 60.0

@@ -14,7 +14,7 @@ from grpc import StatusCode
 from grpc_status import rpc_status
 
 from postingengine import new_id
-from postingengine.transfers import EVENT_RECORD
+from postingengine.common.rows import EVENT_RECORD
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED

@@ -23,7 +23,7 @@ from engine.core.roles import PER_LEDGER_ROLES
 from engine.core.settings import Ledger
 from engine.rpc.tls.certificates import client_name, router_name, spiffe_uri
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
-from postingengine.spelling import format_id
+from postingengine.common.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountUpdate

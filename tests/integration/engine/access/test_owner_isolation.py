@@ -25,15 +25,15 @@ from engine.rpc.tcp_transport import frames
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from engine.rpc.tls.certificates import client_name
 from postingengine import AsyncClient, token_credentials
-from postingengine.read_frames import METHOD_NUMBERS, READS_MAGIC, STREAM_READS, encode_requests
-from postingengine.spelling import format_id
+from postingengine.common.read_frames import METHOD_NUMBERS, READS_MAGIC, STREAM_READS, encode_requests
+from postingengine.common.spelling import format_id
+from postingengine.common.wire import leader_greeting_number
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
 from postingengine.v1.payment_pb2 import GetPaymentRequest, PostPaymentsRequest
-from postingengine.wire import leader_greeting_number
 from tests.support.apps.console_server import console
 from tests.support.clusters.running_node import CLUSTER_ID
 from tests.support.security.owned_cluster import (

@@ -33,13 +33,14 @@ from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import Flag, Transfer
-from postingengine.read_frames import METHOD_NUMBERS, READ_PATHS, READS_MAGIC, STREAM_READS, encode_requests
-from postingengine.transfers import pack_transfer
+from postingengine.common.read_frames import METHOD_NUMBERS, READ_PATHS, READS_MAGIC, STREAM_READS, encode_requests
+from postingengine.common.transfers import pack_transfer
+from postingengine.common.wire import SHARED_TAG, leader_greeting_number
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountUpdate
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
-from postingengine.wire import SHARED_TAG, leader_greeting_number, wrap_request
+from postingengine.wire import wrap_request
 from router.hot_restart import find_listening_sockets
 from tests.support.clusters.running_cluster import Running, running, two_groups, until
 from tests.support.clusters.running_node import CLUSTER_ID, channel_to, identity, transfer

@@ -15,7 +15,7 @@ from engine.service.in_doubt import transaction_waiters
 from engine.service.reading import accounts
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound
-from postingengine.read_frames import SHARES_CONNECTIONS
+from postingengine.common.read_frames import SHARES_CONNECTIONS
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.read_batcher import ReadBatcher
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant

@@ -9,7 +9,7 @@ from engine.service.reading.audit import trial_balance_message
 from engine.storage.sums.audit import TrialBalance
 from operations.common.trial_balance import require_balanced
 from operations.common.values import format_amount
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 from postingengine.v1.admin_service_pb2 import AuditedBucket, AuditResponse, GroupAudit, LedgerTrialBalance
 from postingengine.v1.types_pb2 import Uint128
 from tests.support.cli.scripted_admin import described, leader, run

@@ -7,7 +7,7 @@ from google.rpc.status_pb2 import Status
 
 from cli.ledger.transfers import search_transfers
 from operations.common.connection import STALE, Server
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenResponse, OpenChain, OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.statement_pb2 import EntrySide

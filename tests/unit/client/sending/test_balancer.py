@@ -12,8 +12,8 @@ from grpc_health.v1 import health_pb2_grpc
 from engine.rpc import faults
 from engine.rpc.grpc.server import _HealthServicer
 from postingengine import AsyncClient, Client, Transfer
+from postingengine.common.wire import PROCESS_KEY
 from postingengine.sending import balancer, direct
-from postingengine.wire import PROCESS_KEY
 from router.posting.background_work import STILL_IN_PROGRESS
 from tests.support.clients.fake_server import Served, until
 from tests.support.clients.fakes import FakePosting, ServingStreams

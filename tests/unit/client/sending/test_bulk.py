@@ -8,7 +8,7 @@ import pytest
 from engine.rpc import faults
 from engine.rpc.faults import Reason
 from postingengine import AsyncClient, Fault, InvalidItem, Outcome, Result, Transfer, Unavailable
-from postingengine.transfers import pack_transfer
+from postingengine.common.transfers import pack_transfer
 from tests.support.clients.fakes import FakePosting, serving
 
 pytestmark = pytest.mark.usefixtures("patient_client")

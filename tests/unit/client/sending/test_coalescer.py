@@ -12,12 +12,12 @@ from opentelemetry.trace import SpanContext
 
 from engine.rpc import faults
 from postingengine import AsyncClient, Fault, Flag, Kind, NotAdmitted, Outcome, Result, Transfer, Unavailable, new_id
+from postingengine.common.transfers import pack
 from postingengine.results import PACKED_RESULT
 from postingengine.sending import gathering
 from postingengine.sending.batch import Batch
 from postingengine.sending.coalescer import Coalescer
 from postingengine.texts import texts_of
-from postingengine.transfers import pack
 from postingengine.v1 import posting_service_pb2
 from tests.support.clients.fakes import TIMESTAMP, FakePosting, serving
 

@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock, MagicMock
 import grpc
 
 from postingengine import Transfer, new_id
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
+from postingengine.common.transfers import pack_transfer
 from postingengine.sending.coalescer import Coalescer
 from postingengine.sending.stream import AttemptFailed
-from postingengine.transfers import pack_transfer
 
 
 async def test_each_attempt_of_a_long_chain_has_a_longer_timeout():

@@ -6,10 +6,11 @@ from unittest import mock
 
 import pytest
 
-from postingengine.read_frames import READS_KEY, decode_requests, encode_results
+from postingengine.common.read_frames import READS_KEY, decode_requests, encode_results
+from postingengine.common.wire import GET_ACCOUNTS
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import PostingStream
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY, GET_ACCOUNTS
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY
 from tests.simulation.virtual_loop import virtually
 
 HEALTHY = b"a read that gets a response"

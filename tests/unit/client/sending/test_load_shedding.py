@@ -13,12 +13,12 @@ import pytest
 
 from engine.rpc import faults
 from postingengine import AsyncClient, Fault, NotAdmitted, Outcome, Transfer, new_id
+from postingengine.common.rows import RECORD
 from postingengine.results import PACKED_RESULT
 from postingengine.sending import retry
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.full_collections import FULL_COLLECTIONS
 from postingengine.sending.stream import BATCH_TIMED_OUT, AttemptFailed
-from postingengine.transfers import RECORD
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse, PostTransfersRequest, PostTransfersResponse
 from tests.simulation.virtual_loop import virtually
 

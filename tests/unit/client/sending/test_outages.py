@@ -7,11 +7,11 @@ import pytest
 from engine.rpc.faults import fault_to_status
 from engine.rpc.groups.outages import OutageDetector
 from postingengine import AsyncClient, Outcome, Transfer, Unavailable
+from postingengine.common.rows import RECORD
 from postingengine.faults import decode_status
 from postingengine.results import PACKED_RESULT
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed
-from postingengine.transfers import RECORD
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse, PostTransfersRequest, PostTransfersResponse
 from tests.simulation.virtual_loop import virtually
 

@@ -5,7 +5,7 @@ import asyncio
 import grpc
 import pytest
 
-from postingengine.read_frames import HEARTBEAT
+from postingengine.common.read_frames import HEARTBEAT
 from postingengine.sending.read_batcher import ReadBatcher
 from tests.support.fake_time import let_pass, standing_still
 

@@ -32,7 +32,7 @@ from postingengine import (
 from postingengine import (
     Fault as ClientFault,
 )
-from postingengine.faults import ErrorStatus
+from postingengine.common.faults import ErrorStatus
 from postingengine.sending.bulk import AttemptResults, BatchCall
 from postingengine.sending.retry import Attempts, describe_timeout
 from postingengine.sending.stream import AttemptFailed

@@ -10,11 +10,12 @@ from engine.core.placement import compute_account_slot
 from engine.core.settings import LEGACY_HASH_VERSION, NEWEST_HASH_VERSION, Settings, SlotRange, list_slot_owners
 from engine.rpc.direct_routes import build_routes_metadata
 from postingengine import id_of_name
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.transfers import pack
 from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.sending.leader_links import LEADERS_PAUSE_FIRST_S, LeaderLinks
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
 from postingengine.sending.routes import REMEMBERED_IDS_MIN, RecentPosts, Routes
-from postingengine.transfers import Flag, Kind, pack
 
 SLOTS = (SlotRange(0, 0, 1023), SlotRange(2, 1024, 2047), SlotRange(0, 2048, 4095))
 ADDRESSES = {0: ["a:1", "[::1]:2"], 2: []}

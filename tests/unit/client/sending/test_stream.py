@@ -13,9 +13,10 @@ from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
 from postingengine import AsyncClient, DeadlineExceeded, Outcome, Transfer, new_id
 from postingengine import Fault as ClientFault
+from postingengine.common.rows import Kind
+from postingengine.common.transfers import pack
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed, PostingStream
-from postingengine.transfers import Kind, pack
 from postingengine.v1 import posting_service_pb2
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
 from tests.support.clients.fakes import FakePosting, ServingStreams, serving

@@ -4,7 +4,7 @@ import asyncio
 from unittest import mock
 
 from engine.reading import streams as read_streams
-from postingengine.read_frames import FAILED, RESULTS_BYTES_MAX, decode_results, encode_requests
+from postingengine.common.read_frames import FAILED, RESULTS_BYTES_MAX, decode_results, encode_requests
 
 
 async def test_unsent_results_of_a_stream_are_bounded_by_bytes(monkeypatch):

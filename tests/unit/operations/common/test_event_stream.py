@@ -9,8 +9,8 @@ import pytest
 from engine.exit_codes import EngineStopped
 from operations.common.event_stream import merge_by_time, read_batches_until
 from postingengine import EventBatch, EventKind
+from postingengine.common.rows import EVENT_RECORD
 from postingengine.events import Place, places_of
-from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from tests.support.seeds import seeds
 

@@ -11,7 +11,7 @@ from engine.core.formats.records import Flag
 from engine.storage.verify.verify import verify
 from operations.history_import import check
 from postingengine import id_of_name
-from postingengine.texts import with_texts
+from postingengine.common.texts import with_texts
 from tests.support.apps.old_books import ACCOUNTS, CUSTOMERS, import_books, list_problems, read_rows
 
 HEADER = "entry,date,account,debit,credit,description\n"

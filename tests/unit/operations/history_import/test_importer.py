@@ -35,7 +35,7 @@ from operations.history_import.spool import BatchFiles, Partitions, read_section
 from operations.history_import.tables import FileFormats
 from operations.history_import.times import TimeColumn
 from postingengine import id_of_name
-from postingengine.texts import with_texts
+from postingengine.common.texts import with_texts
 from tests.support.apps.old_books import (
     ACCOUNTS,
     CUSTOMERS,

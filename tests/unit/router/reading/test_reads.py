@@ -13,7 +13,7 @@ from engine.reading.large_responses import MESSAGES_PER_YIELD
 from engine.reading.page_tokens import make_token
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
-from postingengine.amounts import int128, uint128
+from postingengine.common.amounts import int128, uint128
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountAnswer, AccountState, Balances
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,

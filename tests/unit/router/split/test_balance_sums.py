@@ -1,6 +1,6 @@
 """Tests the sums that a router reports for the buckets of a split account."""
 
-from postingengine.amounts import int128, signed, uint128, unsigned
+from postingengine.common.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import Balances
 from router.split.reads import sum_balances
 

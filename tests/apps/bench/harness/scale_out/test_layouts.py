@@ -11,7 +11,7 @@ from bench.harness.flows.wallet import KEY_BYTES, SHOPS
 from bench.harness.scale_out.cluster_run import assign_routers
 from bench.harness.scale_out.layouts import AUTOMATIC, PARTITIONED, TUNED, UNTUNED
 from postingengine import Transfer, as_id, key_legs, legs_from_sources
-from postingengine.ids import has_placement_key
+from postingengine.common.ids import has_placement_key
 
 
 class RecordingClient:

@@ -2,7 +2,7 @@
 
 from engine.core.outcomes import Outcome
 from engine.service.api import account_commands, posting
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.admin_service_pb2 import AuditRequest
 from postingengine.v1.posting_service_pb2 import UpdateAccountsRequest

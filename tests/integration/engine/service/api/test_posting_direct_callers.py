@@ -19,8 +19,8 @@ from engine.service.node import DirectPostListener
 from engine.service.replica import Replica
 from engine.telemetry.requests import RequestMetrics, TransferCounters
 from postingengine import Client
+from postingengine.common.wire import leader_greeting_number
 from postingengine.sending import direct
-from postingengine.wire import leader_greeting_number
 from tests.support.clusters.running_cluster import routing, running, two_groups
 from tests.support.clusters.running_node import cluster, identity, running_node
 from tests.support.ports import free_address

@@ -29,7 +29,7 @@ from engine.service.lookups import UNKNOWN_FLAGS
 from engine.service.replica import Replica
 from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
 from engine.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
-from postingengine.texts import reference_of
+from postingengine.common.texts import reference_of
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.support.clusters.placement import accounts_of
 from tests.support.core.protocol_rows import linked

@@ -6,7 +6,7 @@ import pytest
 
 from engine.core.conditions import AT_MOST, CONDITION_CODE_MIN
 from engine.storage.views.queries import statements
-from postingengine.amounts import signed
+from postingengine.common.amounts import signed
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from tests.support.clusters.running_node import cluster, identity, running_node, transfer
 

@@ -29,9 +29,9 @@ from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
 from postingengine import AsyncClient, Client, EventKind, Fault, following, subscriptions
+from postingengine.common.faults import ErrorStatus
 from postingengine.events import Place as EventPlace
 from postingengine.events import cursor_of
-from postingengine.faults import ErrorStatus
 from postingengine.sending.stream import AttemptFailed
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,

@@ -20,7 +20,8 @@ from engine.rpc.grpc import server
 from engine.service.callers import require_epoch
 from operations.common.cluster_reader import ClusterReader
 from postingengine import following, subscriptions
-from postingengine.faults import ErrorStatus, fault_of
+from postingengine.common.faults import ErrorStatus
+from postingengine.faults import fault_of
 from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse

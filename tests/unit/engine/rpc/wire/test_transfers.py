@@ -14,7 +14,7 @@ from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag, split_totals
 from engine.messages.message_codec import id_or_empty
 from engine.messages.texts import expand_texts
 from engine.rpc.wire.transfers import TRANSFER_BYTES_MAX, TransferColumns, encode_records
-from postingengine.amounts import uint128
+from postingengine.common.amounts import uint128
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Uint128

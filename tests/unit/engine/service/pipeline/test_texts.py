@@ -15,7 +15,7 @@ from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unava
 from engine.service.applying.inline_applier import RecordResults
 from engine.service.pipeline.kinds import TEXTS, TRANSFERS
 from engine.service.pipeline.write import Caller
-from postingengine.texts import reference_of
+from postingengine.common.texts import reference_of
 from tests.support.service.pipeline_harness import PipelineBench
 from tests.support.service.scripted_log import TERM
 

@@ -10,7 +10,7 @@ from engine.core.settings import Settings, SlotRange
 from engine.peer.v1.peer_service_pb2 import TransitReport
 from engine.rpc.faults import CallFailed
 from engine.service.resharding.transit_check import require_matching_transits
-from postingengine.amounts import int128
+from postingengine.common.amounts import int128
 
 
 async def compare(balances: dict[int, int]) -> None:

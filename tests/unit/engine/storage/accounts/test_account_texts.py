@@ -28,8 +28,8 @@ from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
 from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from postingengine.amounts import uint128
-from postingengine.texts import compute_metadata_key, encode_metadata_text
+from postingengine.common.amounts import uint128
+from postingengine.common.texts import compute_metadata_key, encode_metadata_text
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer
 from tests.support.storage.archives import back_up

@@ -17,7 +17,7 @@ from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.erasure.key_tree import NODE_DTYPE, KeyTree
 from engine.storage.erasure.text_uses import BATCH_NS, ERASURE_DELAY_NS, TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import TextSealer, open_transfer_texts
-from postingengine.texts import described
+from postingengine.common.texts import described
 
 TREE = KeyTree(b"fixed id", np.array([(0, 0, (1, 2))], NODE_DTYPE))
 

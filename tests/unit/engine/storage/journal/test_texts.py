@@ -30,7 +30,7 @@ from engine.storage.store import Store
 from engine.storage.verify.verify import verify
 from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from postingengine.texts import described, reference_of
+from postingengine.common.texts import described, reference_of
 from tests.support.storage.archives import back_up
 from tests.support.storage.histories import (
     GENESIS_NS,

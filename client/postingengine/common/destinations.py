@@ -20,11 +20,13 @@ derive from their positions.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from postingengine.amounts import Amount
-from postingengine.faults import invalid
-from postingengine.ids import Id, as_id
-from postingengine.shares import leg_id, to_minor_units
-from postingengine.transfers import Flag, Transfer, copy_with
+from postingengine.common.amounts import Amount
+from postingengine.common.faults import invalid
+from postingengine.common.ids import Id, as_id
+from postingengine.common.leg_ids import leg_id
+from postingengine.common.rows import Flag
+from postingengine.common.shares import to_minor_units
+from postingengine.common.transfers import Transfer, copy_with
 
 DESTINATIONS_MAX: Final = 100
 """The most destinations of one payment. In any order of debts and caps, their legs fit in one chain."""

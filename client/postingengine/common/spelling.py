@@ -8,10 +8,9 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
-from typing import Final
+from typing import Final, Protocol
 
-from postingengine.accounts import Ledger
-from postingengine.ids import NAMED_PREFIXES, NO_ID, parse_named_id
+from postingengine.common.ids import NAMED_PREFIXES, NO_ID, parse_named_id
 
 ALL: Final = "all"
 """The amount that commits or reverses everything that remains."""
@@ -39,6 +38,18 @@ _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
     re.ASCII,
 )
+
+
+class ScaledLedger(Protocol):
+    """The fields that the client's `Ledger` and the API's `Ledger` message both have."""
+
+    @property
+    def code(self) -> str:
+        """The ledger's code, such as "EUR"."""
+
+    @property
+    def scale(self) -> int:
+        """The number of decimal places."""
 
 
 class MisspelledField(ValueError):
@@ -93,7 +104,7 @@ def parse_decimal(text: str, field: str, *, is_signed: bool = False) -> Decimal:
     return Decimal(text)
 
 
-def parse_amount(text: str, ledger: Ledger, field: str) -> int:
+def parse_amount(text: str, ledger: ScaledLedger, field: str) -> int:
     """Parse a decimal string into the minor units of a ledger."""
     _require_decimal(text, field)
     whole, _, fraction = text.partition(".")
@@ -106,7 +117,7 @@ def parse_amount(text: str, ledger: Ledger, field: str) -> int:
     return minor_units
 
 
-def parse_balance(text: str, ledger: Ledger, field: str) -> int:
+def parse_balance(text: str, ledger: ScaledLedger, field: str) -> int:
     """Parse a decimal string that may have a minus sign into the minor units of a ledger."""
     if _DECIMAL.fullmatch(text.removeprefix("-")) is None:
         raise MisspelledField(field, f'must be a decimal string such as "-12.50"; got {quote_value(text)}')

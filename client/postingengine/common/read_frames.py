@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
-from postingengine.wire import SERVICE
+from postingengine.common.wire import SERVICE
 
 STREAM_READS: Final = SERVICE + "StreamReads"
 """The stream of frames between the Python client and a router. It is not part of the public gRPC API."""

@@ -3,7 +3,7 @@
 from decimal import Decimal
 from typing import Final, TypeAlias
 
-from postingengine.faults import OUT_OF_RANGE, InvalidItem, invalid, wrong_type
+from postingengine.common.faults import OUT_OF_RANGE, InvalidItem, invalid, wrong_type
 from postingengine.v1.types_pb2 import Int128, Uint128
 
 Amount: TypeAlias = int | Decimal

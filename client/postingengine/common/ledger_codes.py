@@ -7,10 +7,10 @@ from decimal import Decimal
 from math import inf
 from typing import Final, TypeAlias
 
-from postingengine.accounts import Ledger
-from postingengine.amounts import Amount, LedgerName, minor_units
-from postingengine.faults import Fault, InvalidItem, invalid
-from postingengine.real_time import monotonic
+from postingengine.common.amounts import Amount, LedgerName, minor_units
+from postingengine.common.faults import Fault, InvalidItem, invalid
+from postingengine.common.ledgers import Ledger
+from postingengine.common.real_time import monotonic
 
 Ledgers: TypeAlias = Mapping[LedgerName, Ledger]
 """Ledgers indexed by number, by the number as a string, and by code."""

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Final
 
-from postingengine.amounts import Amount
-from postingengine.faults import invalid, wrong_type
-from postingengine.ids import Id, as_id, has_placement_key
-from postingengine.shares import id_for, leg_id
-from postingengine.transfers import Flag, Kind, Transfer
+from postingengine.common.amounts import Amount
+from postingengine.common.faults import invalid, wrong_type
+from postingengine.common.ids import Id, as_id, has_placement_key
+from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.rows import Flag, Kind
+from postingengine.common.transfers import Transfer
 
 _FLAGS: Final = Flag.BALANCING_DEBIT | Flag.KEEP_REST
 _CODE_MIN: Final = 0xFFF8
@@ -48,11 +49,6 @@ def with_conditions(conditions: Sequence[Condition], legs: Sequence[Transfer]) -
     return [*(_build_leg(condition, index, legs[0]) for index, condition in enumerate(conditions)), *legs]
 
 
-def is_condition(leg: Transfer) -> bool:
-    """Return whether a leg of a chain is a condition."""
-    return leg.flags >= _FLAGS and leg.kind == Kind.POST and leg.flags & _FLAGS == _FLAGS  # `&` on flags is slow.
-
-
 def read_condition(leg: Transfer) -> Condition:
     """Return the condition that a stored leg stands for, with its bound in minor units."""
     bound = -int(leg.amount) if leg.code & _NEGATIVE else int(leg.amount)
@@ -80,3 +76,8 @@ def _build_leg(condition: Condition, index: int, first_leg: Transfer) -> Transfe
         flags=_FLAGS,
         code=code + _NEGATIVE * (bound < 0),
     )
+
+
+def is_condition(leg: Transfer) -> bool:
+    """Return whether a leg of a chain is a condition."""
+    return leg.flags >= _FLAGS and leg.kind == Kind.POST and leg.flags & _FLAGS == _FLAGS  # `&` on flags is slow.

@@ -23,8 +23,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from postingengine.ids import Id, as_id
-from postingengine.transfers import Flag
+from postingengine.common.ids import Id, as_id
+from postingengine.common.rows import Flag
 
 
 class FlowLeg(Protocol):
@@ -44,7 +44,7 @@ class FlowLeg(Protocol):
 
 
 def sort_by_destination[L: FlowLeg](originals: Sequence[tuple[L, int]]) -> list[tuple[L, int]]:
-    """Put the tranches of a payment (`postingengine.destinations`) back in the order of its destinations.
+    """Put the tranches of a payment (`postingengine.common.destinations`) back in the order of its destinations.
 
     The legs of one debt come together. A tranche's last leg follows the debt before it, and later tranches go first.
     """

@@ -1,0 +1,134 @@
+"""Converts ids, and derives them from names and placement keys.
+
+An id is 16 opaque bytes, passed as `bytes`, `uuid.UUID` or `int`.
+"""
+
+import hashlib
+import unicodedata
+import uuid
+from typing import Final, TypeAlias, cast
+
+from postingengine.common.faults import invalid, wrong_type
+from postingengine.common.id_bytes import ID_BYTES
+
+Id: TypeAlias = bytes | uuid.UUID | int
+"""An id as 16 bytes, a `uuid.UUID`, or an int from 0 to 2^128-1 that is converted in big-endian order."""
+
+NO_ID: Final = bytes(ID_BYTES)
+
+NAME_PREFIX: Final = "name:"
+"""The prefix that marks a command-line argument as a name rather than an id, as in name:alice."""
+KEY_PREFIX: Final = "key:"
+"""The prefix of a name with a placement key, as in key:alice~savings."""
+NAMED_PREFIXES: Final = (NAME_PREFIX, KEY_PREFIX)
+KEY_SEPARATOR: Final = "~"
+KEY_MARKER: Final = bytes.fromhex("2aceb1")
+"""Bytes 6 to 8 of an id that has a placement key. Bytes 4 and 5 then come from the key."""
+UUID_VERSION_CUSTOM: Final = 8
+_EMPTY_NAME_HASH: Final = hashlib.blake2b(digest_size=ID_BYTES, person=b"posting-engine")
+_SAFETY_UNKNOWN: Final = uuid.SafeUUID.unknown
+
+
+def as_id(value: Id, field: str = "id") -> bytes:
+    """Convert an id to its 16 bytes. Raises `InvalidItem`, naming `field`, if the value is not a valid id."""
+    if isinstance(value, bytes):
+        if len(value) == ID_BYTES:
+            return value
+        raise invalid(f"{field} must be {ID_BYTES} bytes; got {len(value)} bytes", field, "ID_LENGTH_INVALID")
+    if isinstance(value, uuid.UUID):
+        return value.int.to_bytes(ID_BYTES)
+    if isinstance(value, int) and not isinstance(value, bool):
+        if 0 <= value < 1 << 128:
+            return value.to_bytes(ID_BYTES, "big")
+        raise invalid(f"{field} is {value}; as an int it must be from 0 to 2^128-1", field)
+    advice = ". Convert a name with id_of_name" if isinstance(value, str) else ""
+    raise wrong_type(f"{field} is a {type(value).__name__}; it must be 16 bytes, a uuid.UUID or an int{advice}", field)
+
+
+class NameId(uuid.UUID):
+    """An id derived from a name. It carries the name, so that an account created with this id gets that name."""
+
+    __slots__ = ("name",)
+
+    name: str
+
+    def __init__(self, identity: bytes, name: str) -> None:
+        # The constructor of `UUID` would take longer than hashing the name.
+        _set_int(self, int.from_bytes(identity))
+        _set_safety(self, _SAFETY_UNKNOWN)
+        _set_name(self, name)
+
+    def __reduce__(self) -> tuple[type[NameId], tuple[bytes, str]]:
+        """Support copying and pickling with the name preserved."""
+        return NameId, (self.bytes, self.name)
+
+
+_set_int, _set_safety, _set_name = (getattr(NameId, slot).__set__ for slot in ("int", "is_safe", "name"))
+
+
+def id_of_name(name: str, *, key: str | None = None) -> uuid.UUID:
+    """Return the id for a name, the same id as name:NAME on the command line. An account created with it gets that
+    name.
+
+    The id depends only on the name and never changes. It is a BLAKE2b-128 hash, marked as a version 8 UUID (RFC 9562).
+    Names that differ only in Unicode normalization have the same id. Raises `ValueError` if the name is empty, has
+    surrounding whitespace or starts with "name:".
+
+    Accounts whose ids have the same placement `key`, such as a customer's number, are in the same group. The key is
+    part of the id, which the command line writes as key:KEY~NAME. It must be a valid name without "~".
+    """
+    if not (stripped_name := name.strip()):
+        raise ValueError("an id cannot be made from an empty name: pass a name such as alice")
+    if name != stripped_name:
+        raise ValueError(f"the name {name!r} begins or ends with whitespace: write {stripped_name!r}")
+    if name.startswith(NAME_PREFIX):
+        raise ValueError(
+            f"the name {name!r} has the command line's prefix `name:`, which the client does not take: write "
+            f"{name.removeprefix(NAME_PREFIX)!r}"
+        )
+    name = unicodedata.normalize("NFC", name)
+    if key is not None:
+        return NameId(_derive_keyed_id(name, key), name)
+    name_hash = _EMPTY_NAME_HASH.copy()
+    name_hash.update(name.encode())
+    return NameId(custom(name_hash.digest()), name)
+
+
+def _derive_keyed_id(name: str, key: str) -> bytes:
+    if not isinstance(key, str):
+        raise wrong_type(f"key must be text, such as 'customer:7'; got {key!r}", "key")
+    if not key or key != key.strip() or KEY_SEPARATOR in key or key.startswith(NAME_PREFIX):
+        raise ValueError(
+            f"a placement key must not be empty, contain `~`, begin with `name:`, or begin or end with whitespace; "
+            f"got {key!r}"
+        )
+    unmarked = id_of_name(key + KEY_SEPARATOR + name).bytes
+    return unmarked[:4] + id_of_name(key).bytes[4:6] + KEY_MARKER + unmarked[9:]
+
+
+def has_placement_key(id: bytes) -> bool:
+    """Return whether the engine places a 16-byte id by its placement key."""
+    return id[6:9] == KEY_MARKER
+
+
+def copy_placement_key(keyed_id: bytes, digest: bytes) -> bytes:
+    """Return 16 hashed or random bytes with the placement key of `keyed_id` in bytes 4 to 8."""
+    return digest[:4] + keyed_id[4:9] + digest[9:]
+
+
+def parse_named_id(text: str) -> NameId:
+    """Return the id of `name:NAME` or `key:KEY~NAME`. Raises `ValueError` for any other text."""
+    if text.startswith(NAME_PREFIX):
+        return cast(NameId, id_of_name(text.removeprefix(NAME_PREFIX)))
+    key, separator, name = text.removeprefix(KEY_PREFIX).partition(KEY_SEPARATOR)
+    if not (separator and text.startswith(KEY_PREFIX)):
+        raise ValueError(f"{text!r} is not a named id: write name:NAME or key:KEY~NAME")
+    return cast(NameId, id_of_name(name, key=key))
+
+
+def custom(digest: bytes) -> bytes:
+    """Turn a hash into an id: its first 16 bytes, with the version and variant bits of a version 8 UUID."""
+    uuid_bytes = bytearray(digest[:ID_BYTES])
+    uuid_bytes[6] = (uuid_bytes[6] & 0x0F) | (UUID_VERSION_CUSTOM << 4)
+    uuid_bytes[8] = (uuid_bytes[8] & 0x3F) | 0x80
+    return bytes(uuid_bytes)
