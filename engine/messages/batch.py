@@ -73,10 +73,10 @@ def read_batch(
     `has_final_keys` means that a router has chosen the keys of the texts (`engine.messages.opaque_keys`).
     """
     batch = _decode_batch(data, stays_in_place, has_final_keys)
-    return batch if has_final_keys else _refuse_opaque_references(batch)
+    return batch if has_final_keys else refuse_opaque_references(batch)
 
 
-def _refuse_opaque_references(batch: Batch) -> Batch:
+def refuse_opaque_references(batch: Batch) -> Batch:
     """Give a fault to each row whose reference could name the texts of another caller's transfer."""
     if OPAQUE_MARK not in batch.words[:, REFERENCE : REFERENCE + 2].tobytes():
         return batch

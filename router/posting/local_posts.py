@@ -68,19 +68,25 @@ async def post_local(
     """
     client = client_of(group)
     metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
-    metadata, texts_field = (*metadata, FINAL_TEXT_KEYS), b""
-    if batch.texts:
-        texts = packed_texts(select_referenced_texts(transfers, batch.texts))
-        texts_field = PostTransfersRequest(texts=texts).SerializeToString()
-    request = encode_packed_request(transfers, max(batch.attempt, 1), texts_field, is_shared=batch.is_shared)
+    metadata, request = (*metadata, FINAL_TEXT_KEYS), encode_batch(batch, transfers)
     if len(transfers) > 1 and not batch.is_shared:
         metadata = (*metadata, RESENDS_WAITING)
     with client.expect_prompt_response() if batch.is_shared else nullcontext():
         _, response, follows_lost_attempt = await post_with_retries(client, request, deadline_s, metadata)
-    return _read_local_response(response, follows_lost_attempt)
+    return read_local_response(response, follows_lost_attempt)
 
 
-def _read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:
+def encode_batch(batch: Batch, transfers: Words) -> MessageParts:
+    """Return a packed request for some of a batch's transfers, shape (n, 16), with their texts."""
+    texts_field = b""
+    if batch.texts:
+        texts = packed_texts(select_referenced_texts(transfers, batch.texts))
+        texts_field = PostTransfersRequest(texts=texts).SerializeToString()
+    return encode_packed_request(transfers, max(batch.attempt, 1), texts_field, is_shared=batch.is_shared)
+
+
+def read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:
+    """Convert a group's packed response to arrays and faults."""
     item_faults = [
         faults.with_item_index(faults.fault_from_status(item_fault.status) or _FOREIGN_STATUS, item_fault.index)
         for item_fault in response.faults

@@ -14,6 +14,7 @@ from engine.config import LimitsConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting, Settings, SlotRange
+from engine.messages.batch import read_batch
 from engine.pacing.waits import RoundTime
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import (
@@ -156,6 +157,18 @@ async def test_results_from_several_groups_keep_the_batch_order() -> None:
     answer = await post(directory, *rows)
     assert groups_of(answer) == [1, 0, 1]
     assert [(one.group, one.log_index) for one in answer.log_indexes] == [(0, 5), (1, 5)]
+
+
+@pytest.mark.parametrize("has_one_group", [False, True])
+async def test_parsed_rows_get_their_results_and_amounts(has_one_group: bool) -> None:
+    directory = Directory(placement(1), placement(1))
+    directory.placement.single_group = 0 if has_one_group else None
+    rows = row("t1", debit=A1, credit=A2, amount=7) + row("t2", debit=B1, credit=B2, amount=9)
+    batch = read_batch(PostTransfersRequest(packed=rows).SerializeToString())
+    posting = PostHandlers(directory, LimitsConfig(), NoSplits(directory))
+    response, moved = await posting.post_batch(batch, time.monotonic() + 10, Context())
+    assert response.results["group"].tolist() == [0, 0 if has_one_group else 1]
+    assert moved.tolist() == [[7, 0], [9, 0]]
 
 
 async def test_invalid_item_is_reported_at_its_index_and_the_others_are_posted() -> None:
