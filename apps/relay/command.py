@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
+from apps.relay.proposals import ProposalRelay, Publisher
 from apps.relay.redaction import hide_from_process_list
 from apps.relay.reporter import RelayReporter, name_relay
 from apps.relay.rows import list_flag_names
@@ -115,7 +116,7 @@ def relay() -> None:
 
     A cursor belongs to one target and one filter, and a relay refuses a schema, folder, state file or subscription that
     belongs to another. If several equal relays share a cursor, one is active and the others stand by. Each relay
-    reports its lag and its failures to the engine: see `posting-engine subscriptions list`.
+    of ledger events reports its lag and its failures to the engine: see `posting-engine subscriptions list`.
 
     If URL or SERVERS contains a secret, pass it in POSTING_ENGINE_RELAY_URL instead, because other users can read a
     command line until the relay has started.
@@ -591,6 +592,55 @@ def nats(
 
     sink = NatsSink(servers, subject, credentials)
     _relay_selected_events(server, sink, subscription, chosen, rebind=rebind, once=once)
+
+
+@relay.command()
+@address_argument("url")
+@click.option(
+    "--state",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="proposals.state",
+    show_default=True,
+    help="File that stores the ids of the delivered events.",
+)
+@click.option(
+    "--secret",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="A webhook's signing secret, librdkafka's properties or NATS credentials.  [default for a webhook: "
+    "proposals.secret, which is created if missing]",
+)
+@click.option(
+    "--topic", default="posting-engine-proposals", show_default=True, help="Kafka topic, or NATS subject prefix."
+)
+@rebind_option
+@once_option
+@with_router
+def proposals(server: Server, url: str, state: Path, secret: Path | None, topic: str, rebind: bool, once: bool) -> None:
+    """Send the creation and end of each proposal.
+
+    URL is a webhook, kafka://HOST:PORT,... or nats://HOST:PORT,... Each event is a CloudEvent in JSON, and arrives at
+    least once. It names the proposal and its callers, but no account, amount or reason. The relay retries a refused
+    event without limit. It needs the role audit for all ledgers.
+
+    A new relay starts with the proposals that `proposals list --all` shows. A relay misses events if it is stopped
+    while more than 1000 proposals end.
+    """
+    publisher: Publisher
+    if url.startswith("kafka://"):
+        _require_relay_module("kafka", "kafka")
+        from apps.relay.kafka import KafkaSink
+
+        publisher = KafkaSink(url.removeprefix("kafka://"), topic, secret, by_reference=False)
+    elif url.startswith(("nats://", "tls://")):
+        _require_relay_module("nats", "nats")
+        from apps.relay.nats import NatsSink
+
+        publisher = NatsSink(url, topic, secret)
+    else:
+        _require_relay_module("webhook")
+        publisher = _build_webhook_receiver(url, secret or Path("proposals.secret"))
+    with stop_on_sigterm():
+        ProposalRelay(server, publisher, state, rebinds=rebind).run(once=once)
 
 
 def _relay_selected_events(

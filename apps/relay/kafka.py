@@ -5,7 +5,7 @@ The engine stores the relay's cursor.
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -100,22 +100,30 @@ class KafkaSink(BrokerSink[int]):
 
     def write(self, batch: EventBatch) -> None:
         """Publish the batch's unsent events, and wait until Kafka has acknowledged all of them."""
+        try:
+            self._publish((self._choose_message_key(event), value) for event, value in self._select_unsent(batch))
+        finally:
+            consumer, self._consumer = self._consumer, None
+            if consumer is not None:
+                consumer.close()
+
+    def publish(self, _id: str, key: str, _kind: str, body: bytes, /) -> None:
+        """Publish one message, and wait until Kafka has acknowledged it."""
+        self._publish([(key.encode(), body)])
+
+    def _publish(self, messages: Iterable[tuple[bytes | None, bytes]]) -> None:
         producer = self._producer
         if producer is None:
             raise SinkUnavailable("the relay is not connected to Kafka, and will reconnect")
         try:
-            for event, value in self._select_unsent(batch):
-                self._produce(producer, self._choose_message_key(event), value)
+            for key, value in messages:
+                self._produce(producer, key, value)
             self._wait_for_acks(producer)
         except KafkaException as error:
             raise SinkUnavailable(
                 f"cannot publish to Kafka at {self._servers}: {format_kafka_error(error)}; check the brokers and the "
                 "relay's access to the topic"
             ) from error
-        finally:
-            consumer, self._consumer = self._consumer, None
-            if consumer is not None:
-                consumer.close()
 
     def close(self) -> None:
         """Discard any queued messages and release the producer."""

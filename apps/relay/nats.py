@@ -25,7 +25,7 @@ from engine.host.trust import create_outgoing_context
 from engine.redaction import redact_address
 from operations.common.envelope import CONTENT_TYPE, format_event_id
 from operations.common.extras import import_extra
-from postingengine import Event, EventBatch, EventKind
+from postingengine import EventBatch, EventKind
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 NO_RECONNECT_OPTIONS: Final = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
@@ -83,10 +83,24 @@ class NatsSink(BrokerSink[str]):
 
     def write(self, batch: EventBatch) -> None:
         """Publish the batch's unsent events in order, waiting for each acknowledgement."""
+        messages = []
+        for event, body in self._select_unsent(batch):
+            ledger = "all" if event.kind is EventKind.SETTINGS else event.ledger
+            messages.append(
+                (format_event_id(event, self.source.cluster_id), f"{ledger}.{event.kind.name.lower()}", body)
+            )
+        self._send(messages)
+
+    def publish(self, id: str, _key: str, kind: str, body: bytes, /) -> None:
+        """Publish one message to SUBJECT.`kind`, and wait for its acknowledgement."""
+        self._send([(id, kind, body)])
+
+    def _send(self, messages: list[tuple[str, str, bytes]]) -> None:
+        """Publish messages, each given as its id, the end of its subject and its body."""
         if self._runner is None or self._connection is None:
             raise SinkUnavailable("the relay is not connected to NATS, and will reconnect")
         try:
-            self._runner.run(self._publish(self._connection, self._select_unsent(batch)))
+            self._runner.run(self._publish(self._connection, messages))
         except NoStreamResponseError as error:
             raise SinkUnavailable(self._no_stream_message) from error
         except (NatsError, OSError) as error:
@@ -125,19 +139,14 @@ class NatsSink(BrokerSink[str]):
             return True
         return True
 
-    async def _publish(self, connection: Connection, unsent: list[tuple[Event, bytes]]) -> None:
+    async def _publish(self, connection: Connection, messages: list[tuple[str, str, bytes]]) -> None:
         stream = connection.jetstream(timeout=RESPONSE_TIMEOUT_S)
-        for event, body in unsent:
-            ledger = "all" if event.kind is EventKind.SETTINGS else event.ledger
-            subject = f"{self._subject}.{ledger}.{event.kind.name.lower()}"
+        for id, suffix, body in messages:
             # The message id includes the subject, because one stream may capture the subjects of several relays that
             # each publish all events.
-            headers = {
-                "Nats-Msg-Id": f"{self._subject}:{format_event_id(event, self.source.cluster_id)}",
-                "content-type": CONTENT_TYPE,
-            }
-            await stream.publish(subject, body, headers=headers)
-        if not unsent:
+            headers = {"Nats-Msg-Id": f"{self._subject}:{id}", "content-type": CONTENT_TYPE}
+            await stream.publish(f"{self._subject}.{suffix}", body, headers=headers)
+        if not messages:
             # The flush keeps the connection alive, because the event loop runs only during a call.
             await connection.flush(int(RESPONSE_TIMEOUT_S))
 

@@ -121,6 +121,13 @@ class WebhookEndpoint:
         if not 200 <= status < 300:
             raise EventRejected(f"{self.name} answered {status}", retry_after_s)
 
+    def open(self) -> None:
+        """Do nothing, because each request connects if necessary."""
+
+    def publish(self, id: str, _key: str, _kind: str, body: bytes, /) -> None:
+        """Send one message like `send`."""
+        self.send(id, body)
+
     def close(self) -> None:
         """Close the pooled connections."""
         self._pool.clear()

@@ -8,7 +8,7 @@ from engine.core.formats.texts import REDACTED_TEXT
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject
 from operations.common.values import format_amount as format_decimal
 from operations.common.values import format_timestamp, id_text
-from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag, Ledger
+from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag, Ledger, Proposal
 from postingengine.account_settings import list_changed_controls
 from postingengine.common.account_settings import CONTROLS
 from postingengine.common.ids import NO_ID
@@ -48,6 +48,24 @@ def encode_envelope(event: Event, cluster: str, ledger: Ledger | None) -> bytes:
     if event.entry is not None:
         fields |= {"type": f"postingengine.v1.entry.{event.kind.name.lower()}", "subject": id_text(event.entry.account)}
     return _encode_json(fields)
+
+
+def encode_proposal_envelope(id: str, proposal: Proposal, kind: str, cluster: str, *, is_end: bool) -> bytes:
+    """Return the JSON envelope for the creation or the end of a proposal. It contains no text that can be erased."""
+    data: dict[str, object] = {"id": id_text(proposal.id), "kind": proposal.kind, "proposer": proposal.proposer}
+    data |= {"proposed_at": format_timestamp(proposal.proposed_at), "expires_at": format_timestamp(proposal.expires_at)}
+    if is_end:
+        decided_at = format_timestamp(proposal.decided_at) if proposal.decider else None
+        data |= {"decider": proposal.decider or None, "decided_at": decided_at, "outcomes": proposal.outcomes}
+    fields = {
+        "specversion": "1.0",
+        "id": id,
+        "source": SOURCE_PREFIX + cluster,
+        "type": f"postingengine.v1.proposal.{kind}",
+        "subject": data["id"],
+        "datacontenttype": "application/json",
+    }
+    return _encode_json(fields | {"data": data})
 
 
 def _add_units(data: dict[str, Any], event: Event, ledger: Ledger | None) -> dict[str, Any]:
