@@ -6,7 +6,6 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -16,14 +15,6 @@ from engine.pacing.backoff import RestartPolicy
 from engine.process.logs import extract_message
 from engine.process.new_groups import RELOAD_SIGNAL
 
-_LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
-"""Environment setting that disables gRPC's EventEngine listener in grpcio 1.85.
-
-That listener passes each message through two more threads, which doubled the wakeups per post and cost a router a fifth
-more CPU. Versions from 1.86 on do not recognize the setting.
-"""
-SERVER_ENVIRONMENT: Final = _LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}
-"""Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
 POLL_INTERVAL_S: Final = 0.05
 LOG_TAIL_BYTES_MAX: Final = 4096
 
@@ -279,7 +270,6 @@ async def launch_program(command: list[str], log: Path) -> ProcessHandle:
             stdin=asyncio.subprocess.DEVNULL,
             stdout=output,
             stderr=output,
-            env={**SERVER_ENVIRONMENT, **os.environ},
             # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
             start_new_session=True,
         )

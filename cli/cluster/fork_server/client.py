@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from cli.cluster.children import SERVER_ENVIRONMENT, ProcessLauncher
+from cli.cluster.children import ProcessLauncher
 from engine.exit_codes import ExitCode, require
 from engine.host.local_messages import open_socket_pair, send_message
 from engine.process.logs import rename_if_full
@@ -113,7 +113,7 @@ class ForkServer:
                     stdin=remote_end.fileno(),
                     stdout=output,
                     stderr=output,
-                    env={**SERVER_ENVIRONMENT, **SINGLE_THREAD_ENVIRONMENT, **os.environ, **self._environment},
+                    env={**SINGLE_THREAD_ENVIRONMENT, **os.environ, **self._environment},
                     # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
                     start_new_session=True,
                 )

@@ -19,7 +19,6 @@ WAITS_FOR_SIGTERM = (
 # Not `signal.pause()`, which blocks without running the handler if the signal arrives just before the call.
 WAITS = WAITS_FOR_SIGTERM + "import time\nwhile True: time.sleep(0.02)"
 IGNORES_SIGTERM = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True)\n"
-STARTS_GRPC = "import grpc; grpc.insecure_channel('127.0.0.1:1'); " + WAITS
 WAITS_S_MAX = 60
 
 
@@ -130,18 +129,3 @@ async def test_supervisor_can_stop_a_process_whose_launch_has_not_finished(tmp_p
     async with asyncio.timeout(WAITS_S_MAX):
         await launched.wait()
         assert await one.stop(WAITS_S_MAX)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("set_by_hand", "complaints"), [(None, 0), ("nonsense", 1)])
-async def test_default_grpc_experiments_are_valid_and_can_be_overridden(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, set_by_hand: str | None, complaints: int
-) -> None:
-    monkeypatch.delenv("GRPC_EXPERIMENTS", raising=False)
-    if set_by_hand is not None:
-        monkeypatch.setenv("GRPC_EXPERIMENTS", set_by_hand)
-    one = child(STARTS_GRPC, tmp_path)
-    one.start(lambda *_: None)
-    await until_up(one, starts=1)
-    await one.stop(WAITS_S_MAX)
-    assert one.log.read_text().count("Unknown experiment") == complaints
