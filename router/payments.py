@@ -5,6 +5,7 @@ from typing import cast
 
 from engine.core.placement import compute_account_slot
 from engine.messages.batch import Batch
+from engine.messages.row_results import PostedRows, Rows
 from engine.peer.v1.peer_service_pb2 import ReadPaymentsRequest, ReadPaymentsResponse
 from engine.process.capacities import OVERDUE_PLANS_RESOURCE
 from engine.rpc.faults import Fault
@@ -42,6 +43,10 @@ class RoutedGroups:
         request = ReadPaymentsRequest(cluster_id=self._directory.config.cluster_id, group=group, operations=operations)
         response = await self._directory.client(group).call(method, request.SerializeToString(), deadline_s)
         return ReadPaymentsResponse.FromString(response).results
+
+    async def post(self, rows: Rows, attempt: int, deadline_s: float, context: Context) -> PostedRows:
+        """Post rows together with those of concurrent calls."""
+        return await self._posting.gatherer.post_rows(rows, attempt, deadline_s, cast(ServerContext, context))
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of a request to a group that has run out of time."""

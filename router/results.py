@@ -4,19 +4,15 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Mapping
-from functools import partial
 from typing import Final, cast
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
-from engine.access.callers import denied_read, get_owner_scope
-from engine.access.owner_rules import hide_balances
 from engine.config import LimitsConfig
 from engine.core.business_days import decode_days
 from engine.core.formats.records import ID, Words, copy_word_pairs
-from engine.core.roles import Role
 from engine.messages.message_codec import ID_BYTES
 from engine.messages.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
 from engine.messages.responses import BatchResponse
@@ -27,7 +23,7 @@ from engine.peer.v1.peer_service_pb2 import (
     SumAccountsResponse,
 )
 from engine.reading.totals import TotalsHandler
-from engine.reading.transfer_balances import add_balances
+from engine.reading.transfer_balances import add_visible_balances
 from engine.rpc.faults import CallFailed, parse_request
 from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.read_batches.queue import LOOKUPS
@@ -106,10 +102,7 @@ class DerivedReads:
 
     async def add_balances(self, request: bytes, response: bytes, deadline_s: float, context: ServerContext) -> bytes:
         """Add the balances to the serialized response of a PostTransfers request that has `with_balances`."""
-        if (scope := get_owner_scope(context, Role.READ, deadline_s)) is not None:
-            response = await add_balances(request, response, self.read, lambda _: None, deadline_s)
-            return await hide_balances(scope, request, response)
-        return await add_balances(request, response, self.read, partial(denied_read, context), deadline_s)
+        return await add_visible_balances(request, response, self.read, deadline_s, context)
 
     async def get_totals(self, request: bytes, context: ServerContext) -> bytes:
         """Serve GetTotals."""

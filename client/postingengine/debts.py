@@ -8,8 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from postingengine.accounts import AccountFlag, AccountState
-from postingengine.common.destinations import Destination
-from postingengine.common.faults import invalid
+from postingengine.common.destinations import Destination, build_overpaid_debt_fault
 from postingengine.common.ids import Id
 from postingengine.faults import NotAllowed
 from postingengine.statements import StoredTransfer
@@ -34,8 +33,4 @@ async def check_debts(
                 # A retry must be replayed, even if the account has got its maximum since the first attempt.
                 if any(await read_transfers([payment], hidden_as_missing=True)):
                     return
-                message = (
-                    f"the destination {account.id} would receive more than its debt, because it has a maximum balance "
-                    "or an overdraft limit on credits: give it a cap"
-                )
-                raise invalid(message, "destinations")
+                raise build_overpaid_debt_fault(str(account.id))

@@ -49,6 +49,12 @@ def transfers_to_rows(transfers: Sequence[Transfer], texts: Texts) -> tuple[Word
     return items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts, keys), _linked_flag)
 
 
+def encode_transfers(transfers: Sequence[Transfer], texts: Texts) -> bytes:
+    """Return the packed rows of a few transfers, and add their texts to `texts`. Raises `UnencodableField`."""
+    keys = _MetadataKeys()
+    return b"".join([_encode_transfer(transfer, texts, keys) for transfer in transfers])
+
+
 def ids_to_words(ids: Sequence[bytes]) -> Words:
     """Convert 16-byte ids to pairs of 64-bit words, shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)

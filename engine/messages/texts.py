@@ -100,13 +100,24 @@ def register_item_texts(
     The texts are added to `texts`. `raw_reference` is the item's binary reference, or zeros. `reasons` are those of a
     new account's blocks. Raises `TextRefused`.
     """
-    refuse_opaque_reference(raw_reference)
-    reference, text, description = raw_reference, item.reference_text, item.description
+    return register_texts(raw_reference, item.reference_text, item.description, item.metadata, texts, reasons)
+
+
+def register_texts(
+    raw_reference: bytes,
+    text: str,
+    description: str,
+    metadata: Mapping[str, str],
+    texts: Texts,
+    reasons: BlockReasons = NO_BLOCK_REASONS,
+) -> bytes:
+    """Do the work of `register_item_texts` for separate fields. `text` is the text reference, or empty."""
+    refuse_opaque_reference(reference := raw_reference)
     if text:
         reference = _reference_text_key(raw_reference, text)
         texts[reference] = encode_reference_text(text)
-    if item.metadata or reasons != NO_BLOCK_REASONS:
-        return _register_metadata(TextKind.METADATA, reference, description, item.metadata, texts, reasons)
+    if metadata or reasons != NO_BLOCK_REASONS:
+        return _register_metadata(TextKind.METADATA, reference, description, metadata, texts, reasons)
     if description:
         _check_text(description, "description", DESCRIPTION_BYTES_MAX)
         inner_reference, reference = reference, described(reference, description)

@@ -11,30 +11,27 @@ import postingengine.common.faults as client_faults
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.payments.stored_legs import Leg, convert_chain, convert_leg
 from engine.rpc.faults import (
+    CODES,
     INVALID_ARGUMENT,
     NOT_FOUND,
     CallFailed,
     Fault,
     Logged,
     fault_from_status,
-    fault_to_status,
     status_code_number,
 )
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import NestedCall
-from postingengine.accounts import AccountState
-from postingengine.common.ids import Id, as_id
-from postingengine.faults import decode_status, fault_of
-from postingengine.messages import account_state, stored_transfer
-from postingengine.statements import StoredTransfer
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.account_pb2 import AccountAnswer
+from postingengine.v1.account_pb2 import AccountAnswer, AccountState
+from postingengine.v1.transfer_pb2 import StoredTransfer
 
 
 def to_client_fault(fault: Fault) -> client_faults.Fault:
-    """Return a server's fault as the exception that the shared payment logic expects."""
-    status = decode_status(fault_to_status(fault._replace(item=None)))
-    return fault_of(status, outcome_unknown=status.may_be_logged)
+    """Return a server's fault as the exception that the shared cache of ledgers expects."""
+    retry_after_s = None if fault.retry_after_ms is None else fault.retry_after_ms / 1000
+    fields = fault.message, fault.reason, str(fault.logged), None, fault.field, retry_after_s, fault.group
+    return client_faults.Fault(client_faults.ErrorStatus(CODES[fault.code], *fields), outcome_unknown=False)
 
 
 def to_server_fault(fault: client_faults.Fault) -> Fault:
@@ -48,36 +45,30 @@ def to_server_fault(fault: client_faults.Fault) -> Fault:
 
 
 class LedgerReads(ABC):
-    """Reads the ledger with the requests that `call` sends. Reads of the client's types raise the client's `Fault`."""
+    """Reads the ledger with the requests that `call` sends. Its coroutines raise `CallFailed`."""
 
     @abstractmethod
     async def call[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
         """Return the response of an RPC. Raises `CallFailed`."""
 
-    async def _read[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
-        try:
-            return await self.call(rpc, request, response_type)
-        except CallFailed as error:
-            raise to_client_fault(error.fault) from None
+    async def chain(self, id: bytes, *, hidden_as_missing: bool = False) -> list[StoredTransfer]:
+        """Return the transfers of a transfer's chain."""
+        request = api.GetChainRequest(id=id, hidden_as_missing=hidden_as_missing)
+        return (await self.call("GetChain", request, api.GetChainResponse)).legs[:]
 
-    async def chain(self, transfer: Id, *, hidden_as_missing: bool = False) -> list[StoredTransfer]:
-        """Return the legs of a transfer's chain."""
-        request = api.GetChainRequest(id=as_id(transfer), hidden_as_missing=hidden_as_missing)
-        return list(map(stored_transfer, (await self._read("GetChain", request, api.GetChainResponse)).legs))
-
-    async def transfers(self, ids: Iterable[Id], *, hidden_as_missing: bool = False) -> list[StoredTransfer | None]:
-        """Return the transfers with these ids, and None for each unused id."""
-        transfers = list[StoredTransfer | None]()
-        for chunk in _divide_ids(ids):
+    async def transfers(self, ids: Iterable[bytes], *, hidden_as_missing: bool = False) -> list[api.TransferAnswer]:
+        """Return the lookups of those ids that a transfer has."""
+        transfers = list[api.TransferAnswer]()
+        for chunk in batched(ids, BATCH_TRANSFERS_MAX, strict=False):
             request = api.GetTransfersRequest(ids=chunk, hidden_as_missing=hidden_as_missing)
-            for item in (await self._read("GetTransfers", request, api.GetTransfersResponse)).transfers:
-                transfers.append(stored_transfer(item.stored, item.duplicates) if _is_found(item) else None)
+            transfers += filter(
+                _is_found, (await self.call("GetTransfers", request, api.GetTransfersResponse)).transfers[:]
+            )
         return transfers
 
     async def read_legs(self, id: bytes, *, hidden_as_missing: bool = False) -> list[Leg]:
         """Return the legs of a transfer's chain, without its conditions. Raises `CallFailed`."""
-        request = api.GetChainRequest(id=id, hidden_as_missing=hidden_as_missing)
-        return convert_chain((await self.call("GetChain", request, api.GetChainResponse)).legs[:])
+        return convert_chain(await self.chain(id, hidden_as_missing=hidden_as_missing))
 
     async def read_legs_if_stored(self, id: bytes) -> list[Leg]:
         """Do the work of `read_legs`, but return no legs if the id is unused or hidden from the caller."""
@@ -88,25 +79,17 @@ class LedgerReads(ABC):
                 raise
             return []
 
-    async def look_up(self, ids: Iterable[Id]) -> list[Leg]:
-        """Return every stored transfer that has one of the ids. Raises `CallFailed` if a group does not respond."""
-        legs = list[Leg]()
-        for chunk in _divide_ids(ids):
-            request = api.GetTransfersRequest(ids=chunk)
-            for item in (await self.call("GetTransfers", request, api.GetTransfersResponse)).transfers:
-                if (fault := _find_item_fault(item)) is None:
-                    legs += map(convert_leg, (item.stored, *item.duplicates))
-                elif fault.code != NOT_FOUND:
-                    raise CallFailed(fault._replace(item=None))
-        return legs
+    async def look_up(self, ids: Iterable[bytes]) -> list[Leg]:
+        """Return every stored transfer that has one of the ids."""
+        return [convert_leg(stored) for item in await self.transfers(ids) for stored in (item.stored, *item.duplicates)]
 
-    async def accounts(self, ids: Iterable[Id], *, hidden_as_missing: bool = False) -> list[AccountState | None]:
-        """Return the accounts with these ids, and None for each unknown id. Their balances have the scale 0."""
+    async def accounts(self, ids: Iterable[bytes], *, hidden_as_missing: bool = False) -> list[AccountState | None]:
+        """Return the accounts with these ids, and None for each unknown id."""
         accounts = list[AccountState | None]()
-        for chunk in _divide_ids(ids):
+        for chunk in batched(ids, BATCH_TRANSFERS_MAX, strict=False):
             request = api.GetAccountsRequest(ids=chunk, hidden_as_missing=hidden_as_missing)
-            for item in (await self._read("GetAccounts", request, api.GetAccountsResponse)).accounts:
-                accounts.append(account_state(item.state, item.read_at, 0) if _is_found(item) else None)
+            for item in (await self.call("GetAccounts", request, api.GetAccountsResponse)).accounts[:]:
+                accounts.append(item.state if _is_found(item) else None)
         return accounts
 
 
@@ -123,17 +106,9 @@ class CallerSession(LedgerReads):
         return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), self._context))
 
 
-def _divide_ids(ids: Iterable[Id]) -> Iterable[tuple[bytes, ...]]:
-    return batched(map(as_id, ids), BATCH_TRANSFERS_MAX, strict=False)
-
-
-def _find_item_fault(item: api.TransferAnswer | AccountAnswer) -> Fault | None:
-    return fault_from_status(item.fault) if item.HasField("fault") else None
-
-
 def _is_found(item: api.TransferAnswer | AccountAnswer) -> bool:
-    """Return whether an item of a read exists. Raises the client's `Fault` if that is unknown."""
-    fault = _find_item_fault(item)
+    """Return whether an item of a read exists. Raises `CallFailed` if that is unknown."""
+    fault = fault_from_status(item.fault) if item.HasField("fault") else None
     if fault is not None and fault.code != NOT_FOUND:
-        raise to_client_fault(fault)
+        raise CallFailed(fault._replace(item=None, logged=Logged.NO))
     return fault is None

@@ -5,7 +5,7 @@ stored plan, and the turns of its payment's leader are the only protection again
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -14,6 +14,7 @@ from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import encode_texts
 from engine.core.outcomes import is_conflict
 from engine.messages.opaque_keys import choose_keys
+from engine.messages.row_results import RowResult
 from engine.messages.texts import select_referenced_texts
 from engine.payments import change_legs, unplanned_requests
 from engine.payments.change_legs import REVERSALS_MAX, ChangeLegs, MoreCommitsNeeded, RefundedPayment
@@ -23,8 +24,8 @@ from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.payment_state import read_state, read_terms
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
 from engine.payments.public_state import build_not_ready, list_commits
-from engine.payments.request_fields import build_chain, check_texts, convert_conditions
-from engine.payments.results import build_conflict, build_result, describe_result
+from engine.payments.request_fields import add_texts, build_chain, convert_conditions, pack_leg
+from engine.payments.results import build_conflict, build_result, describe_result, unpack_rows
 from engine.payments.stored_legs import Leg, has_several_payees
 from engine.payments.terms import Terms, derive_terms
 from engine.rpc.faults import (
@@ -36,18 +37,15 @@ from engine.rpc.faults import (
     after_unknown,
     outcome_unknown,
 )
-from postingengine.common.amounts import unsigned
 from postingengine.common.faults import invalid
 from postingengine.common.ids import as_id
 from postingengine.common.ledgers import Ledger
 from postingengine.common.payments import Adjust, Commit, Payment, Refund
-from postingengine.common.rows import Flag, Kind
+from postingengine.common.rows import RECORD_BYTES, Flag, Kind
 from postingengine.common.spelling import format_id
-from postingengine.messages import transfer_message
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
-from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 
 OTHER_PAYMENTS_MAX: Final = 15
 """The most further payments in one refund, because each costs a lookup."""
@@ -130,7 +128,6 @@ class PlannedChange(PlannedPayment):
     async def plan(self) -> PlannedChange | PaymentResult:
         """Return this request with its transfers, or its conflict. The caller must call `close` in any case."""
         call = self._call
-        check_texts(self._payment)
         while True:
             logs = await self._read()
             await call.give_way(sum(len(state.legs) for state in self._states))
@@ -165,9 +162,8 @@ class PlannedChange(PlannedPayment):
         """Read the versions of the payments, and then or at the same time their states. Return the former."""
         call, ids = self._call, list_followed_ids(self._payment)
         self._only_group = await call.groups.cluster.find_only_group(call.deadline_s)
-        is_direct = self._only_group is not None and len(ids) == 1 and may_read_all_ledgers(call.context)
-        if self._location is None and is_direct:  # No search and no check of roles must precede the read.
-            group = cast(int, self._only_group)
+        is_direct = self._location is None and len(ids) == 1 and may_read_all_ledgers(call.context)
+        if is_direct and (group := await self._find_coordinator(ids[0])) is not None:  # No roles must be checked.
             state = await self._read_log(ids[0], group, self._commits_max, is_first=True)
             legs = state.legs
             if legs and legs[0].coordinator == group and not _list_committed_reservations(self._payment, legs):
@@ -187,6 +183,11 @@ class PlannedChange(PlannedPayment):
         if not all(state.legs for state in (*logs, *self._states)):
             raise build_not_ready("the coordinator of the earlier payment does not have that payment")
         return logs
+
+    async def _find_coordinator(self, id: bytes) -> int | None:
+        if self._only_group is not None:
+            return self._only_group
+        return next((leg.coordinator for leg in await self._call.own_session.look_up([id])), None)
 
     async def _read_log(self, id: bytes, group: int, commits_max: int, *, is_first: bool) -> PaymentState:
         takes_turn = is_first and not self._call.is_dry_run
@@ -266,9 +267,9 @@ class PlannedChange(PlannedPayment):
         extensions = change_legs.add_request_fields(payment, legs.extensions, are_linked=False)
         return replace(
             template,
-            chain=tuple(transfer.SerializeToString() for transfer in chain),
+            chain=chain,
             condition_count=len(conditions),
-            extensions=tuple(transfer_message(leg, is_linked=False).SerializeToString() for leg in extensions),
+            extensions=tuple(pack_leg(leg, is_linked=False) for leg in extensions),
             extends_first=legs.extends_first,
             other_total=str(legs.other_total),
         )
@@ -277,9 +278,8 @@ class PlannedChange(PlannedPayment):
         """Check a new plan and append it. Return False if another plan was first."""
         call, payment = self._call, self._payment
         self._count_legs(plan)
-        texted_count = plan.condition_count + 1  # The other legs have the same texts.
-        transfers = plan.add_texts(plan.chain[:texted_count], payment.description, payment.metadata)
-        batch = await call.check(transfers + plan.add_texts(plan.chain[texted_count:] + plan.extensions, "", {}))
+        rows = add_texts(plan.chain + plan.extensions, plan.condition_count, payment.description, payment.metadata)
+        batch = await call.check(rows)
         if any(state.version is None for state in logs):
             return True
         bases = tuple(Base(state.legs[0].id, state.legs[0].coordinator, state.version or 0) for state in logs)
@@ -302,9 +302,9 @@ class PlannedChange(PlannedPayment):
         """Return a group that will store the plan's chain: the coordinator of the original of its first leg."""
         if self._only_group is not None:
             return self._only_group
-        first_leg = Transfer.FromString(plan.chain[plan.condition_count])
-        legs = [leg for state in self._states for leg in state.legs if leg.id == first_leg.followed]
-        return (legs or await self._call.own_session.look_up([first_leg.followed]))[0].coordinator
+        ((_, _, _, followed, _),) = unpack_rows(plan.chain[plan.condition_count].data)
+        legs = [leg for state in self._states for leg in state.legs if leg.id == followed]
+        return (legs or await self._call.own_session.look_up([followed]))[0].coordinator
 
     def _count_legs(self, plan: Plan) -> None:
         count = len(plan.chain) + len(plan.extensions)
@@ -315,23 +315,21 @@ class PlannedChange(PlannedPayment):
         self._counted_legs = count
 
     def _adopt(self, plan: Plan) -> PlannedChange:
-        self._plan, texts = plan, (self._payment.description, self._payment.metadata)
+        self._plan = plan
         self._count_legs(plan)
-        self._extensions = plan.add_texts(plan.extensions, *texts)
-        self._chain = plan.add_texts(plan.chain, *texts)
-        self.transfers = self._extensions + self._chain if plan.extends_first else self._chain
+        self.rows = plan.list_first_rows(self._payment.description, self._payment.metadata)
         return self
 
-    async def complete(self, results: Sequence[TransferResult]) -> PaymentResult:
+    async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Post any remaining extensions, and return the request's result."""
-        plan, extension_results = self._plan, results[: -len(self._chain)]
-        result = build_result(
-            self.ledger, self._chain, results[-len(self._chain) :], plan.condition_count, int(plan.other_total)
-        )
-        if result.outcome == OUTCOME_POSTED and self._extensions:
-            extension_results = extension_results or await self._call.post(self._extensions)
-            for transfer, item in zip(self._extensions, extension_results, strict=True):
-                result.legs.append(describe_result(transfer, item, unsigned(item.moved), self.ledger))
+        plan, payment, start = self._plan, self._payment, len(results) - len(self._plan.chain)
+        chain = self.rows.packed[start * RECORD_BYTES :]
+        result = build_result(self.ledger, chain, results[start:], plan.condition_count, int(plan.other_total))
+        if result.outcome == OUTCOME_POSTED and plan.extensions:
+            extensions = add_texts(plan.extensions, 0, payment.description, payment.metadata)
+            extension_results = results[:start] or await self._call.post(extensions)
+            for row, item in zip(unpack_rows(extensions.packed), extension_results, strict=True):
+                result.legs.append(describe_result(row, item, item.moved or 0, self.ledger))
         self._is_finished = True
         if is_conflict(result.outcome):
             return await self._resolve_conflict(result)
@@ -345,14 +343,15 @@ class PlannedChange(PlannedPayment):
             raise CallFailed(_ID_IN_FLIGHT)
         if not isinstance(match, ChangeLegs) or (stored := self._fill(self._plan, match)).chain == self._plan.chain:
             return conflict
-        chain = stored.add_texts(stored.chain, self._payment.description, self._payment.metadata)
-        return build_result(self.ledger, chain, await self._call.post(chain), stored.condition_count, match.other_total)
+        chain = add_texts(stored.chain, stored.condition_count, self._payment.description, self._payment.metadata)
+        results = await self._call.post(chain)
+        return build_result(self.ledger, chain.packed, results, stored.condition_count, match.other_total)
 
     async def fail(self, fault: Fault) -> Fault:
         """Drop the plan if its transfers can never be posted. Otherwise another server may still post them."""
         if not self._is_stored or self._call.is_dry_run:
             return fault
-        if self._is_finished or not is_permanent(fault) or fault.field == "with_balances":
+        if self._is_finished or not is_permanent(fault):
             return after_unknown(fault)
         try:
             await drop_plan(self._call, self._plan)

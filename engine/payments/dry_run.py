@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from datetime import date
 from typing import Any, Final, cast
 
+from google.protobuf.message import Message
+
 from engine.access.callers import denied_transfers, get_owner_scope
 from engine.core.accounts.controls import CREDITS_BLOCKED, DEBITS_BLOCKED, Controls
 from engine.core.accounts.velocity_limits import NO_LIMIT, PeriodUsage, VelocityLimit
@@ -27,27 +29,33 @@ from engine.core.model.rules import LIMIT_FLAGS, STATUS_FLAGS
 from engine.core.model.state import ModelAccount, RecordedChain, SideTotals, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.roles import Role
+from engine.core.scheme_options import NAMED_FLAG_BITS, NamedFlag
 from engine.core.settings import Settings
-from engine.messages.batch import batch_from_request, find_item_faults
+from engine.messages.batch import Batch, find_item_faults
+from engine.messages.message_codec import transfers_to_rows
+from engine.messages.row_results import RowResult
 from engine.payments.caller_session import CallerSession
-from engine.rpc.faults import Fault, fault_to_status
+from engine.rpc.faults import Fault
 from engine.rpc.grpc.server import Context
-from postingengine.accounts import AccountState, Allowance, Limits
-from postingengine.common.amounts import uint128, unsigned
-from postingengine.common.ids import as_id
-from postingengine.common.rows import Flag as ClientFlag
-from postingengine.messages import transfer_message
-from postingengine.statements import ReservationState, StoredTransfer
+from postingengine.common.amounts import unsigned
 from postingengine.v1 import admin_service_pb2 as admin
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse, PostTransfersRequest
-from postingengine.v1.transfer_pb2 import Transfer, TransferResult
+from postingengine.v1.account_pb2 import AccountState, Allowance, Limits
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
+from postingengine.v1.transfer_pb2 import (
+    RESERVATION_STATE_COMMITTED,
+    RESERVATION_STATE_EXPIRED,
+    RESERVATION_STATE_RELEASED,
+    StoredTransfer,
+)
 
 _ENDINGS: Final = {
-    ReservationState.COMMITTED: Outcome.RESERVATION_ALREADY_COMMITTED,
-    ReservationState.RELEASED: Outcome.RESERVATION_ALREADY_RELEASED,
-    ReservationState.EXPIRED: Outcome.RESERVATION_EXPIRED,
+    RESERVATION_STATE_COMMITTED: Outcome.RESERVATION_ALREADY_COMMITTED,
+    RESERVATION_STATE_RELEASED: Outcome.RESERVATION_ALREADY_RELEASED,
+    RESERVATION_STATE_EXPIRED: Outcome.RESERVATION_EXPIRED,
 }
 _END_OF_TIME_NS: Final = 1 << 63
+_EXPECTS_TOTAL_BIT: Final = NAMED_FLAG_BITS[Kind.ADJUST, NamedFlag.EXPECTS_TOTAL]
+"""Marks an adjustment whose amount has the expected total in its upper word."""
 _RULE_FLAGS: Final = int(LIMIT_FLAGS | STATUS_FLAGS)
 """The flags that the model needs. A split account becomes an ordinary account with the sum of its buckets."""
 
@@ -76,54 +84,52 @@ class _ScratchLedger(Model):
 
     def add_account(self, state: AccountState) -> None:
         """Load an account with its balances, limits and controls."""
-        balance, blocks = (
-            state.balance,
-            DEBITS_BLOCKED * bool(state.debit_block) | CREDITS_BLOCKED * bool(state.credit_block),
-        )
-        account = ModelAccount(
-            state.ledger, state.code, state.flags & _RULE_FLAGS, state.overdraft_limit, cast(Any, None)
-        )
-        account.debits = SideTotals(balance.debits_posted, balance.debits_reserved)
-        account.credits = SideTotals(balance.credits_posted, balance.credits_reserved)
-        account.set_controls(Controls(blocks, state.balance_max))
+        settings, balances = state.account, state.balances
+        blocks = DEBITS_BLOCKED * bool(settings.debit_block) | CREDITS_BLOCKED * bool(settings.credit_block)
+        flags, overdraft = sum(settings.flags) & _RULE_FLAGS, unsigned(settings.overdraft_limit)
+        account = ModelAccount(settings.ledger, settings.code, flags, overdraft, cast(Any, None))
+        account.debits = SideTotals(unsigned(balances.debits_posted), unsigned(balances.debits_reserved))
+        account.credits = SideTotals(unsigned(balances.credits_posted), unsigned(balances.credits_reserved))
+        account.set_controls(Controls(blocks, _read_amount(settings, "balance_max")))
         account.velocity_limits = (
-            _convert_limits(state.debit_limits, balance.debit_allowance),
-            _convert_limits(state.credit_limits, balance.credit_allowance),
+            _convert_limits(settings.debit_limits, balances.debit_allowance)
+            if settings.HasField("debit_limits")
+            else None,
+            _convert_limits(settings.credit_limits, balances.credit_allowance)
+            if settings.HasField("credit_limits")
+            else None,
         )
-        self.accounts[bytes(state.id)] = account
+        self.accounts[settings.id] = account
         self.velocity_account_count += any(account.velocity_limits)
 
     def add_chain(self, legs: Sequence[StoredTransfer], sent_events: dict[bytes, Event]) -> None:
         """Load a stored chain. A redacted leg takes its texts from the event that has its id, if there is one."""
-        chain = RecordedChain()
-        messages = [transfer_message(leg.transfer, is_linked=ClientFlag.LINKED in leg.transfer.flags) for leg in legs]
-        for leg, event in zip(legs, unpack(_convert_to_rows(messages)[0].tobytes()), strict=True):
+        chain, (rows, _) = RecordedChain(), transfers_to_rows([leg.transfer for leg in legs], {})
+        for leg, event in zip(legs, unpack(rows.tobytes()), strict=True):
             if leg.redacted and event.id in sent_events:
                 event = event._replace(reference=sent_events[event.id].reference)  # noqa: PLW2901
-            record = StoredRecord(event, Outcome(leg.outcome), leg.position, leg.timestamp, chain, leg.moved)
-            record.reversed, record.remaining = leg.reversed or 0, leg.remaining
+            moved, adjusted = unsigned(leg.moved), _read_amount(leg, "adjusted_amount")
+            record = StoredRecord(event, Outcome(leg.outcome), leg.position, leg.timestamp, chain, moved)
+            record.reversed, record.remaining = unsigned(leg.reversed), unsigned(leg.remaining)
             record.ended, record.adjusted_deadline = _ENDINGS.get(leg.reservation_state), _END_OF_TIME_NS
-            record.adjusted_by = 0 if leg.adjusted_amount is None else leg.adjusted_amount - leg.moved
+            record.adjusted_by = 0 if adjusted is None else adjusted - moved
             chain.legs.append(record)
             self.history[event.id] = record
 
 
-def _convert_limits(limits: Limits | None, allowance: Allowance | None) -> VelocityLimit | None:
-    if limits is None or allowance is None:
-        return None
-    day, month = (
-        PeriodUsage(spent, 0, _END_OF_TIME_NS) for spent in (allowance.spent_today, allowance.spent_this_month)
-    )
-    return VelocityLimit(tuple(NO_LIMIT if limit is None else int(limit) for limit in limits), day, month)
+def _read_amount(message: Message, field: str) -> int | None:
+    return unsigned(getattr(message, field)) if message.HasField(field) else None
+
+
+def _convert_limits(limits: Limits, allowance: Allowance) -> VelocityLimit:
+    spent = allowance.spent_today, allowance.spent_this_month
+    day, month = (PeriodUsage(unsigned(amount), 0, _END_OF_TIME_NS) for amount in spent)
+    bounds = (_read_amount(limits, field) for field in ("payment_max", "day_max", "month_max"))
+    return VelocityLimit(tuple(NO_LIMIT if bound is None else bound for bound in bounds), day, month)
 
 
 def _convert_day(day: str, cutoff_ns: int) -> ClosedDay:
     return ClosedDay(date.fromisoformat(day).toordinal(), cutoff_ns) if day else NO_CLOSED_DAY
-
-
-def _convert_to_rows(transfers: Sequence[Transfer]) -> tuple[Words, list[Fault]]:
-    batch = batch_from_request(PostTransfersRequest(transfers=transfers))
-    return batch.words, batch.faults
 
 
 class DryRun:
@@ -132,19 +138,14 @@ class DryRun:
     def __init__(self, session: CallerSession, context: Context) -> None:
         self._session, self._context, self._ledger = session, context, _ScratchLedger()
 
-    async def predict(self, transfers: Sequence[Transfer]) -> list[TransferResult]:
-        """Return the result that each transfer would have now. Raises `CallFailed` or the client's `Fault`."""
-        rows, unreadable = _convert_to_rows(transfers)
-        faults = {fault.item: fault for fault in self._find_denials(rows) + find_item_faults(rows, unreadable)}
+    async def predict(self, batch: Batch) -> list[RowResult]:
+        """Return the result that each row would have now. Raises `CallFailed`."""
+        rows = batch.words
+        faults = {fault.item: fault for fault in self._find_denials(rows) + find_item_faults(rows, batch.faults)}
         events = [event for index, event in enumerate(unpack(rows.tobytes())) if index not in faults]
         await self._load(events)
-        predictions = iter(
-            self._apply([transfer for index, transfer in enumerate(transfers) if index not in faults], events)
-        )
-        return [
-            TransferResult(fault=fault_to_status(faults[index])) if index in faults else next(predictions)
-            for index in range(len(transfers))
-        ]
+        predictions = iter(self._apply(events))
+        return [RowResult(fault=faults[index]) if index in faults else next(predictions) for index in range(len(rows))]
 
     def _find_denials(self, rows: Words) -> list[Fault]:
         """Return the faults of a missing role. The reads check a caller whose roles are limited to owners."""
@@ -165,14 +166,14 @@ class DryRun:
             tested = (await self._session.call("GetAccounts", request, GetAccountsResponse)).accounts
             ledger.split_accounts = {id for id, account in zip(tested_ids, tested, strict=True) if account.buckets}
         while original_ids:  # The velocity limits of a reversed commit depend on its reservation.
-            originals = list(filter(None, await self._session.transfers(original_ids)))
+            originals = [item.stored for item in await self._session.transfers(original_ids)]
             for original in originals:
                 ledger.add_chain([original], events_by_id)
-            commits = (leg.transfer for leg in originals if int(leg.transfer.kind) == Kind.COMMIT)
-            original_ids = {id: None for commit in commits if (id := as_id(commit.followed)) not in ledger.history}
-        for stored in filter(None, await self._session.transfers(events_by_id, hidden_as_missing=True)):
-            if as_id(stored.transfer.id) not in ledger.history:
-                ledger.add_chain(await self._session.chain(stored.transfer.id), events_by_id)
+            commits = (leg.transfer for leg in originals if leg.transfer.kind == Kind.COMMIT.value)
+            original_ids = {commit.followed: None for commit in commits if commit.followed not in ledger.history}
+        for item in await self._session.transfers(events_by_id, hidden_as_missing=True):
+            if (id := item.stored.transfer.id) not in ledger.history:
+                ledger.add_chain(await self._session.chain(id), events_by_id)
         if any(event.effective_at for event in events):
             await self._load_closed_days()
 
@@ -186,20 +187,18 @@ class DryRun:
         lock = PeriodLock(through=_convert_day(books.settings.locked_through, books.settings.locked_until))
         self._ledger.settings = Settings("", 0, (), (), days=CalendarState(closed=closed_days), books=Books(lock=lock))
 
-    def _apply(self, transfers: Sequence[Transfer], events: Sequence[Event]) -> list[TransferResult]:
+    def _apply(self, events: Sequence[Event]) -> list[RowResult]:
         history = self._ledger.history
         remaining_amounts = {id: record.remaining for id, record in history.items()}
         results, predictions = self._ledger.apply_chains(split_into_chains(events), 0).results, []
-        for transfer, event, result in zip(transfers, events, results, strict=True):
+        for event, result in zip(events, results, strict=True):
             is_replayed, moved = bool(result.flags & ResultFlag.REPLAYED), 0
             if result.outcome == Outcome.POSTED:
                 # The model records no amount for a release, and only the difference for an adjustment.
                 reported: dict[int, int] = {
                     Kind.RELEASE: remaining_amounts.get(event.followed, 0),
-                    Kind.ADJUST: unsigned(transfer.amount),
+                    Kind.ADJUST: event.amount % (1 << 64) if event.flags & _EXPECTS_TOTAL_BIT else event.amount,
                 }
                 moved = history[event.id].moved if is_replayed else reported.get(event.kind, history[event.id].moved)
-            predictions.append(
-                TransferResult(outcome=cast(Any, result.outcome), replayed=is_replayed, moved=uint128(moved))
-            )
+            predictions.append(RowResult(result.outcome, is_replayed, moved))
         return predictions

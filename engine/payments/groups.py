@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from engine.messages.batch import Batch
+from engine.messages.row_results import PostedRows, Rows
 from engine.payments.group_messages import (
     EndTurn,
     LogEntry,
@@ -41,6 +42,9 @@ class PaymentCluster(Protocol):
 
     async def send(self, group: int, method: str, operations: bytes, deadline_s: float) -> bytes:
         """Send encoded operations to a group's leader with ReadPayments or LogPayments, and return their results."""
+
+    async def post(self, rows: Rows, attempt: int, deadline_s: float, context: Context) -> PostedRows:
+        """Post rows as the PostTransfers call of a caller would, including the checks of its roles."""
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of a request to a group that has run out of time."""

@@ -15,26 +15,34 @@ from msgspec.structs import replace
 from engine.access.callers import may_post_anything
 from engine.core.outcomes import is_conflict
 from engine.core.payment_log import SetFact
+from engine.messages.row_results import RowResult, Rows
 from engine.payments.allocation import allocate
-from engine.payments.new_legs import BALANCING_FLAGS, build_legs, check_accounts, list_ordered_destinations
+from engine.payments.new_legs import BALANCING_FLAGS, build_legs, check_accounts
 from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.preventions import honor_prevention
-from engine.payments.request_fields import build_chain, check_texts, convert_amount, convert_conditions
+from engine.payments.request_fields import add_texts, build_chain, convert_amount, convert_conditions
 from engine.payments.results import build_conflict
 from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms, parse_terms
-from postingengine.accounts import AccountFlag, AccountState
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed
 from postingengine.common.amounts import unsigned
 from postingengine.common.conditions import Condition
+from postingengine.common.destinations import build_overpaid_debt_fault
 from postingengine.common.faults import invalid
 from postingengine.common.ids import NO_ID, as_id
 from postingengine.common.ledgers import Ledger
+from postingengine.common.metadata import NO_METADATA
 from postingengine.common.payments import Part, Pay, Payment
-from postingengine.common.rows import Flag, Kind
+from postingengine.common.rows import RECORD, RECORD_BYTES, Flag, Kind
+from postingengine.common.spelling import format_id
 from postingengine.common.transfers import Transfer, TransferDraft, copy_with
-from postingengine.debts import check_debts
+from postingengine.v1.account_pb2 import (
+    ACCOUNT_FLAG_BUCKET,
+    ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
+    ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS,
+    AccountState,
+)
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
-from postingengine.v1.transfer_pb2 import TransferResult
 
 
 class Funds(msgspec.Struct, frozen=True, array_like=True):
@@ -74,25 +82,26 @@ async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> Pla
     check_accounts(pay, payment.flags)
     reference = NO_ID if payment.reference is None else payment.reference
     fields = (payment.flags, NO_ID, reference, payment.code, pay.expires_after_s, payment.effective_at)
-    template = TransferDraft(
-        NO_ID, NO_ID, amount, ledger.ledger, kind, payment.id, *fields, payment.description, payment.metadata
-    ).freeze()
+    template = TransferDraft(NO_ID, NO_ID, amount, ledger.ledger, kind, payment.id, *fields, "", NO_METADATA).freeze()
     terms, conditions = parse_terms(pay, amount, ledger.scale), convert_conditions(payment, ledger)
     if len(terms.sources) > 1 or len(terms.destinations) > 1 or terms.via:
-        check_texts(payment)
         await call.give_way(len(terms.sources) * len(terms.destinations))
     request = _Request(payment, ledger, terms, template, conditions)
     if len(terms.destinations) > 1 or terms.via:
         return await _plan_with_terms(call, request)
     planned = _plan_as_stated(request)
-    call.count_legs(len(planned.transfers))
+    call.count_legs(len(planned.rows.packed) // RECORD_BYTES)
     return planned
 
 
 def _plan_as_stated(request: _Request) -> PlannedPayment:
     """Plan the legs that divide the stated amount, whatever the balances are."""
     legs = [leg for _, leg in build_legs(request.terms, request.template, keyed_legs=request.payment.keyed_legs)]
-    return PlannedPayment(request.ledger, build_chain(request.conditions, legs), len(request.conditions))
+    return PlannedPayment(request.ledger, _pack(request.payment, request.conditions, legs), len(request.conditions))
+
+
+def _pack(payment: Payment, conditions: Sequence[Condition], legs: Sequence[Transfer]) -> Rows:
+    return add_texts(build_chain(conditions, legs), len(conditions), payment.description, payment.metadata)
 
 
 async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayment | PaymentResult:
@@ -102,13 +111,13 @@ async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayme
         if payment.flags & Flag.BALANCING_CREDIT:
             return await _replay_or_reject(call, request)
         template, conditions = await _fix_amount(call, request)
-    await check_debts(list_ordered_destinations(terms), id, call.session.accounts, call.session.transfers)
+    await _check_debts(call, terms, id)
     numbered_legs = build_legs(terms, template, keyed_legs=payment.keyed_legs, uses_tranches=not is_balancing)
     legs = [leg for _, leg in numbered_legs]
     call.count_legs(len(conditions) + len(legs))
-    transfers = build_chain(conditions, legs)
+    rows = _pack(payment, conditions, legs)
     if not (call.is_dry_run or may_post_anything(call.context)):
-        await call.check(transfers)
+        await call.check(rows)
     name = name_terms((as_id(leg.debit), as_id(leg.credit), int(leg.amount)) for leg in legs)
     value = encode_terms(replace(terms, leg_destinations=tuple(index for index, _ in numbered_legs)))
     if await call.set_fact(terms.sources[0], SetFact(id, name, value)) != value:
@@ -116,20 +125,39 @@ async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayme
     if template.kind == Kind.RESERVE and legs[0].credit != terms.destinations[0].account:
         await honor_prevention(call, legs[0], terms.destinations[0].account)
     if is_balancing:
-        return _BalancingPayment(call, request, PlannedPayment(ledger, transfers, len(conditions)))
-    return PlannedPayment(ledger, transfers, len(conditions))
+        return _BalancingPayment(call, request, PlannedPayment(ledger, rows, len(conditions)))
+    return PlannedPayment(ledger, rows, len(conditions))
+
+
+async def _check_debts(call: PaymentCall, terms: Terms, id: bytes) -> None:
+    """Reject a new payment that would overpay a debt, as far as its caller may read the accounts."""
+    if not (debts := [payee.account for payee in terms.destinations[:-1] if not (payee.weight or payee.cap)]):
+        return
+    try:
+        for account in (state.account for state in await call.session.accounts(debts, hidden_as_missing=True) if state):
+            has_overdraft = ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS in account.flags and unsigned(
+                account.overdraft_limit
+            )
+            # A retry must be replayed, even if the account has got its maximum since the first attempt.
+            if (has_overdraft or account.HasField("balance_max")) and not await call.session.read_legs_if_stored(id):
+                raise build_overpaid_debt_fault(format_id(account.id))
+    except CallFailed as error:
+        if error.fault.code != PERMISSION_DENIED:
+            raise
 
 
 async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, list[Condition]]:
     """Return the template and the conditions of the legs that divide what the sources have."""
     payment, ledger, terms, template, conditions = request
     if not (call.is_dry_run or may_post_anything(call.context)):
-        await call.check(_plan_as_stated(request).transfers)
+        await call.check(_plan_as_stated(request).rows)
     accounts = await call.own_session.accounts(terms.sources)
     parts = allocate(int(terms.amount), list(map(_measure_available, accounts)))
-    has_limit = accounts[-1] is not None and AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in accounts[-1].flags
+    has_limit = accounts[-1] is not None and ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in accounts[-1].account.flags
     testable = [
-        index for index, item in enumerate(accounts) if parts[index] and item and AccountFlag.BUCKET not in item.flags
+        index
+        for index, item in enumerate(accounts)
+        if parts[index] and item and ACCOUNT_FLAG_BUCKET not in item.account.flags
     ]
     funds = Funds(tuple(map(str, parts)), () if has_limit and Flag.FORCE not in payment.flags else tuple(testable))
     name = b"a" + blake2b(encode_terms((ledger.ledger, terms)), digest_size=8).digest()
@@ -142,27 +170,27 @@ async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, l
     return copy_with(template, amount=amount, flags=template.flags & ~Flag.BALANCING_DEBIT), conditions
 
 
-def _measure_available(account: AccountState | None) -> int:
+def _measure_available(state: AccountState | None) -> int:
     """Return the minor units that a transfer with BALANCING_DEBIT could take from an account."""
-    if account is None:
+    if state is None:
         return 0
-    balance = account.balance
-    overdraft = account.overdraft_limit if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in account.flags else 0
-    return max(0, balance.credits_posted - balance.debits_posted - balance.debits_reserved + overdraft)
+    balances, has_limit = state.balances, ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in state.account.flags
+    funds = unsigned(balances.credits_posted) + has_limit * unsigned(state.account.overdraft_limit)
+    return max(0, funds - unsigned(balances.debits_posted) - unsigned(balances.debits_reserved))
 
 
 async def _is_stored_as_stated(call: PaymentCall, planned: PlannedPayment, id: bytes) -> bool:
     """Return whether the ledger has the legs of `_plan_as_stated` under an id, as release 0.5.0 has posted them."""
     legs = await call.session.read_legs_if_stored(id)
-    stated = planned.transfers[planned.condition_count :]
+    stated = RECORD.iter_unpack(planned.rows.packed[planned.condition_count * RECORD_BYTES :])
     return name_stored_terms(legs) == name_terms(
-        (leg.debit_account, leg.credit_account, unsigned(leg.amount)) for leg in stated
+        (debit, credit, low | high << 64) for _, debit, credit, low, high, *_ in stated
     )
 
 
 async def _replay_or_reject(call: PaymentCall, request: _Request) -> PlannedPayment:
     if await _is_stored_as_stated(call, planned := _plan_as_stated(request), as_id(request.payment.id)):
-        call.count_legs(len(planned.transfers))
+        call.count_legs(len(planned.rows.packed) // RECORD_BYTES)
         return planned
     problem = "BALANCING_CREDIT cannot be used with shares or percentages, because the debts need not be in proportion"
     raise invalid(f"{problem}: list the debts as destinations in order", "flags", "FLAGS_INVALID")
@@ -172,18 +200,16 @@ class _BalancingPayment(PlannedPayment):
     """A balancing payment to several destinations, whose first attempt may be stored with the legs of release 0.5.0."""
 
     def __init__(self, call: PaymentCall, request: _Request, planned: PlannedPayment) -> None:
-        super().__init__(planned.ledger, planned.transfers, planned.condition_count)
+        super().__init__(planned.ledger, planned.rows, planned.condition_count)
         self._call, self._request = call, request
 
-    async def complete(self, results: Sequence[TransferResult]) -> PaymentResult:
+    async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Return the result, or that of the stored attempt if the legs conflict with it."""
         result, request = await super().complete(results), self._request
         if result.failed_condition >= len(request.conditions) and result.HasField("failed_condition"):
             result.ClearField("failed_condition")
         if is_conflict(result.outcome):
             stated = _plan_as_stated(request)
-            if stated.transfers != self.transfers and await _is_stored_as_stated(
-                self._call, stated, as_id(request.payment.id)
-            ):
-                return await stated.complete(await self._call.post(stated.transfers))
+            if stated.rows != self.rows and await _is_stored_as_stated(self._call, stated, as_id(request.payment.id)):
+                return await stated.complete(await self._call.post(stated.rows))
         return result

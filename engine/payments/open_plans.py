@@ -6,18 +6,16 @@ server or by any server that meets it. If one of the versions has changed, the p
 
 import asyncio
 import logging
-from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final
 
 from engine.core.payment_log import APPENDED, AppendPlan, Finish
 from engine.payments.group_messages import EndTurn, ListOverduePlans, LogEntry, ReadText, Text, Values
-from engine.payments.payment_call import PaymentCall, require_outcomes
+from engine.payments.payment_call import PaymentCall
 from engine.payments.plans import Plan, decode_plan, encode_plan
+from engine.payments.request_fields import add_texts
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Logged, Reason, after_unknown
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from postingengine.v1.transfer_pb2 import TransferResult
 
 LOG: Final = logging.getLogger(__name__)
 _REPEATED_ATTEMPT: Final = 2
@@ -84,23 +82,15 @@ async def finish_plan(call: PaymentCall, plan: Plan) -> None:
         return
     text = await call.groups.read(plan.text_group, ReadText(plan.text_key), call.deadline_s) if plan.text_key else None
     description, metadata = (text.description, dict(text.metadata)) if isinstance(text, Text) else ("", {})
-    session = call.act_for(plan.caller)
-
-    async def post(transfers: Sequence[bytes]) -> Sequence[TransferResult]:
-        request = PostTransfersRequest(
-            transfers=plan.add_texts(transfers, description, metadata), attempt=_REPEATED_ATTEMPT
-        )
-        return require_outcomes((await session.call("PostTransfers", request, PostTransfersResponse)).results)
-
     try:
-        results = await post(plan.extensions + plan.chain if plan.extends_first else plan.chain)
+        results = await call.post_for(plan.caller, plan.list_first_rows(description, metadata), _REPEATED_ATTEMPT)
     except CallFailed as error:
         if not is_permanent(error.fault):
             raise
         await drop_plan(call, plan)
         return
     if plan.extensions and not plan.extends_first and results[-1].outcome == OUTCOME_POSTED:
-        await post(plan.extensions)
+        await call.post_for(plan.caller, add_texts(plan.extensions, 0, description, metadata), _REPEATED_ATTEMPT)
     report_finished(call, plan)
 
 

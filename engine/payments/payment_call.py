@@ -5,14 +5,19 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Final, cast
 
+from google.protobuf.message import Message
+
 import postingengine.common.faults as client_faults
 from engine.core.payment_log import SetFact
-from engine.messages.batch import Batch, batch_from_request
+from engine.messages.batch import BALANCES_TRANSFERS_MAX, Batch
+from engine.messages.responses import serialize_post_response
+from engine.messages.row_results import PostedRows, RowResult, Rows, list_row_results
 from engine.payments.caller_session import CallerSession
 from engine.payments.dry_run import DryRun
 from engine.payments.group_messages import LogEntry, ReadFact, Result, Values
 from engine.payments.groups import PaymentGroups
-from engine.payments.results import build_result, find_fault
+from engine.payments.results import build_result, require_outcomes
+from engine.reading.transfer_balances import add_visible_balances
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.rpc.grpc.server import Context, UnaryHandler
@@ -20,10 +25,10 @@ from engine.rpc.read_batches.internal_reads import InternalContext
 from postingengine.common.amounts import LedgerName
 from postingengine.common.ledger_codes import LedgerCodes
 from postingengine.common.ledgers import Ledger
+from postingengine.common.rows import RECORD
 from postingengine.v1.payment_pb2 import PaymentResult, PostPaymentsRequest
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from postingengine.v1.transfer_pb2 import Transfer, TransferResult
-from postingengine.v1.types_pb2 import GroupLogIndex
+from postingengine.v1.transfer_pb2 import Transfer
 
 REQUEST_LEGS_MAX: Final = 10_000
 """The most legs and conditions of one request. Its response then stays below gRPC's limit on messages."""
@@ -33,6 +38,11 @@ TOO_MANY_LEGS: Final = invalid(
     Reason.BATCH_TOO_LARGE,
     f"the payments of a request must have at most {REQUEST_LEGS_MAX:,} legs in all: send fewer payments per request",
     field="payments",
+)
+_TOO_MANY_BALANCES: Final = invalid(
+    Reason.REQUEST_INVALID,
+    f"with_balances is allowed for a payment of at most {BALANCES_TRANSFERS_MAX} legs: send the payment without it",
+    field="with_balances",
 )
 
 
@@ -45,6 +55,13 @@ class PaymentServer:
         """The server's handlers by RPC name, without their checks of the caller."""
         self.secured_handlers: Mapping[str, UnaryHandler] = {}
 
+    async def read[Response: Message](
+        self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /
+    ) -> Response:
+        """Serve a read without any check of roles. Implements `ReadRpc`."""
+        context = cast(Context, InternalContext(deadline_s))
+        return response_type.FromString(await self.handlers[rpc](request.SerializeToString(), context))
+
 
 class PaymentCall:
     """One call, with its caller, its deadline and its options. Its coroutines raise `CallFailed`."""
@@ -54,10 +71,19 @@ class PaymentCall:
     ) -> None:
         """`deadline_s` is in event loop time. The payments of `options` are ignored."""
         self._server, self.context, self.deadline_s, self.groups = server, context, deadline_s, server.groups
-        self.session = CallerSession(server.secured_handlers, context, deadline_s)
         self.is_dry_run, self.with_balances, self._attempt = options.dry_run, options.with_balances, options.attempt
-        self.log_indexes, self._legs_left = list[GroupLogIndex](), REQUEST_LEGS_MAX
-        self._unpaused_legs, self._pause_lock = 0, asyncio.Lock()
+        self.log_indexes, self._legs_left = dict[int, int](), REQUEST_LEGS_MAX
+        """For each group, a log index that includes the outcomes of the call."""
+        self._unpaused_legs = 0
+
+    @cached_property
+    def session(self) -> CallerSession:
+        """The server's handlers with the checks of the caller's roles."""
+        return CallerSession(self._server.secured_handlers, self.context, self.deadline_s)
+
+    @cached_property
+    def _pause_lock(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     @cached_property
     def caller(self) -> str:
@@ -68,12 +94,10 @@ class PaymentCall:
     @cached_property
     def own_session(self) -> CallerSession:
         """The server's handlers without any check of roles, for facts that the response does not reveal."""
-        return self.act_for(self.caller)
+        return CallerSession(self._server.handlers, self._act_for(self.caller), self.deadline_s)
 
-    def act_for(self, caller: str) -> CallerSession:
-        """Return the server's handlers for transfers that were checked before, and that are recorded for `caller`."""
-        context = cast(Context, InternalContext(self.deadline_s, ((CALLER_KEY, caller),)))
-        return CallerSession(self._server.handlers, context, self.deadline_s)
+    def _act_for(self, caller: str) -> Context:
+        return cast(Context, InternalContext(self.deadline_s, ((CALLER_KEY, caller),)))
 
     async def find_ledger(self, name: LedgerName) -> Ledger:
         """Return a ledger. A refused transfer can name a number that no ledger has, which then serves as its code.
@@ -91,20 +115,21 @@ class PaymentCall:
         """Count a payment's transfers against `REQUEST_LEGS_MAX`, before anything of that payment is logged."""
         if count > self._legs_left:
             raise CallFailed(TOO_MANY_LEGS)
+        if self.with_balances and count > BALANCES_TRANSFERS_MAX and not self.is_dry_run:
+            raise CallFailed(_TOO_MANY_BALANCES)
         self._legs_left -= count
 
     async def give_way(self, leg_count: int) -> None:
         """Let other callers run before this call works on some legs, if it has worked on many since its last pause."""
-        async with self._pause_lock:
-            if self._unpaused_legs + leg_count > UNPAUSED_LEGS_MAX:
-                self._unpaused_legs = 0
+        self._unpaused_legs += leg_count
+        if self._unpaused_legs > UNPAUSED_LEGS_MAX:
+            async with self._pause_lock:
                 await asyncio.sleep(PAUSE_S)
-            self._unpaused_legs += leg_count
+                self._unpaused_legs = leg_count
 
-    async def check(self, transfers: Sequence[Transfer]) -> Batch:
-        """Fail unless the transfers are valid and the caller may post them, and return their rows."""
-        batch = batch_from_request(PostTransfersRequest(transfers=transfers, with_balances=self.with_balances))
-        if faults := await self.groups.cluster.find_faults(batch, self.context, self.deadline_s):
+    async def check(self, rows: Rows) -> Batch:
+        """Fail unless the rows are valid and the caller may post them, and return them as a batch."""
+        if faults := await self.groups.cluster.find_faults(batch := rows.to_batch(), self.context, self.deadline_s):
             raise CallFailed(min(faults, key=lambda fault: fault.reason == "CHAIN_INVALID")._replace(item=None))
         return batch
 
@@ -136,26 +161,41 @@ class PaymentCall:
         value = _get_value(result)
         return fact.value if value is None else value
 
-    async def send(self, transfers: Sequence[Transfer]) -> Sequence[TransferResult]:
-        """Post the transfers of several payments as one batch, or predict their results."""
+    async def send(self, rows: Rows) -> Sequence[RowResult]:
+        """Post the rows of several payments as one batch, or predict their results."""
         if self.is_dry_run:
-            return await DryRun(self.session, self.context).predict(transfers)
+            return await DryRun(self.session, self.context).predict(rows.to_batch())
+        posted = await self.groups.cluster.post(rows, self._attempt, self.deadline_s, self.context)
+        for group, log_index in posted[0].log_indexes:
+            self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
+        results = list_row_results(posted)
+        if self.with_balances:
+            await self._add_balances(rows, posted, results)
+        return results
 
-        request = PostTransfersRequest(transfers=transfers, attempt=self._attempt, with_balances=self.with_balances)
-        response = await self.session.call("PostTransfers", request, PostTransfersResponse)
-        self.log_indexes += response.log_indexes[:]
-        return response.results[:]
+    async def _add_balances(self, rows: Rows, posted: PostedRows, results: Sequence[RowResult]) -> None:
+        transfers = [
+            Transfer(id=id, debit_account=debit, credit_account=credit, ledger=ledger, kind=kind)
+            for id, debit, credit, *_, ledger, _, _, kind, _, _ in RECORD.iter_unpack(rows.packed)
+        ]
+        response = await add_visible_balances(
+            PostTransfersRequest(transfers=transfers).SerializeToString(),
+            serialize_post_response(*posted, is_packed=False),
+            self._server.read,
+            self.deadline_s,
+            self.context,
+        )
+        for result, message in zip(results, PostTransfersResponse.FromString(response).results, strict=True):
+            result.balances = message.balances
 
-    async def post(self, transfers: Sequence[Transfer]) -> Sequence[TransferResult]:
-        """Do the work of `send` for one payment, and fail unless every transfer gets an outcome."""
-        return require_outcomes(await self.send(transfers))
+    async def post(self, rows: Rows) -> Sequence[RowResult]:
+        """Do the work of `send` for one payment, and fail unless every row gets an outcome."""
+        return require_outcomes(await self.send(rows))
 
-
-def require_outcomes(results: Sequence[TransferResult]) -> Sequence[TransferResult]:
-    """Return the results of a payment's transfers. Raises `CallFailed` if any of them has a fault."""
-    if fault := find_fault(results):
-        raise CallFailed(fault)
-    return results
+    async def post_for(self, caller: str, rows: Rows, attempt: int = 1) -> Sequence[RowResult]:
+        """Do the work of `post` for rows that need no check of roles, and that the journal records for `caller`."""
+        posted = await self.groups.cluster.post(rows, attempt, self.deadline_s, self._act_for(caller))
+        return require_outcomes(list_row_results(posted))
 
 
 def _get_value(result: Result | None) -> bytes | None:
@@ -165,13 +205,13 @@ def _get_value(result: Result | None) -> bytes | None:
 class PlannedPayment:
     """A payment whose transfers are known. A subclass may have more work after their outcomes."""
 
-    def __init__(self, ledger: Ledger, transfers: list[Transfer], condition_count: int = 0) -> None:
-        """`transfers` join the batch of their request. They start with the payment's conditions."""
-        self.ledger, self.transfers, self.condition_count = ledger, transfers, condition_count
+    def __init__(self, ledger: Ledger, rows: Rows, condition_count: int = 0) -> None:
+        """`rows` join the batch of their request. They start with the payment's conditions."""
+        self.ledger, self.rows, self.condition_count = ledger, rows, condition_count
 
-    async def complete(self, results: Sequence[TransferResult]) -> PaymentResult:
+    async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Return the payment's result, after its transfers have got outcomes. Raises `CallFailed`."""
-        return build_result(self.ledger, self.transfers, results, self.condition_count)
+        return build_result(self.ledger, self.rows.packed, results, self.condition_count)
 
     async def fail(self, fault: Fault) -> Fault:
         """Return the payment's fault, after its transfers or `complete` have got `fault`."""

@@ -4,13 +4,14 @@ These structs are stored, so append fields with defaults and never change one. T
 because those must be erasable. Amounts are decimal strings, because msgpack has no integers of 128 bits.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
-from engine.payments.request_fields import convert_amount, convert_conditions
+from engine.messages.row_results import Rows, join_rows
+from engine.payments.request_fields import Row, add_texts, convert_amount, convert_conditions
 from postingengine.common.amounts import minor_units
 from postingengine.common.ids import as_id
 from postingengine.common.ledgers import Ledger
@@ -19,7 +20,6 @@ from postingengine.common.rows import Kind
 from postingengine.common.texts import reference_fields
 from postingengine.common.transfers import time_ns
 from postingengine.v1.outcomes import Outcome
-from postingengine.v1.transfer_pb2 import Transfer
 
 _KINDS: Final = {Commit: Kind.COMMIT, Release: Kind.RELEASE, Adjust: Kind.ADJUST, Refund: Kind.REVERSE}
 
@@ -64,15 +64,15 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True):
-    """Everything that another server needs to post a later request. Its transfers are serialized messages."""
+    """Everything that another server needs to post a later request."""
 
     request: bytes
     change: Change
     bases: tuple[Base, ...]
     """The payments in ascending order of their ids. The plan counts only after it is appended to all of them."""
-    chain: tuple[bytes, ...]
+    chain: tuple[Row, ...]
     condition_count: int
-    extensions: tuple[bytes, ...]
+    extensions: tuple[Row, ...]
     extends_first: bool
     other_total: str
     caller: str
@@ -81,13 +81,10 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     text_group: int = 0
     """The group that stores those texts. It also stores the chain, so that a redaction reaches it."""
 
-    def add_texts(self, transfers: Iterable[bytes], description: str, metadata: Mapping[str, str]) -> list[Transfer]:
-        """Return some of the plan's transfers as messages with a description and metadata. Conditions get none."""
-        texts = (
-            Transfer(description=description, metadata=metadata).SerializeToString() if description or metadata else b""
-        )
-        conditions = self.chain[: self.condition_count]
-        return [Transfer.FromString(transfer if transfer in conditions else transfer + texts) for transfer in transfers]
+    def list_first_rows(self, description: str, metadata: Mapping[str, str]) -> Rows:
+        """Return the rows that are posted first, with their texts: the chain, and any extensions that go ahead."""
+        chain = add_texts(self.chain, self.condition_count, description, metadata)
+        return join_rows([add_texts(self.extensions, 0, description, metadata), chain]) if self.extends_first else chain
 
 
 encode_plan: Final = msgspec.msgpack.Encoder().encode

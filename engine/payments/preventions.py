@@ -19,13 +19,14 @@ first leg need not go to its first destination, whose part may round to zero.
 from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
-from typing import Final
+from typing import Final, cast
 
 from engine.core.payment_log import SetFact
+from engine.messages.row_results import RowResult, Rows
 from engine.payments.change_legs import add_request_fields, select_hold
 from engine.payments.changes import PlannedChange
-from engine.payments.payment_call import PaymentCall, PlannedPayment, require_outcomes
-from engine.payments.request_fields import build_chain, convert_amount
+from engine.payments.payment_call import PaymentCall, PlannedPayment
+from engine.payments.request_fields import add_texts, build_chain, convert_amount
 from engine.rpc.faults import CallFailed, after_unknown
 from postingengine.common.amounts import minor_units
 from postingengine.common.faults import invalid
@@ -35,12 +36,9 @@ from postingengine.common.leg_ids import id_for, leg_id
 from postingengine.common.payments import Payment, Release
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.spelling import format_amount
-from postingengine.common.transfers import Transfer, copy_with
-from postingengine.v1 import transfer_pb2
+from postingengine.common.transfers import Transfer
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.payment_pb2 import PaymentResult
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from postingengine.v1.transfer_pb2 import TransferResult
 
 _ORDINARY: Final = b"release"
 _PREVENTING: Final = b"prevent"
@@ -55,10 +53,10 @@ async def plan_prevention(
     ledger, (source, destination), id = await call.find_ledger(payment.ledger), map(as_id, accounts), as_id(payment.id)
     convert_amount(payment, ledger)
 
-    def build_release(credit: bytes) -> list[transfer_pb2.Transfer]:
+    def build_release(credit: bytes) -> Rows:
         release = Transfer(source, credit, 0, ledger.ledger, Kind.RESERVE, hold_id).release(or_prevent=True, id=id)
         (release,) = add_request_fields(payment, [release])
-        return build_chain((), [copy_with(release, description=payment.description, metadata=payment.metadata)])
+        return add_texts(build_chain((), [release]), 0, payment.description, payment.metadata)
 
     hold = await call.session.read_legs_if_stored(hold_id)
     is_ordinary = any(leg.is_posted for leg in hold) and len(select_hold(hold, hold_id)) > 1
@@ -80,11 +78,7 @@ async def honor_prevention(call: PaymentCall, first_leg: Transfer, first_destina
     fact = SetFact(id, _name_first_leg(source, first_destination), credit)
     if await call.set_fact(source, fact) == first_destination and not call.is_dry_run:
         release = first_leg.release(or_prevent=True, id=_derive_id(id, "prevention"))
-        request = PostTransfersRequest(transfers=build_chain((), [release]))
-        try:
-            require_outcomes((await call.own_session.call("PostTransfers", request, PostTransfersResponse)).results)
-        except CallFailed as error:
-            raise CallFailed(error.fault._replace(item=None)) from None
+        await call.post_for(call.caller, add_texts(build_chain((), [release]), 0, "", {}))
 
 
 def _name_first_leg(source: bytes, destination: bytes) -> bytes:
@@ -98,15 +92,13 @@ def _derive_id(id: bytes, label: str) -> Id:
 class _Prevention(PlannedPayment):
     """The preventing release of a hold's first leg."""
 
-    def __init__(
-        self, call: PaymentCall, payment: Payment, ledger: Ledger, transfers: list[transfer_pb2.Transfer]
-    ) -> None:
-        super().__init__(ledger, transfers)
+    def __init__(self, call: PaymentCall, payment: Payment, ledger: Ledger, rows: Rows) -> None:
+        super().__init__(ledger, rows)
         self._call, self._payment = call, payment
 
-    async def complete(self, results: Sequence[TransferResult]) -> PaymentResult:
+    async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Return the result, after releasing the other legs of a hold that has arrived."""
-        result, hold_id = await super().complete(results), self.transfers[0].followed
+        result, hold_id = await super().complete(results), as_id(cast(Release, self._payment.action).payment)
         if result.outcome != OUTCOME_POSTED:
             return result
         try:
@@ -127,9 +119,7 @@ class _Prevention(PlannedPayment):
         try:
             planned = await change.plan()
             return (
-                planned
-                if isinstance(planned, PaymentResult)
-                else await change.complete(await call.post(change.transfers))
+                planned if isinstance(planned, PaymentResult) else await change.complete(await call.post(change.rows))
             )
         finally:
             change.close()

@@ -1,24 +1,26 @@
-"""Checks the fields that all kinds of payments have, and turns a payment's legs into the messages of its chain."""
+"""Checks the fields that all kinds of payments have, and turns a payment's legs into rows."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
-from typing import Final
+from typing import Final, cast
 
+import msgspec
+
+from engine.messages.row_results import Rows
+from engine.messages.texts import TextRefused, Texts, register_texts
 from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units
 from postingengine.common.conditions import Condition, with_conditions
 from postingengine.common.faults import invalid
+from postingengine.common.ids import NO_ID
 from postingengine.common.ledgers import Ledger
-from postingengine.common.metadata import metadata_fault
 from postingengine.common.payments import Adjust, Commit, Pay, Payment, Refund, Release
-from postingengine.common.rows import Flag
-from postingengine.common.text_rules import fault_in
-from postingengine.common.texts import DESCRIPTION_BYTES_MAX
-from postingengine.common.transfers import Transfer
-from postingengine.messages import transfer_message
-from postingengine.v1 import transfer_pb2
+from postingengine.common.rows import REFERENCE_AT, Flag
+from postingengine.common.texts import is_text, reference_fields
+from postingengine.common.transfers import Transfer, copy_with, pack_transfer
 
 _FLAGS: Final = int(Flag.FORCE | Flag.LATE | Flag.LIMIT_EXEMPT)
+_REFERENCE_END: Final = REFERENCE_AT + len(NO_ID)
 _PAY_FLAGS: Final = int(_FLAGS | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 
 
@@ -31,14 +33,6 @@ def check_options(payment: Payment) -> None:
     is_recall = isinstance(action, Refund) and action.up_to_available
     if payment.conditions and (isinstance(action, Adjust) or is_prevention or is_recall):
         raise invalid("an adjustment, a prevention or a recall cannot have conditions", "conditions")
-
-
-def check_texts(payment: Payment) -> None:
-    """Raise `InvalidItem` if a payment's texts are invalid. Call this before every leg gets a copy of them."""
-    if payment.description and (problem := fault_in(payment.description, "description", DESCRIPTION_BYTES_MAX)):
-        raise invalid(problem, "description", "TEXT_INVALID")
-    if payment.metadata and (problem := metadata_fault(payment.metadata)):
-        raise invalid(problem, "metadata", "TEXT_INVALID")
 
 
 def convert_amount(payment: Payment, ledger: Ledger) -> int:
@@ -71,7 +65,38 @@ def convert_conditions(payment: Payment, ledger: Ledger) -> list[Condition]:
     ]
 
 
-def build_chain(conditions: Sequence[Condition], legs: Sequence[Transfer]) -> list[transfer_pb2.Transfer]:
-    """Return the linked messages of some conditions and legs. Raises `InvalidItem`."""
-    chain = with_conditions(conditions, legs)
-    return [transfer_message(leg, is_linked=leg is not chain[-1]) for leg in chain]
+class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A planned transfer without its description and metadata. Plans store this struct, so never change a field."""
+
+    data: bytes
+    """The 128-byte row. Its reference is an id or zero, and never the key of a text."""
+    reference_text: str = ""
+
+
+def pack_leg(leg: Transfer, *, is_linked: bool) -> Row:
+    """Return the row of a leg that has minor units, and no description or metadata. Raises `InvalidItem`."""
+    text = ""
+    if leg.reference is not NO_ID and is_text(leg.reference):
+        (_, text), leg = reference_fields(leg.reference), copy_with(leg, reference=NO_ID)
+    return Row(pack_transfer(leg, cast(int, leg.amount), None, is_linked), text)
+
+
+def build_chain(conditions: Sequence[Condition], legs: Sequence[Transfer]) -> tuple[Row, ...]:
+    """Return the linked rows of some conditions and legs. Raises `InvalidItem`."""
+    chain = with_conditions(conditions, legs) if conditions else legs
+    return tuple([pack_leg(leg, is_linked=leg is not chain[-1]) for leg in chain])
+
+
+def add_texts(rows: Sequence[Row], condition_count: int, description: str, metadata: Mapping[str, str]) -> Rows:
+    """Give a description and metadata to the rows after the first `condition_count`. Raises `InvalidItem`."""
+    texts, keys, parts = Texts(), dict[tuple[bytes, str], bytes](), [row.data for row in rows]
+    for index in range(condition_count, len(rows)):
+        data, text = parts[index], rows[index].reference_text
+        if (reference := data[REFERENCE_AT:_REFERENCE_END]) != NO_ID or text or description or metadata:
+            if (key := keys.get((reference, text))) is None:
+                try:
+                    key = keys[reference, text] = register_texts(reference, text, description, metadata, texts)
+                except TextRefused as error:
+                    raise invalid(str(error), error.field, "TEXT_INVALID") from None
+            parts[index] = data[:REFERENCE_AT] + key + data[_REFERENCE_END:]
+    return Rows(b"".join(parts), texts)

@@ -10,11 +10,16 @@ from engine.core.cross_group.move_legs import is_move_leg
 from postingengine.common.amounts import unsigned
 from postingengine.common.ids import NO_ID
 from postingengine.common.rows import Kind
-from postingengine.statements import ReservationState
 from postingengine.v1.outcomes import Outcome
-from postingengine.v1.transfer_pb2 import CHAIN_STATE_OPEN, StoredTransfer
+from postingengine.v1.transfer_pb2 import (
+    CHAIN_STATE_OPEN,
+    RESERVATION_STATE_COMMITTED,
+    RESERVATION_STATE_EXPIRED,
+    RESERVATION_STATE_RELEASED,
+    StoredTransfer,
+)
 
-_ENDED_STATES: Final = frozenset({ReservationState.COMMITTED, ReservationState.RELEASED, ReservationState.EXPIRED})
+_ENDED_STATES: Final = frozenset({RESERVATION_STATE_COMMITTED, RESERVATION_STATE_RELEASED, RESERVATION_STATE_EXPIRED})
 
 
 class Leg(msgspec.Struct, array_like=True, gc=False):

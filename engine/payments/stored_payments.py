@@ -16,12 +16,10 @@ from postingengine.common.ledger_codes import FindLedger
 from postingengine.common.ledgers import Ledger
 from postingengine.common.rows import Kind
 from postingengine.common.spelling import format_amount, format_id, spell_reference
-from postingengine.messages import transfer_of
-from postingengine.statements import ReservationState
+from postingengine.common.transfers import Transfer
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
-from postingengine.v1.posting_service_pb2 import GetChainRequest, GetChainResponse
-from postingengine.v1.transfer_pb2 import StoredTransfer
+from postingengine.v1.transfer_pb2 import RESERVATION_STATE_EXPIRED, StoredTransfer
 
 CHANGES_MAX: Final = 100
 
@@ -39,7 +37,7 @@ async def read_payment(
     changes_max: int = CHANGES_MAX,
 ) -> api.GetPaymentResponse:
     """Return the payment that a transfer belongs to. Only `reads` must check the caller's roles."""
-    messages = (await reads.call("GetChain", GetChainRequest(id=id), GetChainResponse)).legs[:]
+    messages = await reads.chain(id)
     chain = list(zip(messages, map(convert_leg, messages), strict=True))
     shown = [(stored, leg) for stored, leg in chain if not leg.is_condition] or chain
     ledgers = {number: await find_ledger(number) for number in {leg.ledger for _, leg in chain}}
@@ -54,7 +52,7 @@ async def read_payment(
         outcome=cast(Any, outcome),
         ledger=ledger.code,
         legs=[_describe_stored_leg(stored, leg, ledgers[leg.ledger], is_pending=is_pending) for stored, leg in shown],
-        conditions=[_describe_condition(stored, ledgers[leg.ledger]) for stored, leg in chain if leg.is_condition],
+        conditions=[_describe_condition(stored, leg, ledgers[leg.ledger]) for stored, leg in chain if leg.is_condition],
         failed_condition=cause if outcome in CONDITION_OUTCOMES and cause >= 0 else None,
         code=transfer.code,
         reference=spell_reference(b"" if transfer.reference_text else transfer.reference, transfer.reference_text),
@@ -78,15 +76,16 @@ async def read_payment(
 
 
 def _describe_stored_leg(stored: StoredTransfer, leg: Leg, ledger: Ledger, *, is_pending: bool) -> api.PaymentLeg:
-    described = describe_leg(stored.transfer, 0 if is_pending else leg.moved, ledger)
+    described = describe_leg(leg.id, leg.kind, leg.debit, leg.credit, leg.followed, ledger)
+    described.amount = format_amount(0 if is_pending else leg.moved, ledger.scale)
     if not is_pending:
         described.outcome, described.timestamp = stored.outcome, leg.timestamp
         described.group, described.position = stored.group, stored.position
     return described
 
 
-def _describe_condition(stored: StoredTransfer, ledger: Ledger) -> api.Payment.Condition:
-    condition = read_condition(transfer_of(stored.transfer))
+def _describe_condition(stored: StoredTransfer, leg: Leg, ledger: Ledger) -> api.Payment.Condition:
+    condition = read_condition(Transfer(leg.debit, leg.credit, leg.amount, leg.ledger, code=stored.transfer.code))
     at_least, at_most = (
         None if bound is None else format_amount(int(bound), ledger.scale)
         for bound in (condition.at_least, condition.at_most)
@@ -109,7 +108,7 @@ def _set_amounts(payment: api.GetPaymentResponse, state: PaymentState, ledger: L
     if reserved:
         payment.status = api.PAYMENT_STATUS_RESERVED
     elif released and not posted:
-        has_expired = any(leg.state == ReservationState.EXPIRED and leg.given_back for leg in legs)
+        has_expired = any(leg.state == RESERVATION_STATE_EXPIRED and leg.given_back for leg in legs)
         payment.status = api.PAYMENT_STATUS_EXPIRED if has_expired else api.PAYMENT_STATUS_RELEASED
     elif legs:
         payment.status = api.PAYMENT_STATUS_REFUNDED if posted and not refundable else api.PAYMENT_STATUS_POSTED

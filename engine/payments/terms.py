@@ -99,12 +99,13 @@ def _weigh_parts(destinations: Sequence[Id | Destination | Part], accounts: Sequ
     others = [index for index in range(len(destinations)) if index not in parts]
     has_cap = any(isinstance(item, Destination) and item.cap is not None for item in destinations)
     if len(percentages) == len(parts) and len(others) <= 1 and not has_cap:
-        shares = weigh_percentages(percentages, accounts.index(accounts[others[0]]) if others else None)
+        rest_index = accounts.index(accounts[others[0]]) if others else None
+        shares = weigh_percentages(percentages, rest_index, "destinations")
     elif len(shares) < len(destinations):
         message = "give every account a weight as its share, or give all accounts but at most one a percentage"
         raise invalid(message, "destinations")
     if not any(shares.values()):
-        raise invalid("shares must have at least one value above zero", "shares")
+        raise invalid("shares must have at least one value above zero", "destinations")
     factor = lcm(*(share.denominator for share in shares.values()))
     weights = [int(shares.get(index, 0) * factor) for index in range(len(destinations))]
     divisor = gcd(*weights)

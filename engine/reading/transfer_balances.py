@@ -28,9 +28,11 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from engine.access.callers import denied_read
+from engine.access.callers import denied_read, get_owner_scope
+from engine.access.owner_rules import hide_balances
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import took_effect
+from engine.core.roles import Role
 from engine.messages.batch import BALANCES_TRANSFERS_MAX
 from engine.rpc.faults import (
     CallFailed,
@@ -273,10 +275,18 @@ def _encode_result(result: TransferBalances) -> bytes:
     return api.GetTransferBalancesResponse(balances=[result]).SerializeToString()
 
 
-async def add_balances(
+async def add_visible_balances(
+    request: bytes, response: bytes, read: ReadRpc, deadline_s: float, context: object
+) -> bytes:
+    """Add the balances that a caller may read to the response of a typed PostTransfers request, without failing."""
+    if (scope := get_owner_scope(context, Role.READ, deadline_s)) is None:
+        return await _add_balances(request, response, read, partial(denied_read, context), deadline_s)
+    return await hide_balances(scope, request, await _add_balances(request, response, read, lambda _: None, deadline_s))
+
+
+async def _add_balances(
     request: bytes, response: bytes, read: ReadRpc, check_ledger: CheckLedger, deadline_s: float
 ) -> bytes:
-    """Add the balances to the serialized response of a typed PostTransfers request. It raises no `CallFailed`."""
     transfers, message = (
         api.PostTransfersRequest.FromString(request).transfers,
         api.PostTransfersResponse.FromString(response),

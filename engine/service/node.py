@@ -416,7 +416,9 @@ async def _serve(
     server, *_ = servers = _make_servers(
         replica,
         posting,
-        PeerServicer(replica, posting.account_sums, own_group := OwnGroup(replica, statements), exporter),
+        PeerServicer(
+            replica, posting.account_sums, own_group := OwnGroup(replica, statements, posting.PostTransfers), exporter
+        ),
         payments := PaymentHandlers(replica_identity.config.limits, own_group),
         (admin, JournalServicer(replica, feed)),
         subscriptions,

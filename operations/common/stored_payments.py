@@ -6,15 +6,16 @@ from typing import Any, cast
 from google.protobuf.message import Message
 
 import postingengine
-from engine.payments.caller_session import LedgerReads, to_client_fault
+from engine.payments.caller_session import LedgerReads
 from engine.payments.public_state import read_public_state
 from engine.payments.results import sum_legs
 from engine.payments.stored_legs import Leg
 from engine.payments.stored_payments import read_payment
 from engine.payments.terms import Terms, derive_terms
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, fault_to_status
 from operations.common.transfer_display import display_amount
 from postingengine.common.amounts import LedgerName
+from postingengine.faults import decode_status, fault_of
 from postingengine.v1.payment_pb2 import GetPaymentResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Ledger
@@ -65,4 +66,5 @@ async def read_stored_payment(
             changes_max,
         )
     except CallFailed as error:
-        raise to_client_fault(error.fault) from None
+        status = decode_status(fault_to_status(error.fault._replace(item=None)))
+        raise fault_of(status, outcome_unknown=status.may_be_logged) from None

@@ -12,14 +12,17 @@ from engine.access.caller_limits import CallerLimits, CallerRules
 from engine.access.callers import CallerIdentity, bind_to_caller
 from engine.config import requires_tls
 from engine.core.caller_names import name_approved_caller
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.proposals import FinishProposal, Proposal, ProposalKind, Right
 from engine.core.roles import Grant, Policy, Role, Roles
-from engine.messages.predicted_results import describe_result
+from engine.messages.batch import batch_from_request
+from engine.messages.row_results import RowResult
 from engine.payments.caller_session import CallerSession
 from engine.payments.dry_run import DryRun
 from engine.payments.groups import PaymentCluster
 from engine.payments.handlers import PaymentHandlers
+from engine.payments.results import build_result
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
@@ -41,9 +44,11 @@ from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.settings.books import BookChanges
 from engine.settings.ledgers import LedgerChanges
 from engine.settings.roles import RoleChanges
+from postingengine.common.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
-from postingengine.v1.payment_pb2 import PostPaymentsRequest, PostPaymentsResponse
+from postingengine.v1.payment_pb2 import PaymentResult, PostPaymentsRequest, PostPaymentsResponse
+from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.v1.types_pb2 import Ledger
 from router.admin.settings import ClusterSettingsHandlers
 from router.directory import ClusterDirectory
@@ -115,15 +120,17 @@ class CommandRunner:
                         roles=await self._predict_roles(command.roles, proposer, "", deadline_s)
                     )
                 case ProposalKind.PAYMENTS:
-                    request = PostPaymentsRequest(payments=command.payments.payments, dry_run=True)
-                    return admin.ProposalDryRun(results=await self._post(proposal, request, proposer, deadline_s))
+                    dry_run = PostPaymentsRequest(payments=command.payments.payments, dry_run=True)
+                    return admin.ProposalDryRun(results=await self._post(proposal, dry_run, proposer, deadline_s))
                 case ProposalKind.TRANSFERS:
-                    context, transfers = cast(Context, InternalContext(deadline_s)), command.transfers.transfers
+                    context, request = cast(Context, InternalContext(deadline_s)), command.transfers
                     session = CallerSession(self._bind(proposal, proposer), context, deadline_s)
-                    results = await DryRun(session, context).predict(transfers)
+                    batch = batch_from_request(posting.PostTransfersRequest(transfers=request.transfers))
+                    results = await DryRun(session, context).predict(batch)
                     ledgers = {ledger.ledger: ledger for ledger in await self._read_ledgers(deadline_s)}
+                    describe = partial(_describe_prediction, ledgers)
                     return admin.ProposalDryRun(
-                        results=map(partial(describe_result, ledgers), transfers, results, strict=True)
+                        results=map(describe, request.transfers, batch.words, results, strict=True)
                     )
         except CallFailed as error:
             return admin.ProposalDryRun(fault=fault_to_status(error.fault))
@@ -220,3 +227,15 @@ def _name_final_fault(fault: Fault | None) -> str:
     if not is_final or fault.reason in (Reason.CLUSTER_DIFFERS, Reason.STANDBY, Reason.NOT_A_MEMBER):
         raise CallFailed(fault)
     return fault.reason
+
+
+def _describe_prediction(
+    ledgers: Mapping[int, Ledger], transfer: Transfer, row: Words, result: RowResult
+) -> PaymentResult:
+    """Return the predicted result of a transfer in the form of a payment with one leg."""
+    if result.fault is not None:
+        return PaymentResult(id=format_id(transfer.id), fault=fault_to_status(result.fault))
+    ledger = ledgers.get(transfer.ledger, Ledger(code=str(transfer.ledger)))
+    described = build_result(cast(Any, ledger), row.tobytes(), [result])
+    described.id, described.outcome = format_id(transfer.id), cast(Any, result.outcome)
+    return described

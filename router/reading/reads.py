@@ -7,7 +7,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 from google.protobuf.message import Message
@@ -21,7 +21,7 @@ from engine.reading.large_responses import append_with_yields
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.groups.near_replicas import reading_from_leaders
-from engine.rpc.read_batches.queue import LOOKUPS, PAGES, Read, ReadResult
+from engine.rpc.read_batches.queue import LOOKUPS, PAGES, Read, ReadQueue, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2 import (
@@ -91,6 +91,11 @@ class ReadHandlers:
         self.batches = BatchRouter(directory, limits)
         self.fan_out = GroupFanOut(directory.client, directory.replicas)
 
+    @cached_property
+    def lookups(self) -> ReadQueue:
+        """The queue of GetTransfers."""
+        return self.batches.build_queue(api.GetTransfersRequest, self._route_transfers, LOOKUPS)
+
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
         by_name: dict[str, MessageHandler] = {
@@ -101,7 +106,7 @@ class ReadHandlers:
         }
         return {
             **build_handlers(by_name, self._limits, self._directory),
-            "GetTransfers": self.batches.build_queue(api.GetTransfersRequest, self._route_transfers, LOOKUPS),
+            "GetTransfers": self.lookups,
             "GetAccounts": self.batches.build_queue(api.GetAccountsRequest, self._route_accounts, LOOKUPS),
             "ListEntries": self.batches.build_queue(
                 ListEntriesRequest, partial(self._route_history, "ListEntries"), PAGES

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from postingengine.common.amounts import Amount
-from postingengine.common.faults import invalid
+from postingengine.common.faults import InvalidItem, invalid
 from postingengine.common.ids import Id, as_id
 from postingengine.common.leg_ids import leg_id
 from postingengine.common.rows import Flag
@@ -91,6 +91,13 @@ def fill_in_order(destinations: Sequence[Destination], payment: Transfer, legs_m
             follows_debt |= is_debt
             unassigned -= 0 if follows_debt else amount
     return legs
+
+
+def build_overpaid_debt_fault(account: str) -> InvalidItem:
+    """Return the fault of a debt whose leg would fill the account up to its maximum balance or overdraft limit."""
+    cause = "it has a maximum balance or an overdraft limit on credits"
+    message = f"the destination {account} would receive more than its debt, because {cause}: give it a cap"
+    return invalid(message, "destinations")
 
 
 def parse_destinations(destinations: Sequence[Id | Destination]) -> list[Destination]:

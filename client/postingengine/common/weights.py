@@ -14,13 +14,15 @@ _HUNDRED_PERCENT: Final = 100
 _SHARE_EXPONENT_MAX: Final = 100
 
 
-def weigh_percentages[Key](percentages: Mapping[Key, Share], remainder_to: Key | None) -> dict[Key, Fraction]:
-    """Return the shares that `split_by_percentages` divides by. Raises `InvalidItem`."""
-    shares = to_fractions(percentages, "percentages")
+def weigh_percentages[Key](
+    percentages: Mapping[Key, Share], remainder_to: Key | None, field: str = "percentages"
+) -> dict[Key, Fraction]:
+    """Return the shares that `split_by_percentages` divides by. Raises `InvalidItem`, naming `field`."""
+    shares = to_fractions(percentages, field)
     remainder = _HUNDRED_PERCENT - sum(shares.values())
     if remainder < 0 or (remainder and remainder_to is None):
         message = f"percentages must add up to 100, or to less if one part takes the rest; got {100 - float(remainder)}"
-        raise invalid(message, "percentages")
+        raise invalid(message, field)
     if remainder_to is not None:
         shares[remainder_to] = shares.get(remainder_to, Fraction()) + remainder
     return shares

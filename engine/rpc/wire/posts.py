@@ -4,7 +4,6 @@ import re
 from functools import cache
 from typing import Final
 
-from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.rpc.faults import parse_request
 from engine.rpc.tcp_transport.frames import MessageParts
@@ -62,22 +61,14 @@ def split_direct_posts(request: bytes) -> tuple[bytes, bytes]:
 
 # A `PostTransfersResponse` around results that are already serialized.
 
-_RESULTS_TAG: Final = b"\x0a"
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _LOG_INDEXES_TAG: Final = b"\x22"
 _PACKED_MOVED_TAG: Final = b"\x2a"
-SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.itemsize)
-"""The bytes that precede the result in a response with exactly one packed result."""
 
 
 def serialize_packed_results(packed_results: bytes | bytearray, other_fields: bytes) -> bytes:
     """Serialize a response from its packed results and its serialized other fields."""
     return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
-
-
-def serialize_typed_result(result: bytes, other_fields: bytes) -> bytes:
-    """Serialize a response from one serialized `TransferResult` and its serialized other fields."""
-    return _RESULTS_TAG + encode_varint(len(result)) + result + other_fields
 
 
 def split_packed_results(response: bytes) -> tuple[memoryview | None, memoryview]:

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
-from engine.access.callers import apply_caller_limits, denied_read, limit_short_calls
+from engine.access.callers import apply_caller_limits, limit_short_calls
 from engine.core.accounts.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
@@ -21,7 +21,7 @@ from engine.messages.responses import BatchResponse, account_results, empty_resu
 from engine.pacing.deadlines import time_to_answer_s
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.reading.totals import TotalsHandler
-from engine.reading.transfer_balances import add_balances
+from engine.reading.transfer_balances import add_visible_balances
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, refused, with_item_index
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.read_batches.internal_reads import InternalContext
@@ -315,7 +315,7 @@ class PostingServicer:
             turns.end_post(sender, arrived_s, len(request.batch.words))
         # A router reads the balances itself, because only the router can check its caller's roles.
         if request.batch.with_balances and not is_forwarded(request.sender, context):
-            return await add_balances(data, response, self._read, partial(denied_read, context), deadline)
+            return await add_visible_balances(data, response, self._read, deadline, context)
         return response
 
     async def _read[Response: Message](

@@ -20,7 +20,7 @@ from engine.payments.history import History, HistoryBuilder
 from engine.payments.stored_legs import Leg, convert_chain, convert_leg
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.chains import find_leg_ids
+from engine.service.reading.chains import read_legs
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import read_transfers
 from engine.service.replica import Replica
@@ -73,9 +73,7 @@ class _IndexedDependents(NamedTuple):
         return legs
 
     async def read_chain(self, id: bytes) -> list[Leg]:
-        replica = self.replica
-        ids = await replica.read(CURRENT_STATE, self.deadline_s, lambda: find_leg_ids(replica, id), is_short=True)
-        return convert_chain(filter(None, (await read_transfers(replica, ids, CURRENT_STATE, self.deadline_s))[0]))
+        return convert_chain((await read_legs(self.replica, [id], self.deadline_s))[0])
 
 
 class Prefetched(NamedTuple):

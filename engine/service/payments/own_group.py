@@ -2,22 +2,39 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 
+import numpy as np
+
 from engine.access.callers import denied_transfers
+from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.messages.batch import Batch, find_item_faults
-from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed
-from engine.rpc.grpc.server import Context
+from engine.messages.moved_amounts import start_moved_amounts
+from engine.messages.responses import BatchResponse
+from engine.messages.row_results import PostedRows, Rows
+from engine.messages.texts import packed_texts
+from engine.rpc.faults import (
+    INTERNAL_ERROR,
+    CallFailed,
+    Fault,
+    Reason,
+    deadline_passed,
+    fault_from_status,
+    with_item_index,
+)
+from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.tcp_transport.frames import READ_PAYMENTS
 from engine.service.callers import build_router_fault
 from engine.service.payments.log_writer import PaymentLogWriter
 from engine.service.payments.state_reader import PaymentStateReader
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 
 
 class OwnGroup:
     """The payment log of a replica's group. Implements `PaymentCluster`. Use it only on the event loop."""
 
-    def __init__(self, replica: Replica, statements: StatementReader) -> None:
+    def __init__(self, replica: Replica, statements: StatementReader, post_transfers: UnaryHandler) -> None:
+        self._post_transfers = post_transfers
         self._replica, self.writer = replica, PaymentLogWriter(replica)
         self.reader = PaymentStateReader(replica, statements, self.writer)
 
@@ -39,6 +56,19 @@ class OwnGroup:
         if group != self._replica.identity.group:
             raise CallFailed(build_router_fault(self._replica))
         return await (self.reader if method == READ_PAYMENTS else self.writer).serve(operations, deadline_s)
+
+    async def post(self, rows: Rows, attempt: int, deadline_s: float, context: Context) -> PostedRows:
+        """Post rows with this node's handler of PostTransfers, which keeps the deadline of `context`."""
+        request = PostTransfersRequest(packed=rows.packed, attempt=attempt, texts=packed_texts(rows.texts))
+        response = PostTransfersResponse.FromString(await self._post_transfers(request.SerializeToString(), context))
+        faults = [
+            with_item_index(fault_from_status(item.status) or INTERNAL_ERROR, item.index) for item in response.faults
+        ]
+        results = np.frombuffer(response.packed_results, RESULT_DTYPE)
+        moved = np.frombuffer(response.packed_moved, np.uint64).reshape(-1, 2)
+        if not len(moved):
+            moved, _ = start_moved_amounts(rows.to_batch().words, results, None)
+        return BatchResponse(results, faults, [(item.group, item.log_index) for item in response.log_indexes]), moved
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of an operation that has run out of time."""

@@ -165,11 +165,12 @@ class PaymentStateReader:
         named = encode_transfers(replica, ids_to_words([item.id for item in operations]))
         chains: list[list[StoredTransfer] | None] = [[] if stored is None else [stored] for stored in named.parse()]
         locks = [[named.locks[index]] if index in named.locks else [] for index in range(count)]
-        leg_ids = {
-            index: find_leg_ids(replica, operations[index].id)
-            for index, chain in enumerate(chains)
-            if chain and chain[0].chain_state
+        linked_ids = {
+            index: operations[index].id for index, chain in enumerate(chains) if chain and chain[0].chain_state
         }
+        leg_ids = dict(
+            zip(linked_ids, find_leg_ids(replica, list(linked_ids.values())) if linked_ids else (), strict=True)
+        )
         for index in [index for index, ids in leg_ids.items() if legs_max is not None and len(ids) > legs_max]:
             chains[index] = None
             del leg_ids[index]

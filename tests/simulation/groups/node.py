@@ -263,7 +263,7 @@ class RouterNode:
         buckets = BucketManager(directory)
         posting = self.posting = PostHandlers(directory, self.config.limits, buckets)
         if not self.serves_short_calls:  # Gathering reads the real clock, so a seed would not repeat its run.
-            cast(Any, posting._gatherer).post = posting.post
+            cast(Any, posting.gatherer)._serve = lambda call: call.post_alone(is_repeat=False)
         self.calls = CallLimiter(self.config.limits.calls_max)
         reading = ReadHandlers(directory, self.config.limits, buckets)
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
@@ -307,7 +307,7 @@ def _handlers(
     streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
     posting = PostingServicer(replica, statements, streams)
     admin_service = _named(admin_service_pb2, "AdminService")
-    peers = PeerServicer(replica, posting.account_sums, OwnGroup(replica, statements), exporter)
+    peers = PeerServicer(replica, posting.account_sums, OwnGroup(replica, statements, posting.PostTransfers), exporter)
     services = [
         Service(_named(posting_service_pb2, "PostingService"), posting, RAW_METHODS),
         Service(admin_service, AdminServicer(replica, statements, worker.blocking_groups, neighbours.client)),

@@ -1,15 +1,16 @@
 """Tests that stored terms and plans keep their bytes, because every later release must read them."""
 
 from engine.payments.plans import Base, Change, Plan, decode_plan, encode_plan
+from engine.payments.request_fields import Row
 from engine.payments.terms import Payee, Terms, decode_terms, encode_terms, name_terms
 
 TERMS = Terms("100", (b"S",), (Payee(b"A", "", "20"), Payee(b"B")), b"V", (-1, 0, 1))
 TERMS_HEX = "95a331303091c401539293c40141a0a2323093c40142a0a0c4015693ff0001"
 CHANGE = Change(3, ("30", ""), (b"P",), (0, True, False, False), 5, 9, (b"", "order"), 0, (b"", False))
-PLAN = Plan(b"R", CHANGE, (Base(b"P", 2, 1),), (b"leg",), 0, (b"other",), True, "0", "shop", b"K", 2)
+PLAN = Plan(b"R", CHANGE, (Base(b"P", 2, 1),), (Row(b"leg", "r"),), 0, (Row(b"other"),), True, "0", "shop", b"K", 2)
 PLAN_HEX = (
-    "9bc40152990392a23330a091c401509400c3c2c2050992c400a56f726465720092c400c29193c40150020191c4036c656700"
-    "91c4056f74686572c3a130a473686f70c4014b02"
+    "9bc40152990392a23330a091c401509400c3c2c2050992c400a56f726465720092c400c29193c4015002019192c4036c6567a17200"
+    "9192c4056f74686572a0c3a130a473686f70c4014b02"
 )
 
 
