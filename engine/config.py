@@ -314,7 +314,7 @@ class LimitsConfig(_Section, frozen=True, omit_defaults=True):
     calls_max: int = 4096
     """Maximum number of calls that one process serves concurrently.
 
-    Further calls get RESOURCE_EXHAUSTED. Raise it if calls are rejected while the process has CPU and memory to spare.
+    Further calls get RESOURCE_EXHAUSTED. Above 256 calls, so does a call that the load would make miss its deadline.
     """
     caller_calls_max: int = 400
     """Maximum number of concurrent calls per caller in one process of a secure cluster.

@@ -59,6 +59,10 @@ class CallerLimits:
         usage.calls += 1
         usage.request_bytes += request_bytes
 
+    def charge(self, name: str, transfers: int) -> None:
+        """Take the transfers of an admitted request from its caller's token bucket, which may go into debt."""
+        self._usage_by_caller[name].allowance -= transfers
+
     def leave(self, name: str, request_bytes: int) -> None:
         """Stop counting a finished request against its caller's limits on calls and bytes in flight."""
         usage = self._usage_by_caller[name]
@@ -84,7 +88,7 @@ class CallerLimits:
         if usage.allowance <= 0:
             wait_ms = ceil((1 - usage.allowance) * 1000 / self._transfers_per_s_max)
             self._refuse(f"{name} exceeds its limit of {self._transfers_per_s_max} transfers per second", wait_ms)
-        usage.allowance -= transfers
+        self.charge(name, transfers)
 
     def _refuse(self, problem: str, wait_ms: int = 0) -> None:
         wait_ms = wait_ms or PUSHBACK_OVERLOADED_MS * (1 + self.refused % RETRY_DELAY_STEPS)

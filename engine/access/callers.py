@@ -362,6 +362,12 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
     return post_one
 
 
+def charge_transfers(context: object, count: int) -> None:
+    """Count the legs that a server has built against its caller's rate, during that caller's call."""
+    if count > 0 and _is_restricted(context):
+        context.limits.charge(context.identity.name, count)
+
+
 def limit_short_calls(context: object, handler: ShortHandler) -> ShortHandler:
     """Wrap a stream's short handler, so that each of its calls counts against the caller's limits."""
     if not _is_restricted(context):

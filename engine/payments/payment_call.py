@@ -8,6 +8,7 @@ from typing import Final, cast
 from google.protobuf.message import Message
 
 import postingengine.common.faults as client_faults
+from engine.access.callers import charge_transfers
 from engine.core.payment_log import SetFact
 from engine.messages.batch import BALANCES_TRANSFERS_MAX, Batch
 from engine.messages.responses import serialize_post_response
@@ -117,6 +118,7 @@ class PaymentCall:
             raise CallFailed(TOO_MANY_LEGS)
         if self.with_balances and count > BALANCES_TRANSFERS_MAX and not self.is_dry_run:
             raise CallFailed(_TOO_MANY_BALANCES)
+        charge_transfers(self.context, count - 1)  # The size of the request has paid for one leg.
         self._legs_left -= count
 
     async def give_way(self, leg_count: int) -> None:

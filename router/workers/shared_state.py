@@ -136,7 +136,11 @@ class SharedCallerLimits(CallerLimits):
         usage.allowance -= count_elsewhere - self._charged[name]
         self._charged[name] = count_elsewhere
         super()._take_tokens(usage, name, transfers)
-        self._own_counts.add(key, transfers)
+
+    def charge(self, name: str, transfers: int) -> None:
+        """Also let the other workers know of the transfers."""
+        super().charge(name, transfers)
+        self._own_counts.add(_caller_key(name), transfers)
 
     def _count_elsewhere(self, key: int) -> int:
         return sum(counts.get(key) for counts in self._other_counts)

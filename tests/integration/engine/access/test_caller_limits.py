@@ -3,17 +3,22 @@
 import asyncio
 from functools import partial
 from pathlib import Path
+from typing import Any, cast
+from unittest import mock
 
 import grpc
 import msgspec
 import pytest
 
-from engine.access import caller_limits
-from engine.access.caller_limits import CallerLimits
+from engine.access import caller_limits, callers
+from engine.access.caller_limits import CallerLimits, CallerRules
 from engine.config import LimitsConfig, SecurityConfig
+from engine.payments.payment_call import PaymentCall
 from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.tls.certificates import client_name
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
+from postingengine.v1.payment_pb2 import PostPaymentsRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import channel_to, identity
@@ -59,6 +64,16 @@ def test_rate_limited_caller_gets_a_retry_after_delay() -> None:
     limits.enter("storm", 8000 * 128)
     assert refusal(limits, "storm").retry_after_ms == 7001
     limits.enter("other", 100)
+
+
+def test_legs_that_the_server_builds_count_against_the_rate_of_their_caller() -> None:
+    limits = CallerLimits(LimitsConfig(caller_transfers_per_s_max=1000), Clock())
+    rules = CallerRules(cast(Any, None), limits)
+    caller = callers.FixedCaller(callers.CallerIdentity("shop", is_member=False))
+    context = callers._AuthenticatedContext(cast(Any, InternalContext(0.0)), caller, rules)
+    limits.enter("shop", 100)
+    PaymentCall(mock.Mock(), cast(Any, context), 0.0, PostPaymentsRequest()).count_legs(3000)
+    assert refusal(limits, "shop").retry_after_ms == 2001
 
 
 def test_number_of_tracked_callers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
