@@ -207,12 +207,14 @@ class JournalCopier:
                 return self._clients[group].call_replica(address, READ_JOURNAL, request, timeout_s)
 
             try:
-                request = KeyRingRequest(fingerprint=archive.keys.fingerprint, trees=list(archive.keys.trees))
+                request = KeyRingRequest(fingerprint=archive.keys.ring.fingerprint, trees=list(archive.keys.ring.trees))
                 page, ring = await fetch_ring(send, self._cluster_id, group, request)
             except grpc.aio.AioRpcError, KeyRingDamaged:
                 return False
             async with merging:
-                await asyncio.to_thread(archive.add_keys, ring, has_lost_keys=page.has_lost_keys)
+                await asyncio.to_thread(
+                    archive.add_keys, ring, has_lost_keys=page.has_lost_keys, allows_parts=page.allows_parts
+                )
             return True
 
         replicas = [(group.group, replica.address) for group in self._groups for replica in group.replicas]

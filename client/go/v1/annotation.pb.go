@@ -34,7 +34,7 @@ const (
 	// The transfer is redacted, so it accepts no annotations. An owner's redaction refuses only the changes of owners.
 	AnnotationOutcome_ANNOTATION_OUTCOME_TRANSFER_REDACTED AnnotationOutcome = 4
 	// The id belongs to a change with other contents, which keeps its outcome. If that change was refused or is redacted,
-	// only the sizes of its values are compared.
+	// only the sizes of its texts are compared.
 	AnnotationOutcome_ANNOTATION_OUTCOME_ID_CONFLICT AnnotationOutcome = 5
 )
 
@@ -213,8 +213,8 @@ type AnnotationResult struct {
 	// For a redaction: whether the journal has the transfer's description, metadata or annotations without encryption,
 	// so that they are hidden but cannot be erased. See AccountChange.has_permanent_texts.
 	HasPermanentTexts bool `protobuf:"varint,5,opt,name=has_permanent_texts,json=hasPermanentTexts,proto3" json:"has_permanent_texts,omitempty"`
-	// For a redaction: whether the transfer's row keeps an unsalted hash of its texts, against which a guess can be
-	// tested. Such a row was stored before release 0.6.0 or by an import, or shares its texts with a whole bulk request.
+	// For a redaction: whether the journal keeps an unsalted hash of the transfer's texts or annotations, against which a
+	// guess can be tested. They were stored before release 0.6.0 or by an import, or a whole bulk request shares them.
 	HasTextHash bool `protobuf:"varint,6,opt,name=has_text_hash,json=hasTextHash,proto3" json:"has_text_hash,omitempty"`
 }
 

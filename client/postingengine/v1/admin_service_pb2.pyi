@@ -1054,18 +1054,20 @@ class KeyRingRequest(_message.Message):
     def __init__(self, fingerprint: _Optional[bytes] = ..., skip_bytes: _Optional[int] = ..., is_replica: _Optional[bool] = ..., trees: _Optional[_Iterable[bytes]] = ..., merged: _Optional[bytes] = ...) -> None: ...
 
 class KeyRingPage(_message.Message):
-    __slots__ = ("fingerprint", "trees", "data", "total_bytes", "has_lost_keys")
+    __slots__ = ("fingerprint", "trees", "data", "total_bytes", "has_lost_keys", "allows_parts")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TREES_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_PARTS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     trees: _containers.RepeatedScalarFieldContainer[bytes]
     data: bytes
     total_bytes: int
     has_lost_keys: bool
-    def __init__(self, fingerprint: _Optional[bytes] = ..., trees: _Optional[_Iterable[bytes]] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ..., has_lost_keys: _Optional[bool] = ...) -> None: ...
+    allows_parts: bool
+    def __init__(self, fingerprint: _Optional[bytes] = ..., trees: _Optional[_Iterable[bytes]] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ..., has_lost_keys: _Optional[bool] = ..., allows_parts: _Optional[bool] = ...) -> None: ...
 
 class LoggedRecord(_message.Message):
     __slots__ = ("log_index", "term", "record")

@@ -104,6 +104,7 @@ class KeyExchange:
             return build_page(ring, request)
         page = await asyncio.to_thread(build_page, ring, request)
         page.has_lost_keys = self._replica.machine.store.used_trees.are_missing
+        page.allows_parts = self._replica.machine.store.keys.may_use_entries
         return page
 
     async def acquire_keys(self, accounts: Collection[bytes], deadline_s: float) -> dict[bytes, AccountKey]:

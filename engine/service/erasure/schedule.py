@@ -93,6 +93,7 @@ class ErasureSchedule:
             if now_s >= self._next_file_check_s:
                 self._next_file_check_s = now_s + KEY_FILE_CHECK_INTERVAL_S
                 await asyncio.to_thread(key_file.repair)
+                await asyncio.to_thread(key_file.acknowledge_loss, self._replica.machine.store.used_trees.ids)
             if self._are_copies_obsolete():
                 await asyncio.to_thread(key_file.delete_copies)
         except OSError as error:

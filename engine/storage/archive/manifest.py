@@ -12,7 +12,7 @@ An archive is a folder, or a prefix in a bucket (`paths.py`).
     has neither file.
 ``group-N/tail``
     The last log records of a group that lost its majority (`tail.py`).
-``keys``
+``keys`` and ``key-parts/``
     The key ring that decrypts the texts (`keys.py`). It is replaced before the manifest, and never regains a key.
 ``secure``
     Present if the cluster uses TLS, so that a restored cluster also requires it. This is not a manifest field, because

@@ -24,7 +24,7 @@ from engine.storage.archive.bucket_target import BucketTarget
 from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.folder_target import FolderTarget
-from engine.storage.archive.keys import read_keys
+from engine.storage.archive.key_writer import KeyWriter
 from engine.storage.archive.manifest import (
     SECURE_FILE,
     ArchivedGroup,
@@ -37,8 +37,7 @@ from engine.storage.archive.manifest import (
 from engine.storage.archive.paths import ArchivePath, store_file
 from engine.storage.archive.reader import read_held_spans, verify_next_span
 from engine.storage.archive.tail import TailRecord, write_tail
-from engine.storage.erasure.key_file import name_damaged_file
-from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
+from engine.storage.erasure.key_ring import KeyRing
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
@@ -294,12 +293,7 @@ class ArchiveWriter:
             writer.close()
         with translate_archive_errors(self.folder):
             self.manifest = _load_or_create_manifest(self.folder, self._target, self.manifest.cluster_id)
-            try:
-                self.keys = read_keys(self.folder, self.manifest)
-            except EngineStopped as error:
-                if error.code is not ExitCode.DATA_DAMAGED:
-                    raise
-                self.keys = KeyRing()  # The replicas send their keys again.
+            self.keys = KeyWriter(self.folder, self.manifest, self._target.update_file)
         self._groups = {
             group.group: GroupArchiveWriter(self.folder, self._target, group) for group in self.manifest.groups
         }
@@ -370,33 +364,17 @@ class ArchiveWriter:
         writers = self._groups.values()
         return {cutover.group: cutover for writer in writers for cutover in writer.cold_cutovers + writer.cutovers}
 
-    def add_keys(self, ring: KeyRing, *, has_lost_keys: bool = False) -> None:
-        """Store a replica's new keys, and destroy those that it has destroyed. Raises `EngineStopped`.
-
-        If that replica has lost keys, a damaged file may hold their last copy, so it is kept under another name.
-        """
-        if (merged := self.keys.merge(ring)) is self.keys:
-            return
-
-        def merge_stored(data: bytes) -> bytes:
-            nonlocal merged
-            try:  # Another backup may have destroyed further keys.
-                merged = merged.merge(KeyRing.decode(data))
-            except KeyRingDamaged:
-                if data and has_lost_keys:
-                    self._target.update_file(name_damaged_file(), lambda _: data)
-            return merged.encoded
-
+    def add_keys(self, ring: KeyRing, *, has_lost_keys: bool = False, allows_parts: bool = False) -> None:
+        """Call `KeyWriter.add`. Raises `EngineStopped`."""
         with translate_archive_errors(self.folder):
-            self._target.update_file(KEYS_FILE, merge_stored)
-        self.keys = merged
+            self.keys.add(ring, has_lost_keys=has_lost_keys, allows_parts=allows_parts)
 
     def commit(self, tails: Mapping[int, Sequence[TailRecord]] | None = None) -> ArchiveManifest:
         """Sync the added blocks and write the manifest that lists them. Raises `EngineStopped`.
 
         `tails` holds, for each leaderless group, the log records that follow its journal.
         """
-        fingerprint = self.keys.fingerprint.hex() or self.manifest.keys_fingerprint
+        fingerprint = self.keys.ring.fingerprint.hex() or self.manifest.keys_fingerprint
         groups = tuple(
             msgspec.structs.replace(self._groups[number].archived, keys_fingerprint=fingerprint)
             for number in sorted(self._groups)

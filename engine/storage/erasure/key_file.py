@@ -6,8 +6,9 @@ deleted only after the ring has every tree that the store's texts use, because n
 
 import logging
 import os
+import shutil
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,7 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.exit_codes import EngineStopped
+from engine.host.paths import is_file
 from engine.storage.erasure.key_entries import EntriesDamaged, EntryLayout, decode_entries, encode_entries, has_entries
+from engine.storage.erasure.key_parts import PARTS_FOLDER, join_parts
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing, KeyRingDamaged
 from engine.storage.files import sync_folder, write_durably
 
@@ -25,6 +28,8 @@ LOG: Final = logging.getLogger(__name__)
 DAMAGED_PREFIX: Final = f"{KEYS_FILE}.damaged-"
 RECOVERED_FILE: Final = f"{KEYS_FILE}.recovered"
 """The name under which an operator gives a replica the key file of an archive or of another replica."""
+LOST_FILE: Final = f"{KEYS_FILE}.lost"
+"""The file with which an operator acknowledges that a replica's missing keys are permanently lost."""
 
 
 def name_damaged_file() -> str:
@@ -82,12 +87,25 @@ class KeyFile:
                 LOG.warning("%s is missing or damaged, and is written again from memory", self.path)
                 self._is_damaged = self._is_outdated = True
             self._adopt(self.ring)
+            parts = self.path.with_name(PARTS_FOLDER)
             for path in self._list_copies():
                 with suppress(KeyRingDamaged, PermissionError):
-                    self._adopt(self.ring.merge(KeyRing.decode(path.read_bytes())))
+                    ring, _ = join_parts(path.read_bytes(), lambda name: (parts / name).read_bytes())
+                    self._adopt(self.ring.merge(ring))
+                    if path.name == RECOVERED_FILE:
+                        shutil.rmtree(parts, ignore_errors=True)
                     path.unlink()
                     LOG.info("the keys of %s are now in %s", path, self.path)
             self.copies = self._list_copies()
+
+    def acknowledge_loss(self, used_trees: Set[bytes]) -> None:
+        """If an operator has created `LOST_FILE`, record the loss of the missing trees, and delete that file."""
+        with self._lock:
+            if is_file(path := self.path.with_name(LOST_FILE)):
+                if lost_trees := self.ring.select_lost(used_trees):
+                    self._adopt(self.ring.acknowledge_loss(lost_trees))
+                    LOG.warning("%s has acknowledged the permanent loss of %d key trees", path, len(lost_trees))
+                path.unlink()
 
     def delete_copies(self) -> None:
         """Delete the damaged files. The ring must have every tree that the store's texts use."""

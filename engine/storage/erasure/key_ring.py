@@ -1,7 +1,7 @@
 """The key ring, which holds all key trees of a cluster.
 
-Archives and messages hold a ring as a 16-byte BLAKE3 digest, followed by the msgpack of `_EncodedRing`. A store's file
-has that format too until the upgrade to format level 13 is final, and then that of `key_entries`.
+Messages and archives (`key_parts`) hold a ring as a 16-byte BLAKE3 digest, followed by the msgpack of `_EncodedRing`. A
+store's file has that format too until the upgrade to format level 13 is final, and then that of `key_entries`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Set
@@ -26,6 +26,7 @@ from engine.storage.erasure.key_tree import (
     AccountIds,
     KeyTree,
     Removal,
+    has_leaf_between,
     pack_accounts,
 )
 
@@ -110,6 +111,21 @@ class KeyRing:
     def erased(self) -> Set[bytes]:
         """The accounts whose key was removed from any tree."""
         return ErasedAccounts(self.trees.values())
+
+    def select_lost(self, ids: Set[bytes]) -> set[bytes]:
+        """Return the trees among `ids` that this ring does not have, unless their loss is acknowledged."""
+        leaves = {id: np.frombuffer(id, "<u8") for id in ids if id not in self.trees}
+        removed = [tree.erased_leaves for tree in self.trees.values()]
+        return {id for id, leaf in leaves.items() if not any(has_leaf_between(own, leaf, leaf) for own in removed)}
+
+    def acknowledge_loss(self, ids: Collection[bytes]) -> KeyRing:
+        """Return a ring that records the loss of some trees, and can still take them back.
+
+        The record is the removal of the leaf whose number is the lost tree's id, because a removal reaches every
+        replica and archive. That leaf is as unlikely to be in use as any other random leaf.
+        """
+        leaves, trees = np.frombuffer(b"".join(ids), "<u8"), self.trees.values() or [KeyTree.generate()]
+        return self._replace([tree.without(NO_ACCOUNTS, leaves) for tree in trees])
 
     def list_removals(self, fingerprints: Collection[bytes]) -> KeyRing:
         """Return the removals since this ring had one of `fingerprints`, or else all, as trees without nodes."""

@@ -14,7 +14,7 @@ from engine.core.formats.annotation_pairs import list_leaf_addresses
 from engine.core.formats.log_record import RecordKind
 from engine.core.formats.tagged_settings import SEALED_NAME, decode_settings_payload, decode_tagged_settings
 from engine.core.formats.texts import decode_texts
-from engine.storage.erasure.key_file import RECOVERED_FILE, KeyFile
+from engine.storage.erasure.key_file import LOST_FILE, RECOVERED_FILE, KeyFile
 from engine.storage.erasure.key_tree import TREE_ID_BYTES
 from engine.storage.erasure.sealing import BOX_TREE, SEALED_KIND
 from engine.storage.erasure.transfer_sealing import COPY_TREE, SEALED_TRANSFER_KIND
@@ -51,7 +51,7 @@ def describe_lost_keys(keys: KeyFile) -> str:
     return (
         f"{keys.path} has lost keys, so some names, descriptions and metadata are unreadable: unless a running peer "
         f"sends those keys, copy the file `keys` of an earlier archive to {keys.path.with_name(RECOVERED_FILE)}, and "
-        "let no archive expire until then"
+        f"let no archive expire until then; if no copy exists, create the file {keys.path.with_name(LOST_FILE)}"
     )
 
 
@@ -67,8 +67,8 @@ class UsedTrees:
 
     @property
     def are_missing(self) -> bool:
-        """Whether the ring is missing one of these trees."""
-        return not self.ids <= self._keys.ring.trees.keys()
+        """Whether the ring is missing one of these trees, and that loss is not acknowledged."""
+        return bool(self._keys.ring.select_lost(self.ids))
 
     def reconstruct(self, journal: Journal) -> None:
         """Find the trees of a store of release 0.5.0, which has not listed them. Only a lost ring needs a scan."""

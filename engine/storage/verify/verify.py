@@ -201,7 +201,7 @@ def _verify_store(
         checkpoint.log_index <= head.log_index,
         f"the checkpoint is at log index {checkpoint.log_index}, past the end of the journal",
     )
-    require(used_trees <= store.keys.ring.trees.keys(), ExitCode.DATA_DAMAGED, describe_lost_keys(store.keys))
+    require(not store.keys.ring.select_lost(used_trees), ExitCode.DATA_DAMAGED, describe_lost_keys(store.keys))
     expect(store.account_metadata.matches_exactly(metadata), "the stored account names differ from the journal")
     expect(
         store.account_metadata.texts.matches_exactly(account_texts),
