@@ -25,8 +25,9 @@ def describe_revision(revision: AnnotationRevision) -> tuple[object, ...]:
     return name_of(revision.id), revision.version, revision.timestamp, revision.asked_by, *contents
 
 
-def _hide_values(change: Annotate) -> Annotate:
-    return replace(change, meta=repr({key: len(value.encode()) for key, value in parse_metadata(change.meta).items()}))
+def _hide_texts(change: Annotate) -> Annotate:
+    sizes = sorted(len(f"{key}={value}".encode()) for key, value in parse_metadata(change.meta).items())
+    return replace(change, meta=repr(sizes), remove="?" * len(change.remove.encode()))
 
 
 class AnnotationModel:
@@ -42,8 +43,8 @@ class AnnotationModel:
         if change.id not in self._first_by_id:
             self._first_by_id[change.id] = change, self._decide(change, time_ns)
         first, result = self._first_by_id[change.id]
-        if result[0] != "APPLIED" or self.get_state(first.of).is_redacted:  # Nothing stored reveals the values.
-            first, change = _hide_values(first), _hide_values(change)
+        if result[0] != "APPLIED" or self.get_state(first.of).is_redacted:  # Nothing stored reveals the texts.
+            first, change = _hide_texts(first), _hide_texts(change)
         return result if first == change else ("ID_CONFLICT", 0)
 
     def _decide(self, change: Annotate, time_ns: int) -> tuple[str, int]:

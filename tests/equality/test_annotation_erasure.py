@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 
-from engine.core.annotations import BOTH_SIDES
-from engine.core.formats.annotation_pairs import list_leaf_addresses
+from engine.core.annotations import BOTH_SIDES, Change, Target
+from engine.core.formats.annotation_pairs import digest_key, list_leaf_addresses
+from engine.storage.erasure.annotation_sealing import KeyDigests
+from engine.storage.erasure.key_file import LOST_FILE
 from engine.storage.erasure.key_ring import KEYS_FILE
 from engine.storage.erasure.transfer_sealing import COPY_DTYPE
 from postingengine import AnnotationOutcome
@@ -12,6 +14,8 @@ from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
+from tests.checker.caller import send as send_once
+from tests.equality.cluster import ROUTER
 from tests.equality.erasure import TWO_GROUPS, redact, wait
 from tests.equality.play import Player, id_of, name_of
 from tests.equality.reports import call, iterate_pages, run
@@ -98,13 +102,17 @@ def test_the_plain_pairs_of_an_earlier_release_mix_with_sealed_pairs(monkeypatch
         await annotate(player, "c8", "t", set={"a": "qzsealedzq"}, remove=["b", "c", "n"])
         assert await read_pairs(player, "t") == {"a": "qzsealedzq", "state": "open"}
         assert await find(player, {"a": "qzplainzq"}) == []
-        assert [(await redact(player, id)).has_permanent_texts for id in "tu"] == [True, False]
+        results = [await redact(player, id) for id in "tu"]
+        assert [(result.has_permanent_texts, result.has_text_hash) for result in results] == [
+            (True, True),
+            (False, False),
+        ]
         assert await wait(player, 4) == {b"qzplainzq"}
 
     run(TWO_GROUPS, SCRIPT, test)
 
 
-def test_changes_keep_their_outcomes_without_keys_and_a_returning_key_is_destroyed() -> None:
+def test_changes_wait_for_the_keys_of_earlier_pairs_and_a_returning_key_is_destroyed() -> None:
     async def test(player: Player) -> None:
         for id in "tu":
             await annotate(player, f"c{id}", id, set={"kept": f"qz{id}zq", "replaced": "1"}, remove=["absent"])
@@ -121,10 +129,13 @@ def test_changes_keep_their_outcomes_without_keys_and_a_returning_key_is_destroy
         assert await read_pairs(player, "t") == {"unavailable": "(unavailable)"}
         (change,) = (await call(player, GetTransferHistoryRequest(id=id_of("t")))).annotation_changes
         assert (dict(change.set), change.remove) == ({"unavailable": "(unavailable)"}, ["(unavailable)"])
-        assert await annotate(player, "c2", "t", set={"replaced": "2"}) == "APPLIED"
+        request = build_request(("c2", "t", {"set": {"replaced": "2"}}))
+        assert (await send_once(player.cluster, ROUTER, request, 5)).fault is not None, "no key can be matched"
+        assert await annotate(player, "c3", "v", set={"new": "1"}) == "APPLIED"
 
         player.cluster.begun[0].replica.machine.store.keys.merge(ring)
         assert await wait(player, 6) == {b"qztzq"}
+        assert await annotate(player, "c2", "t", set={"replaced": "2"}) == "APPLIED"
         assert await read_pairs(player, "t") == {"kept": "qztzq", "replaced": "2"}
 
     run(TWO_GROUPS, SCRIPT, test)
@@ -151,5 +162,59 @@ def test_a_journal_from_before_the_redaction_shows_placeholders_and_accepts_new_
         assert await read_pairs(player, "t") == {"redacted": "(redacted)"}
         assert await annotate(player, "c2", "t", set={"name": "qznewzq"}) == "APPLIED"
         assert (await read_pairs(player, "t"), await wait(player, 4)) == ({"name": "qznewzq"}, {b"qznewzq"})
+
+    run(TWO_GROUPS, SCRIPT, test)
+
+
+async def restart(player: Player, prepare=lambda store: None) -> None:
+    nodes = list(player.cluster.begun)
+    for node in nodes:
+        node.crash()
+    for node in nodes:
+        prepare(node.folder / "store")
+        await node.start()
+    await wait(player, 4)
+
+
+def test_a_new_leader_replaces_and_removes_the_keys_of_an_earlier_one() -> None:
+    async def test(player: Player) -> None:
+        await send(player, ("c1", "t", {"set": {"a": "1", "b": "1"}}), ("c2", "t", {"set": {"a": "2"}}))
+        await restart(player)
+        assert await annotate(player, "c3", "t", set={"a": "3", "c": "3"}, remove=["b"]) == "APPLIED"
+        assert await read_pairs(player, "t") == {"a": "3", "c": "3"}
+        assert await annotate(player, "c3", "t", set={"a": "3", "c": "3"}, remove=["b"]) == "APPLIED replayed"
+        assert await annotate(player, "c3", "t", set={"a": "3", "c": "3"}, remove=["d"]) == "ID_CONFLICT"
+        assert await annotate(player, "c3", "t", set={"a": "3", "d": "3"}, remove=["b"]) == "ID_CONFLICT"
+
+    run(TWO_GROUPS, SCRIPT, test)
+
+
+def test_a_key_keeps_its_digest_during_its_removal() -> None:
+    change = Change(b"", b"", Target(bytes(48), 1, 0, 0, 0, 0, ()), (b"k=2",), (), None, False, False)
+    digests, inherited = KeyDigests(), {b"k=2": digest_key(b"k=1")}
+    assert digests.choose(change, [b"k=1"], {}, is_secret=True) == inherited
+    assert digests.choose(change, [], {}, is_secret=True) == inherited
+    assert KeyDigests().choose(change, [], {}, is_secret=True) != inherited
+
+
+def test_an_acknowledged_loss_ends_the_alert_everywhere_and_the_keys_can_still_return() -> None:
+    async def test(player: Player) -> None:
+        def list_alerts() -> set[bool]:
+            return {bool(node.replica.key_error) for node in player.cluster.begun}
+
+        await annotate(player, "c1", "t", set={"old": "1"})
+        await wait(player, 4)
+        ring = player.cluster.begun[0].replica.machine.store.keys.ring
+        await restart(player, lambda store: (store / KEYS_FILE).unlink())
+        assert list_alerts() == {True}
+        (marker := player.cluster.begun[0].folder / "store" / LOST_FILE).touch()
+        await wait(player, 64)
+        assert (list_alerts(), marker.exists()) == ({False}, False)
+        assert await annotate(player, "c2", "t", set={"new": "2"}) == "APPLIED"
+        await restart(player)
+        assert list_alerts() == {False}
+        player.cluster.begun[0].replica.machine.store.keys.merge(ring)
+        await wait(player, 6)
+        assert await read_pairs(player, "t") == {"old": "1", "new": "2"}
 
     run(TWO_GROUPS, SCRIPT, test)

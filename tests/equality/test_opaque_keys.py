@@ -35,7 +35,7 @@ HOMES = {"a": 0, "b": 1, "promo": 1, "shop": 2, "fees": 0}
 SCRIPT = "account a\naccount b\naccount promo limit=debits\naccount shop\naccount fees\npost b promo 300 id=funds"
 TEXTS = {"description": "qzphonezq", "metadata": {"phone": "qznumberzq"}}
 NOTE = {"caller": "qznotezq"}
-ALL_HASHES = {"row", "pair", "search index", "annotation", "change"}
+ALL_HASHES = {"annotation key", "row", "pair", "search index", "annotation", "change"}
 
 
 @pytest.fixture(params=[1, 3])

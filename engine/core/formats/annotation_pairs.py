@@ -5,7 +5,8 @@ A *plain* pair is `key=value` in UTF-8, and a plain removed key has no `=`. From
 
     offset  size  field
     0       1     0xFF, which UTF-8 never contains
-    1       16    the digest of the key
+    1       16    the digest of the key, which from format level 13 on may be any value that the transfer's other pairs
+                  with that key have too (`engine.storage.erasure.annotation_sealing.KeyDigests`)
     17      16    for the search index: the digest of the whole plain form, or from format level 13 on 8 zeros and a
                   random term (`engine.storage.erasure.pair_directory`)
     33      2     the size of the plain form, big-endian
@@ -35,14 +36,16 @@ def is_sealed(pair: bytes) -> bool:
     return pair.startswith(_MARK)
 
 
-def build_sealed_pair(plain_pair: bytes, leaf_address: bytes, ciphertext: bytes, index_digest: bytes) -> bytes:
+def build_sealed_pair(
+    plain_pair: bytes, leaf_address: bytes, ciphertext: bytes, key_digest: bytes, index_digest: bytes
+) -> bytes:
     """Return the sealed form of a pair or a removed key."""
     size = len(plain_pair).to_bytes(2, "big")
-    return b"".join((_MARK, digest_key(plain_pair), index_digest, size, leaf_address, ciphertext))
+    return b"".join((_MARK, key_digest, index_digest, size, leaf_address, ciphertext))
 
 
 def digest_key(pair: bytes) -> bytes:
-    """Return a digest of the key of a stored pair or removed key, which is the same in both forms."""
+    """Return the digest by which the rules recognize the key of a stored pair or removed key."""
     return pair[_KEY_DIGEST] if is_sealed(pair) else _digest(pair.partition(b"=")[0])
 
 
@@ -54,6 +57,11 @@ def count_text_bytes(pair: bytes) -> int:
 def digest_for_index(pair: bytes) -> bytes:
     """Return the digest under which the search index lists a stored pair."""
     return pair[_PAIR_DIGEST] if is_sealed(pair) else xxhash.xxh3_128_digest(pair)
+
+
+def has_random_term(pair: bytes) -> bool:
+    """Return whether a stored pair or removed key was sealed at format level 13 or later."""
+    return is_sealed(pair) and pair[_PAIR_DIGEST].startswith(TERM_PREFIX)
 
 
 def list_index_digests(plain_pair: bytes) -> tuple[bytes, bytes]:

@@ -12,6 +12,7 @@ from blake3 import blake3
 
 from engine.access.callers import require_annotatable
 from engine.core.annotations import BANK, CONFLICT, AnnotationState, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.formats.annotation_pairs import has_random_term, is_sealed
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.formats.texts import ID_BYTES, TextKind, find_text_keys, is_opaque_key
 from engine.core.outcomes import took_effect
@@ -47,7 +48,7 @@ from postingengine.v1.types_pb2 import Consistency
 
 DIGEST_BYTES: Final = 16
 _APPLIED: Final = AnnotationOutcome.ANNOTATION_OUTCOME_APPLIED
-_PLACEHOLDERS: Final = frozenset(reason.pair.encode() for reason in NoKey)
+_PLACEHOLDERS: Final = frozenset(text.encode() for reason in NoKey for text in (reason.pair, reason.value))
 _LINEARIZABLE: Final = Consistency()
 _UNDECIDED: Final = unavailable(Reason.NOT_READY, "the transfer's coordinator has no outcome for it yet; retry shortly")
 
@@ -64,6 +65,8 @@ class _PlannedChange(NamedTuple):
     has_permanent_texts: bool
     has_text_hash: bool
     starts_chain: bool
+    stored_pairs: tuple[bytes, ...] = ()
+    """The transfer's current pairs."""
 
 
 async def annotate_transfers(
@@ -124,13 +127,16 @@ async def _apply_changes(
 ) -> tuple[AnnotateTransfersResponse, list[_PlannedChange]]:
     await replica.annotations.require_ready(deadline_s)
     epoch = replica.placement_epoch  # It is read before the plans, so that a cutover between them rejects the record.
+    term = replica.log.status().term
     plans = await _plan_changes(replica, request.changes[:], context, deadline_s)
     require_annotatable(context, (plan.transfer for plan in plans))
     conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
     bound_plans = {item: plan for item, plan in enumerate(plans) if item not in conflicts}
     sealed_changes = await replica.annotation_sealer.seal(
         [plan.change for plan in bound_plans.values()],
+        [plan.stored_pairs for plan in bound_plans.values()],
         [plan.copy_groups for plan in bound_plans.values()],
+        term,
         epoch,
         deadline_s,
     )
@@ -141,9 +147,11 @@ async def _apply_changes(
     if replays := {
         item: (request.changes[item], changes[item].target.key, receipt.version)
         for item, (receipt, is_replay) in results.items()
-        if is_replay and receipt.outcome is ChangeOutcome.APPLIED and request.changes[item].set
+        if is_replay
+        and receipt.outcome is ChangeOutcome.APPLIED
+        and (request.changes[item].set or request.changes[item].remove)
     }:
-        reused_items = await replica.applier.run(partial(_find_other_values, replica, replays))
+        reused_items = await replica.applier.run(partial(_find_other_texts, replica, replays))
         results |= dict.fromkeys(reused_items, (CONFLICT, False))
     shared_keys = {
         change.target.key: None
@@ -180,9 +188,7 @@ async def _plan_changes(
     return plans
 
 
-def _plan_part(
-    replica: Replica, changes: Sequence[AnnotationChange], hides_values: bool
-) -> list[_PlannedChange | None]:
+def _plan_part(replica: Replica, changes: Sequence[AnnotationChange], hides_texts: bool) -> list[_PlannedChange | None]:
     """Return each change's plan, or None unless this group has decided its transfer. Runs on the apply thread."""
     ledger_state, plans = replica.machine.ledger_state, list[_PlannedChange | None]([None] * len(changes))
     encoded = encode_transfers(replica, ids_to_words([change.transfer for change in changes]))
@@ -193,7 +199,9 @@ def _plan_part(
     values = replica.machine.store.texts.read_row_values(records.rows)
     kinds = {records.items.item(index): value[0] for index, value in values.items() if value[0] != TextKind.REFERENCE}
     text_keys = {records.items.item(index): key for index, key in find_text_keys(records.rows).items()}
-    bound_digests = replica.machine.store.annotations.read_digests([change.id for change in changes if change.set])
+    bound_digests = replica.machine.store.annotations.read_digests(
+        [change.id for change in changes if change.set or change.remove]
+    )
     for item, outcome, sides in zip(*(column.tolist() for column in columns), strict=True):
         stored = transfers[item]
         if stored is None or not outcome or stored.coordinator != stored.group:
@@ -209,8 +217,8 @@ def _plan_part(
         starts_chain = bool(stored.chain_state) and not stored.leg
         has_hash = bool(target.text_key) and not is_opaque_key(target.text_key)
         change = _build_change(changes[item], target, bool(groups))
-        if hides_values and change.pairs and bound_digests.get(change.id) != change.digest:
-            change = _hide_values(change)
+        if hides_texts and change.texts and bound_digests.get(change.id) != change.digest:
+            change = _hide_texts(change)
         plans[item] = _PlannedChange(
             change,
             transfer,
@@ -233,7 +241,9 @@ def _adapt_to_states(replica: Replica, plans: Sequence[_PlannedChange | None]) -
     states = store.read_states({change.target.key for change in changes})
     decided_ids = store.select_decided([change.id for change in changes if change.texts])
     redacted_keys = {change.target.key for change in changes if change.redacts} & states.keys()
-    permanent_keys = store.select_with_plain_texts({key: states[key] for key in redacted_keys})
+    redacted_states = {key: states[key] for key in redacted_keys}
+    permanent_keys = store.select_with_older_texts(redacted_states, is_sealed)
+    hashed_keys = store.select_with_older_texts(redacted_states, has_random_term)
 
     def adapt(plan: _PlannedChange) -> _PlannedChange:
         change, key = plan.change, plan.change.target.key
@@ -244,7 +254,11 @@ def _adapt_to_states(replica: Replica, plans: Sequence[_PlannedChange | None]) -
         if change.needs_copies and state.is_redacted:
             groups = list_copy_groups(replica.machine.ledger_state, change.target, is_redacted=True)
             plan = plan._replace(copy_groups=groups)
-        return plan._replace(has_permanent_texts=True) if key in permanent_keys else plan
+        return plan._replace(
+            has_permanent_texts=plan.has_permanent_texts or key in permanent_keys,
+            has_text_hash=plan.has_text_hash or key in hashed_keys,
+            stored_pairs=state.pairs,
+        )
 
     return [plan and adapt(plan) for plan in plans]
 
@@ -257,15 +271,15 @@ def _build_change(request: AnnotationChange, target: Target, needs_copies: bool)
     return Change(request.id, digest, target, *contents, request.redact, needs_copies, request.sides)
 
 
-def _hide_values(change: Change) -> Change:
-    """Return a change whose digest covers only the sizes of its values, because the digest outlasts their erasure."""
-    outline = [(pair.partition(b"=")[0], len(pair)) for pair in change.pairs]
-    contents = change.target.key[:ID_BYTES], outline, change.removed_keys, change.expected_version, change.redacts
+def _hide_texts(change: Change) -> Change:
+    """Return a change whose digest covers only the sizes of its texts, because the digest outlasts their erasure."""
+    sizes = sorted(map(len, change.pairs)), sorted(map(len, change.removed_keys))
+    contents = change.target.key[:ID_BYTES], *sizes, change.expected_version, change.redacts
     return msgspec.structs.replace(change, digest=blake3(msgspec.msgpack.encode(contents)).digest(DIGEST_BYTES))
 
 
-def _find_other_values(replica: Replica, replays: Mapping[int, tuple[AnnotationChange, bytes, int]]) -> list[int]:
-    """Return the replayed changes whose stored values are readable and differ. Runs on the apply thread.
+def _find_other_texts(replica: Replica, replays: Mapping[int, tuple[AnnotationChange, bytes, int]]) -> list[int]:
+    """Return the replayed changes whose stored texts are readable and differ. Runs on the apply thread.
 
     Each is given with the key of its transfer and the version that it made.
     """
@@ -274,9 +288,9 @@ def _find_other_values(replica: Replica, replays: Mapping[int, tuple[AnnotationC
     return [
         item
         for (item, (change, _, _)), revision in zip(replays.items(), revisions, strict=True)
-        if revision.pairs
-        and _PLACEHOLDERS.isdisjoint(revision.pairs)
-        and set(revision.pairs) != {pair.encode() for pair in encode_pairs(change.set)}
+        if (texts := {*revision.pairs, *revision.removed_keys})
+        and _PLACEHOLDERS.isdisjoint(texts)
+        and texts != {text.encode() for text in (*encode_pairs(change.set), *change.remove)}
     ]
 
 

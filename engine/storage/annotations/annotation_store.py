@@ -4,7 +4,7 @@ The tables are written in the transaction that appends the records' journal bloc
 never refer to those blocks, so they stay complete after the blocks have moved to cold storage. Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice, takewhile
@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision, Target
-from engine.core.formats.annotation_pairs import TERM_PREFIX, is_sealed, list_index_digests
+from engine.core.formats.annotation_pairs import TERM_PREFIX, list_index_digests
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import KIND_BYTE, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
@@ -30,7 +30,7 @@ from engine.storage.erasure.pair_directory import DecryptedPairs, PairDirectory,
 
 DATABASE: Final = b"annotations"
 PLAIN_SEARCH_VERSIONS: Final = 32
-"""How many of a transfer's first changes are searched for plain texts, which are older than its sealed texts."""
+"""How many of a transfer's first changes are searched for older formats, which precede its newer ones."""
 _KEY_DTYPE: Final = np.dtype(f"V{TRANSFER_KEY_BYTES}")
 
 
@@ -140,8 +140,10 @@ class AnnotationStore(RecordTableStore):
         with self._translate_decode_errors():
             return {id for id, value in values.items() if tables.decode_receipt(value).outcome}
 
-    def select_with_plain_texts(self, states: Mapping[bytes, AnnotationState]) -> set[bytes]:
-        """Return the keys of the transfers whose history has a pair or a removed key that no redaction can erase."""
+    def select_with_older_texts(
+        self, states: Mapping[bytes, AnnotationState], has_format: Callable[[bytes], bool]
+    ) -> set[bytes]:
+        """Return the keys of the transfers whose history has a pair or a removed key from before a format."""
         keys = [
             tables.build_history_key(key, version)
             for key, state in states.items()
@@ -152,7 +154,7 @@ class AnnotationStore(RecordTableStore):
         return {
             key[len(tables.HISTORY) : -tables.VERSION_BYTES]
             for key, revision in revisions.items()
-            if not all(map(is_sealed, revision.pairs + revision.removed_keys))
+            if not all(map(has_format, revision.pairs + revision.removed_keys))
         }
 
     def read_revisions(self, versions: Collection[tuple[bytes, int]], ring: KeyRing) -> list[Revision]:

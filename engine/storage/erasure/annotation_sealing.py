@@ -7,9 +7,9 @@ logged second, its leaf survives until the bank's own redaction.
 """
 
 import os
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from hashlib import sha256
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b, sha256
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -22,6 +22,8 @@ from engine.core.formats.annotation_pairs import (
     TERM_PREFIX,
     build_sealed_pair,
     digest_for_index,
+    digest_key,
+    has_random_term,
     is_sealed,
     list_index_digests,
     list_leaf_addresses,
@@ -34,7 +36,40 @@ from engine.storage.erasure.sealing import NoKey
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
+CHOSEN_DIGESTS_MAX: Final = 1 << 15
 _LEAF_BYTES: Final = 8
+_SECRET_BYTES: Final = 32
+
+
+class KeyDigests:
+    """Chooses the digests by which the rules match the keys of one transfer, and which confirm no guess of a key.
+
+    A key that the transfer has keeps its digest. Any other key gets a digest from a secret that exists only in the
+    memory of one leader, so that concurrent changes agree. Use one instance per term, and only on one thread.
+    """
+
+    def __init__(self) -> None:
+        self._secret, self._chosen = os.urandom(_SECRET_BYTES), OrderedDict[bytes, bytes]()
+        """The latest choices. Without them, a key would get two digests if two changes set it while a third removes it,
+        and the second change is planned after that removal (`test_a_key_keeps_its_digest_during_its_removal`)."""
+
+    def choose(
+        self, change: Change, stored_pairs: Iterable[bytes], opened: Mapping[bytes, bytes | NoKey], *, is_secret: bool
+    ) -> dict[bytes, bytes]:
+        """Return the digest for each text of a change. `opened` is `open_pairs` of the transfer's current pairs."""
+        stored = {
+            digest_key(text if isinstance(text := opened.get(pair), bytes) else pair): digest_key(pair)
+            for pair in stored_pairs
+        }
+        digests = dict[bytes, bytes]()
+        for text in change.texts:
+            plain = digest_key(text)
+            keyed = blake2b(change.target.key + plain, key=self._secret, digest_size=len(plain)).digest()
+            digests[text] = self._chosen.setdefault(keyed, stored.get(plain, keyed if is_secret else plain))
+            self._chosen.move_to_end(keyed)
+            if len(self._chosen) > CHOSEN_DIGESTS_MAX:
+                self._chosen.popitem(last=False)
+        return digests
 
 
 class ChangeSealer:
@@ -47,8 +82,15 @@ class ChangeSealer:
         self._first_leaf = self._next_leaf = int.from_bytes(os.urandom(_LEAF_BYTES)) // 2
         self._secret = TermSecret()
 
-    def seal(self, changes: Sequence[Change], tree: KeyTree, *, has_random_terms: bool) -> list[Change]:
-        """Return changes in which each pair and removed key is sealed."""
+    def seal(
+        self,
+        changes: Sequence[Change],
+        key_digests: Sequence[Mapping[bytes, bytes]],
+        tree: KeyTree,
+        *,
+        has_random_terms: bool,
+    ) -> list[Change]:
+        """Return changes in which each pair and removed key is sealed. Each change has its `KeyDigests.choose`."""
         if has_leaf_between(tree.erased_leaves, *np.array([[self._first_leaf], [self._next_leaf]], np.uint64)):
             self._first_leaf, self._secret = self._next_leaf, TermSecret()
         keys = list[tuple[bytes, bytes]]()
@@ -58,7 +100,10 @@ class ChangeSealer:
             derived = zip(leaves.view("V8").tolist(), tree.derive(leaves), strict=True)
             keys += [(tree.id + leaf, key) for leaf, key in derived if key is not None]
         secret = self._secret if has_random_terms else None
-        return [_seal_change(change, *key, secret) for change, key in zip(changes, keys, strict=True)]
+        return [
+            _seal_change(change, digests, *key, secret)
+            for change, digests, key in zip(changes, key_digests, keys, strict=True)
+        ]
 
 
 def open_pairs(pairs: Iterable[bytes], ring: KeyRing) -> dict[bytes, bytes | NoKey]:
@@ -89,7 +134,7 @@ def open_pairs(pairs: Iterable[bytes], ring: KeyRing) -> dict[bytes, bytes | NoK
 
 def decrypt_terms(pairs: Iterable[bytes], ring: KeyRing) -> DecryptedPairs:
     """Return a hash and the term of each readable one among stored pairs that has a random term."""
-    opened = open_pairs((pair for pair in pairs if digest_for_index(pair).startswith(TERM_PREFIX)), ring)
+    opened = open_pairs(filter(has_random_term, pairs), ring)
     plain_pairs = {pair: text for pair, text in opened.items() if not isinstance(text, NoKey)}
     terms = np.frombuffer(b"".join(map(digest_for_index, plain_pairs)), np.uint64)[1::2]
     return DecryptedPairs(hash_for_directory(plain_pairs.values()), terms, NoKey.MISSING not in opened.values())
@@ -117,7 +162,9 @@ class PairOpener:
         return tuple(sorted(text.value.encode() if isinstance(text, NoKey) else text for text in texts))
 
 
-def _seal_change(change: Change, leaf_address: bytes, leaf_key: bytes, secret: TermSecret | None) -> Change:
+def _seal_change(
+    change: Change, key_digests: Mapping[bytes, bytes], leaf_address: bytes, leaf_key: bytes, secret: TermSecret | None
+) -> Change:
     def build_index_digest(text: bytes) -> bytes:
         digest = list_index_digests(text)[1]
         return digest if secret is None else TERM_PREFIX + secret.derive_terms([digest]).tobytes()
@@ -125,7 +172,9 @@ def _seal_change(change: Change, leaf_address: bytes, leaf_key: bytes, secret: T
     cipher = _create_cipher(leaf_key)
     pairs, removed_keys = (
         tuple(
-            build_sealed_pair(text, leaf_address, cipher.encrypt(text, None), build_index_digest(text))
+            build_sealed_pair(
+                text, leaf_address, cipher.encrypt(text, None), key_digests[text], build_index_digest(text)
+            )
             for text in texts
         )
         for texts in (change.pairs, change.removed_keys)

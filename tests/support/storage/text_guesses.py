@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from engine.core.formats.annotation_pairs import list_index_digests
+from engine.core.formats.annotation_pairs import digest_key, list_index_digests
 from engine.storage.views.index.pair_hashes import build_short_digests, hash_pairs
 from engine.storage.views.index.search_index import HASH_MASK
 from postingengine.common.ids import NO_ID
@@ -32,8 +32,10 @@ def confirm_guess(
         hashes.setdefault("annotation", []).extend(
             digest for pair in changed_pairs for digest in list_index_digests(pair)
         )
-        encoded = msgspec.msgpack.encode((transfer, changed_pairs, (), None, False))
-        hashes.setdefault("change", []).append(blake3(encoded).digest(16))
+        hashes.setdefault("annotation key", []).extend(map(digest_key, changed_pairs))
+        for contents in (changed_pairs, [(pair.partition(b"=")[0], len(pair)) for pair in changed_pairs]):
+            encoded = msgspec.msgpack.encode((transfer, contents, (), None, False))
+            hashes.setdefault("change", []).append(blake3(encoded).digest(16))
     kinds = set[str]()
     for path, data in read_contents(folders):
         kinds |= {kind for kind, digests in hashes.items() if any(digest in data for digest in digests)}
