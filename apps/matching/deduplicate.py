@@ -3,9 +3,10 @@ withdrawn (undone).
 
 Each line is imported once, however files overlap. Identical lines that are separate payments are all kept.
 
-A line's id is a hash of the account, the line's contents and the number of identical lines before it. If the next
-statement follows by its number, its date and number are part of the hash too. An interrupted import therefore derives
-the same ids when it is repeated.
+A line's id is a hash of the account, the line's outline (`hash_outline`) and the number of lines with that outline
+before it. If the next statement follows by its number, its date and number are part of the hash too. An interrupted
+import therefore derives the same ids when it is repeated. No id depends on a line's text, because an id outlasts
+an erasure.
 
 A hash alone cannot tell a repeated line from a second identical payment, so the import uses three kinds of evidence:
 
@@ -29,6 +30,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
 from itertools import accumulate, chain, zip_longest
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from apps.matching.lines import (
@@ -39,6 +41,7 @@ from apps.matching.lines import (
     assign_ids_per_statement,
     assign_line_ids,
     hash_line,
+    hash_outline,
     is_bank_line,
     to_stored_line,
 )
@@ -54,7 +57,7 @@ def find_new_lines(
     statements: Sequence[ParsedStatement],
     imported_lines: Sequence[StoredLine],
     account_currency: AccountCurrency,
-    withdrawn: Collection[bytes] = (),
+    withdrawn: Mapping[bytes, StoredLine] = MappingProxyType({}),
     numbers: Collection[StatementNumber] = (),
 ) -> list[StoredLine]:
     """Return the file's lines that the statement ledger does not have yet, in file order and with ids.
@@ -79,7 +82,7 @@ def find_new_lines(
         )
     running_balances = compute_running_balances(bank_lines)
     if next_statements := find_next_statements(statements, numbers):
-        numbered_lines = list_numbered_lines(account, next_statements, withdrawn)
+        numbered_lines = list_numbered_lines(account, next_statements, ids, withdrawn)
         # An interrupted import is being retried.
         new_lines = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
         balance_before = (
@@ -155,19 +158,22 @@ def iterate_lines(statements: Iterable[ParsedStatement]) -> Iterator[StoredLine]
 
 
 def list_numbered_lines(
-    account: bytes, statements: Iterable[ParsedStatement], withdrawn: Collection[bytes] = ()
+    account: bytes,
+    statements: Iterable[ParsedStatement],
+    used_ids: Collection[bytes],
+    withdrawn: Collection[bytes] = (),
 ) -> list[StoredLine]:
     """Return the lines of bank statements that have a statement number, with the ids that they would get if imported
     next.
 
-    Each id is derived from the line's contents and from the statement's number and date.
+    Each id is derived from the line's outline and from the statement's number and date.
     """
     keyed_lines = (
         (f"{statement.last_day} {statement.sequence}", line)
         for statement in statements
         for line in iterate_lines([statement])
     )
-    return assign_ids_per_statement(account, keyed_lines, withdrawn)
+    return assign_ids_per_statement(account, keyed_lines, used_ids, withdrawn)
 
 
 def first_complete_day(first: ParsedStatement) -> date | None:
@@ -475,14 +481,20 @@ class Withdrawal(NamedTuple):
     """The file's statements that remain because another file also contains them."""
 
 
-def derive_file_id(account: bytes, statements: Sequence[ParsedStatement]) -> bytes:
-    """Return a 16-byte id derived from the file's balances and lines, independent of its name and layout."""
+def derive_file_id(account: bytes, statements: Sequence[ParsedStatement], known_ids: Collection[bytes] = ()) -> bytes:
+    """Return a 16-byte id derived from the file's balances and the outlines of its lines.
+
+    The releases before 0.6.0 have included the lines' texts. A file keeps such an id if it is among `known_ids`.
+    """
     digest = hashlib.sha256(_FILE_HASH_PREFIX + account)
     for statement in statements:
         digest.update(f"{statement.opening}\0{statement.closing}\0{statement.last_day}\0".encode())
+    earlier_digest = digest.copy()
     for line in iterate_lines(statements):
-        digest.update(f"{line.amount}\0{line.reference}\0{line.description}\0".encode())
-    return custom(digest.digest())
+        digest.update(hash_outline(account, line))
+        earlier_digest.update(f"{line.amount}\0{line.reference}\0{line.description}\0".encode())
+    earlier_id = custom(earlier_digest.digest())
+    return earlier_id if earlier_id in known_ids else custom(digest.digest())
 
 
 def collect_file_line_ids(
@@ -537,10 +549,10 @@ def plan_withdrawal(
     If the file's lines were not recorded, or were recorded wrongly, they are found by their contents. Raise
     `MatchingError` if later files depend on them.
     """
-    file_id = derive_file_id(account, statements)
-    line_ids = files.get(file_id, frozenset())
-    numbered_ids = frozenset(stored_line.id for stored_line in list_numbered_lines(account, statements, withdrawn))
-    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in imported_lines}:
+    file_id = derive_file_id(account, statements, files)
+    line_ids, imported_ids = files.get(file_id, frozenset()), {stored_line.id for stored_line in imported_lines}
+    numbered_ids = frozenset(line.id for line in list_numbered_lines(account, statements, imported_ids, withdrawn))
+    if numbered_ids and numbered_ids <= imported_ids:
         line_ids = numbered_ids  # Another statement may have identical lines.
     elif file_id not in files or not is_file_record_valid(account, statements, line_ids, imported_lines, withdrawn):
         line_ids = frozenset(

@@ -174,9 +174,9 @@ def _is_renumbered(
     )
     if is_next and not any(map(str.isdigit, "".join(chain(*(line.references for line in lines))))):
         return False
-    ids = {stored_line.id for stored_line in list_numbered_lines(account, [statement])}
-    if any(stored_line.id in ids for stored_line in imported_lines):  # An interrupted import is being retried.
-        return False
+    ids = {stored_line.id for stored_line in imported_lines}
+    if any(stored_line.id in ids for stored_line in list_numbered_lines(account, [statement], ids)):
+        return False  # An interrupted import is being retried.
     pairs = list(_pair_by_balance(statement.opening, lines, range(len(lines)), imported_lines))
     is_same = all(
         hash_line(account, to_stored_line(lines[index])) == hash_line(account, stored_line)

@@ -3,9 +3,10 @@
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import date
 from enum import IntEnum
+from itertools import count
 from typing import Final, NamedTuple
 
 from operations.files.amounts import AccountCurrency
@@ -181,6 +182,8 @@ _INTEREST_WORDS: Final = re.compile(
     re.IGNORECASE,
 )
 _LINE_HASH_PREFIX: Final = b"posting-engine line of a statement\0"
+_ID_MARK: Final = bytes.fromhex("11e0b1a2c3")
+"""The end of every line id that does not depend on the line's text."""
 _NEXT_ID_HASH_PREFIX: Final = b"posting-engine again\0"
 
 
@@ -262,47 +265,83 @@ def to_stored_line(line: ParsedLine) -> StoredLine:
 
 
 def assign_line_ids(
-    account: bytes, lines: Iterable[StoredLine], used_ids: Collection[bytes], withdrawn_ids: Collection[bytes] = ()
+    account: bytes, lines: Iterable[StoredLine], used_ids: Collection[bytes], withdrawn: Mapping[bytes, StoredLine]
 ) -> list[StoredLine]:
-    """Assign ids to new statement lines. Each of several identical lines gets the first free id, so that an interrupted
-    import derives the same ids on retry.
+    """Assign ids to new statement lines. Each line gets the first free id of its outline, so that an interrupted import
+    derives the same ids on retry.
 
-    `used_ids` are the ids of imported lines. `withdrawn_ids` are the ids of withdrawn lines, which cannot be used
-    again.
+    `used_ids` are the ids of imported lines. The ids of `withdrawn` lines cannot be used again, and only a line with
+    the same text succeeds such a line, because a successor inherits accepted matches.
     """
     lines_by_id, repeat_counts = dict[bytes, StoredLine](), dict[bytes, int]()
+    withdrawn_hashes = {hash_line(account, line) for line in withdrawn.values()}
+
+    def find_free_id(
+        line: StoredLine, digest: bytes, derive: Callable[[bytes, int], bytes], *, is_successor: bool
+    ) -> bytes:
+        """Return the next free id of a withdrawn line with this text, if there is one, or else an id without a past."""
+        counter = hash_line(account, line) + digest if is_successor else digest
+        for number in count(repeat_counts.get(counter, 0)):
+            if number:
+                repeat_counts[counter] = number
+            id = first_unspent_id(first_id := derive(digest, number), withdrawn)
+            if id in used_ids or id in lines_by_id:
+                continue
+            if first_id not in withdrawn:
+                return b"" if is_successor else id
+            if is_successor and withdrawn[first_id].description == line.description:
+                return id
+        return b""
+
     for line in lines:
-        digest = hash_line(account, line)
-        id, count = b"", repeat_counts.get(digest, 0)
-        while not id or id in used_ids or id in lines_by_id:
-            id = first_unspent_id(derive_line_id(digest, count), withdrawn_ids)
-            count += 1
-        if count > 1:
-            repeat_counts[digest] = count
+        id, outline = b"", hash_outline(account, line)
+        if withdrawn_hashes and (digest := hash_line(account, line)) in withdrawn_hashes:
+            id = find_free_id(line, digest, derive_hashed_id, is_successor=True)
+            id = id or find_free_id(line, outline, derive_line_id, is_successor=True)
+        id = id or find_free_id(line, outline, derive_line_id, is_successor=False)
         lines_by_id[id] = StoredLine(id, *line[1:])
-    return attach_previous_ids(lines_by_id.values(), withdrawn_ids)
+    return attach_previous_ids(lines_by_id.values(), withdrawn)
 
 
 def assign_ids_per_statement(
-    account: bytes, lines: Iterable[tuple[str, StoredLine]], withdrawn_ids: Collection[bytes] = ()
+    account: bytes,
+    lines: Iterable[tuple[str, StoredLine]],
+    used_ids: Collection[bytes],
+    withdrawn_ids: Collection[bytes] = (),
 ) -> list[StoredLine]:
     """Assign ids that depend on each line's statement, so that identical lines of different statements stay distinct.
 
-    `lines` pairs each line with a string that identifies its statement.
+    `lines` pairs each line with a string that identifies its statement. A line keeps an id from an earlier release.
     """
     repeat_counts, lines_with_ids = Counter[tuple[bytes, str]](), list[StoredLine]()
     for statement, line in lines:
-        digest = hash_line(account, line)
-        id = derive_line_id(digest, repeat_counts[digest, statement], statement)
-        repeat_counts[digest, statement] += 1
+        digest, outline = hash_line(account, line), hash_outline(account, line)
+        id = derive_hashed_id(digest, repeat_counts[digest, statement], statement)
+        if id not in used_ids and id not in withdrawn_ids:
+            id = derive_line_id(outline, repeat_counts[outline, statement], statement)
+        repeat_counts.update(((digest, statement), (outline, statement)))
         lines_with_ids.append(line._replace(id=first_unspent_id(id, withdrawn_ids)))
     return attach_previous_ids(lines_with_ids, withdrawn_ids)
 
 
-def derive_line_id(digest: bytes, count: int, statement: str = "") -> bytes:
-    """Return the id of the line with this hash that follows `count` identical lines, within a statement if given."""
+def derive_line_id(outline: bytes, number: int, statement: str = "") -> bytes:
+    """Return the id of the line that follows `number` lines with this `hash_outline`, within a statement if given."""
+    return _mark_id(derive_hashed_id(outline, number, statement))
+
+
+def derive_hashed_id(digest: bytes, number: int, statement: str = "") -> bytes:
+    """Return the id that the releases before 0.6.0 have derived from `hash_line`, like `derive_line_id`."""
     digest = hashlib.sha256(digest + statement.encode()).digest() if statement else digest
-    return custom(hashlib.sha256(digest + count.to_bytes(8, "big")).digest())
+    return custom(hashlib.sha256(digest + number.to_bytes(8, "big")).digest())
+
+
+def is_hashed_id(id: bytes) -> bool:
+    """Return whether a line's id depends on its text, so that it confirms a guess after an erasure."""
+    return not id.endswith(_ID_MARK)
+
+
+def _mark_id(id: bytes) -> bytes:
+    return id[: -len(_ID_MARK)] + _ID_MARK
 
 
 def first_unspent_id(id: bytes, spent_ids: Collection[bytes]) -> bytes:
@@ -331,7 +370,13 @@ def attach_previous_ids(lines: Iterable[StoredLine], withdrawn_ids: Collection[b
 
 
 def _derive_next_id(id: bytes) -> bytes:
-    return custom(hashlib.sha256(_NEXT_ID_HASH_PREFIX + id).digest())
+    next_id = custom(hashlib.sha256(_NEXT_ID_HASH_PREFIX + id).digest())
+    return next_id if is_hashed_id(id) else _mark_id(next_id)
+
+
+def hash_outline(account: bytes, line: StoredLine) -> bytes:
+    """Return a hash of the line's *outline*, which is its amount, kind, reference and day, but not its text."""
+    return hash_line(account, line._replace(description=f"\0{line.description[:DAY_CHARACTERS]}"))
 
 
 def hash_line(account: bytes, line: StoredLine) -> bytes:

@@ -6,16 +6,26 @@ reference and the position remain, and stand in for the description:
 1. The line takes its batch from its neighbors in the statement ledger. Its date is the day between theirs whose stated
    balances need its amount, or otherwise the date of a neighbor.
 2. If neither its reference nor an accepted match links the line, it settles an unmatched entry of the same amount.
-3. The id is a hash of the contents, so the import of a file recognizes the line, and does not store its text again.
+3. The id is a hash of the line's outline, so the import of a file recognizes the line, and does not store its text
+   again.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
+from functools import cache
 from typing import Final
 
 from apps.matching.entries import EntryTable
-from apps.matching.lines import DayBalances, StoredLine, derive_line_id, hash_line, is_bank_line
+from apps.matching.lines import (
+    DayBalances,
+    StoredLine,
+    derive_hashed_id,
+    derive_line_id,
+    hash_line,
+    hash_outline,
+    is_bank_line,
+)
 from apps.matching.matcher import MatchResult, MatchState
 from apps.matching.ordering import StatementNumber
 
@@ -93,19 +103,43 @@ def recognize_redacted(
     file_lines: Iterator[StoredLine],
     lines: Sequence[StoredLine],
     redacted_ids: Collection[bytes],
+    withdrawn: Iterable[StoredLine],
     numbers: Collection[StatementNumber],
 ) -> list[StoredLine]:
     """Return `lines` with the descriptions that a file has for the redacted ones. Never store or show the result."""
     redacted = {(line.id, *line.previous_ids)[-1]: line for line in lines if line.id in redacted_ids}
     amounts, descriptions = {line.amount for line in redacted.values()}, dict[bytes, str]()
-    hashes = Counter(hash_line(account, line) for line in lines if line.amount in amounts)
-    for line in {line for line in file_lines if line.amount in amounts}:
-        digest = hash_line(account, line)
+    others = [line for line in (*lines, *withdrawn) if line.amount in amounts]
+    hidden_counts = Counter(line.amount for line in others if line.description.endswith(REDACTED_TEXT))
+    digest_counts = Counter(
+        hash_contents(account, line) for line in others for hash_contents in (hash_line, hash_outline)
+    )
+
+    @cache
+    def find_ids(digest: bytes, derive: Callable[[bytes, int, str], bytes], day: date, amount: int) -> list[bytes]:
         statements = [
             "",
-            *(f"{number.day} {number.number}" for number in numbers if number.day >= line.day - DAYS_APART_MAX),
+            *(f"{number.day} {number.number}" for number in numbers if number.day >= day - DAYS_APART_MAX),
         ]
-        repeats = hashes[digest] + sum(other.amount == line.amount for other in redacted.values())
-        ids = (derive_line_id(digest, count, statement) for statement in statements for count in range(repeats))
-        descriptions |= {redacted[id].id: line.description for id in ids if id in redacted}
+        counts = range(digest_counts[digest] + hidden_counts[amount])
+        ids = (derive(digest, count, statement) for statement in statements for count in counts)
+        return [redacted[id].id for id in ids if id in redacted]
+
+    file_counts = Counter(line for line in file_lines if line.amount in amounts)
+    visible_counts, fallbacks = (
+        Counter(hash_line(account, line) for line in lines if line.amount in amounts),
+        dict[bytes, str](),
+    )
+    for line, file_count in file_counts.items():
+        exact_ids = find_ids(digest := hash_line(account, line), derive_hashed_id, line.day, line.amount)
+        # Several texts can share an outline. A text that no visible line accounts for is the likeliest.
+        ids = [
+            id
+            for id in find_ids(hash_outline(account, line), derive_line_id, line.day, line.amount)
+            if id not in descriptions
+        ]
+        missing_count = max(file_count - visible_counts[digest] - len(exact_ids), 0)
+        descriptions |= dict.fromkeys([*exact_ids, *ids[:missing_count]], line.description)
+        fallbacks |= dict.fromkeys(ids, line.description)
+    descriptions = fallbacks | descriptions
     return [line._replace(description=descriptions[line.id]) if line.id in descriptions else line for line in lines]

@@ -466,8 +466,10 @@ class StatementLedger:
             None if balance is None else (balance.debits_posted, balance.credits_posted) for balance in balances
         )
 
-    def post_lines(self, lines: Sequence[StoredLine], ledger: int) -> None:
+    def post_lines(self, lines: Sequence[StoredLine], ledger: int) -> set[bytes]:
         """Store statement lines by posting one transfer per line, in order.
+
+        If a concurrent import has used some of the ids for other texts, stop early and return those ids.
 
         The first line is acknowledged before the others are sent, because it may be the opening balance, without which
         no later file would fit.
@@ -479,9 +481,13 @@ class StatementLedger:
                 _build_line_transfer(line, self.statements, counter_account, ledger)
                 for line in lines[start : start + size]
             ]
-            _require_posted(self._client.post_batch(batch).results())
+            results = self._client.post_batch(batch).results()
+            if taken_ids := {bytes(result.id) for result in results if result.outcome.name.startswith("ID_REUSED")}:
+                return taken_ids
+            _require_posted(results)
             start, size = start + size, BATCH_TRANSFERS
         self._posting_order |= dict.fromkeys(line.id for line in lines)
+        return set()
 
     def _find_counter_account(self, ledger: int) -> bytes:
         """Return the id of the contra account for the transfers that store statement lines, creating the account if

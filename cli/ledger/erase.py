@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from apps.matching.lines import is_hashed_id
 from apps.matching.session.linked_lines import find_linked_lines
 from engine.exit_codes import EngineStopped, ExitCode, require
 from operations.common.account_names import format_typed_id
@@ -82,7 +83,7 @@ class _Report(NamedTuple):
     counts: dict[str, int | None]
     only_hidden: dict[str, int | None]
     hash_count: int | None
-    """The number of redacted transfers whose rows keep a hash of their texts."""
+    """The number of redacted transfers and statement lines that keep a hash of their texts or annotations."""
     kept_legs: list[bytes]
     """The legs that carry the customer's money between other accounts, and have texts of their own."""
     other_copies: list[OtherCopy]
@@ -187,7 +188,10 @@ def _erase(server: Server, client: Client, ids: Sequence[bytes], *, is_dry_run: 
                 f"account {format_typed_id(account.id)} was not redacted ({result.outcome.name}): run the command again"
             )
             require(result.posted, ExitCode.REFUSED, message)
-    return _Report(counts, only_hidden, None if traces is None else traces.hashes, kept_legs, [])
+    hashed_lines = transfers.to_redact.keys() & filter(is_hashed_id, lines)
+    return _Report(
+        counts, only_hidden, None if traces is None else len(traces.hashed_ids | hashed_lines), kept_legs, []
+    )
 
 
 def _read_accounts(client: Client, ids: Sequence[bytes], *, must_be_closed: bool) -> list[AccountState]:

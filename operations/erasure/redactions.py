@@ -14,24 +14,26 @@ CALLS_IN_FLIGHT: Final = 3
 
 
 class Traces(NamedTuple):
-    """The numbers of redacted transfers whose texts could not be erased completely."""
+    """The redacted transfers whose texts could not be erased completely."""
 
     plain_texts: int
-    hashes: int
+    hashed_ids: set[bytes]
 
 
 def redact_transfers(server: Server, *id_lists: Iterable[bytes]) -> Traces:
     """Redact the transfers of one list after the other. Raises `EngineStopped`."""
 
-    def redact(ids: Sequence[bytes]) -> Sequence[AnnotationResult]:
+    def redact(ids: Sequence[bytes]) -> Iterable[tuple[bytes, AnnotationResult]]:
         changes = [AnnotationChange(id=new_id_bytes(), transfer=id, redact=True) for id in ids]
-        return list(server.call(server.posting.AnnotateTransfers, AnnotateTransfersRequest(changes=changes)).results)
+        response = server.call(server.posting.AnnotateTransfers, AnnotateTransfersRequest(changes=changes))
+        return zip(ids, response.results, strict=True)
 
-    plain_count = hash_count = 0
+    plain_count, hashed_ids = 0, set[bytes]()
     with ThreadPoolExecutor(CALLS_IN_FLIGHT) as pool:
         for ids in id_lists:
             parts = pool.map(redact, batched(ids, CHANGES_MAX, strict=False), buffersize=CALLS_IN_FLIGHT)
-            for result in chain.from_iterable(parts):
+            for id, result in chain.from_iterable(parts):
                 plain_count += result.has_permanent_texts
-                hash_count += result.has_text_hash
-    return Traces(plain_count, hash_count)
+                if result.has_text_hash:
+                    hashed_ids.add(id)
+    return Traces(plain_count, hashed_ids)

@@ -274,7 +274,7 @@ class MatchingSession:
             if lines:
                 self.statement_ledger.withdraw_lines(lines)
                 self.lines = self.statement_ledger.load_lines()
-            file = derive_file_id(self.statement_ledger.statements, statements_by_path[path])
+            file = self._derive_file_id(statements_by_path[path])
             if self.files.pop(file, None) is not None:
                 self.statement_ledger.delete_file(file, self._ensure_statement_ledger())
             if any(stated_file == file for stated_file, _ in self._day_balances):
@@ -301,12 +301,18 @@ class MatchingSession:
         if ledger.redacted:
             hidden = {line.id: line for line in self.lines if line.id in ledger.redacted}
             file_lines = iterate_lines(statements)
-            self.lines = recognize_redacted(ledger.statements, file_lines, self.lines, hidden, self.statement_numbers)
+            self.lines = recognize_redacted(
+                ledger.statements, file_lines, self.lines, hidden, ledger.withdrawn.values(), self.statement_numbers
+            )
         try:
             yield
         finally:
             if hidden:
                 self.lines = [hidden.get(line.id, line) for line in self.lines]
+
+    def _derive_file_id(self, statements: Sequence[ParsedStatement]) -> bytes:
+        known_ids = {*self.files, *(file for file, _ in self._day_balances)}
+        return derive_file_id(self.statement_ledger.statements, statements, known_ids)
 
     def _reword_repeated_lines(self, statements: list[ParsedStatement]) -> list[ParsedStatement]:
         return reword_repeated_lines(
@@ -338,10 +344,10 @@ class MatchingSession:
             self.statement_ledger.save_zero_balance_day(day, self._ensure_statement_ledger())
             self._zero_balance_day = day
         if new_lines:
-            self.statement_ledger.post_lines(new_lines, self._ensure_statement_ledger())
-            self._require_no_concurrent_import(new_lines)
+            taken_ids = self.statement_ledger.post_lines(new_lines, self._ensure_statement_ledger())
+            self._require_no_concurrent_import(new_lines, taken_ids)
             self.lines += new_lines
-        file = derive_file_id(account, statements)
+        file = self._derive_file_id(statements)
         recorded_ids = self.files.get(file, frozenset())
         if not is_file_record_valid(account, statements, recorded_ids, self.lines, withdrawn):
             lines = collect_file_line_ids(account, statements, self.lines, new_lines)
@@ -393,26 +399,26 @@ class MatchingSession:
             message = f"no line matches, and {reference} is posted with debit and credit swapped"
             raise MatchingError(f"{message}: pass --money-in {opposite_side}, or reverse the wrong transfers")
 
-    def _require_no_concurrent_import(self, new_lines: Sequence[StoredLine]) -> None:
+    def _require_no_concurrent_import(self, new_lines: Sequence[StoredLine], taken_ids: set[bytes]) -> None:
         """Detect whether another process imported bank statements at the same time. It may have posted the same
         statement with different wording.
 
         If any of `new_lines` were posted after that process's lines, withdraw those new lines and raise
-        `MatchingError`.
+        `MatchingError`. Also raise it if that process has taken some of their ids.
         """
-        if not is_bank_line(new_lines[0]) or self.statement_ledger.load_turnover() == sum(
-            abs(line.amount) for line in chain(self.lines, new_lines)
-        ):
+        turnover = sum(abs(line.amount) for line in chain(self.lines, new_lines))
+        if not taken_ids and (not is_bank_line(new_lines[0]) or self.statement_ledger.load_turnover() == turnover):
             return
         new_ids, known_ids, current_lines = (
-            {line.id for line in new_lines},
+            {line.id for line in new_lines} - taken_ids,
             {line.id for line in self.lines},
             self.statement_ledger.load_lines(),
         )
         after_foreign = dropwhile(
-            lambda line: line.id in new_ids or line.id in known_ids or not is_bank_line(line), current_lines
+            lambda line: line.id in new_ids or line.id in known_ids or not (is_bank_line(line) or line.id in taken_ids),
+            current_lines,
         )
-        if late_lines := [line for line in after_foreign if line.id in new_ids]:
+        if (late_lines := [line for line in after_foreign if line.id in new_ids]) or taken_ids:
             self.statement_ledger.withdraw_lines(late_lines)
             self.read_lines()
             raise MatchingError(

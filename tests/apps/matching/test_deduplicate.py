@@ -77,13 +77,13 @@ def test_identical_lines_in_differently_numbered_statements_are_all_imported(
     first: list[ParsedStatement], second: list[ParsedStatement], new: list[int], arrived: int
 ) -> None:
     known = taken([], *first)
-    found = find_new_lines(ACCOUNT, second, known, EURO, (), collect_statement_numbers(first))
+    found = find_new_lines(ACCOUNT, second, known, EURO, {}, collect_statement_numbers(first))
     assert amounts(found) == new
-    rest = find_new_lines(ACCOUNT, second, [*known, *found[:arrived]], EURO, (), collect_statement_numbers(first))
+    rest = find_new_lines(ACCOUNT, second, [*known, *found[:arrived]], EURO, {}, collect_statement_numbers(first))
     assert rest == found[arrived:], "who was cut off takes the rest"
     for again in (first, second):
         assert (
-            find_new_lines(ACCOUNT, again, [*known, *found], EURO, (), collect_statement_numbers([*first, *second]))
+            find_new_lines(ACCOUNT, again, [*known, *found], EURO, {}, collect_statement_numbers([*first, *second]))
             == []
         )
 

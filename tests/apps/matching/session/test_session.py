@@ -17,7 +17,7 @@ from grpc import StatusCode
 from apps.matching import reader
 from apps.matching.commands.change_reporter import ChangeReporter
 from apps.matching.commands.output import describe_opening_difference, describe_skipped_batches
-from apps.matching.lines import ParsedLine, ParsedStatement, is_fee_or_interest
+from apps.matching.lines import ParsedLine, ParsedStatement, derive_hashed_id, hash_line, is_fee_or_interest
 from apps.matching.matcher import MatchState, OpenItem
 from apps.matching.session import session as match_session
 from apps.matching.session.folder_watch import watch_folder
@@ -218,6 +218,8 @@ def test_lines_parsed_differently_by_an_earlier_version_are_deduplicated(
     file = saved(tmp_path, "a.sta", TAKEN_BEFORE)
     with monkeypatch.context() as earlier:
         earlier.setattr(match_session, "reword_repeated_lines", as_read_before)
+        earlier.setattr("apps.matching.lines.hash_outline", hash_line)
+        earlier.setattr("apps.matching.lines.derive_line_id", derive_hashed_id)
         assert session.import_files([file]) == {}
     assert [one.id.hex() for one in session.lines] == IDS_BEFORE
     later = of_a_day(61, 12300, 500, day=3).replace("NL1", "NL20INGB0001234567EUR")
