@@ -8,6 +8,7 @@
 4. From `FIRST_ERASURE_SEED` on, some cases have texts, and name a customer who is redacted before or during
    the decision.
 5. After each recovery and at the end, every request that was ever sent is repeated blindly, and all cases are checked.
+   From `FIRST_CONTROL_SEED` on, thresholds, renames and lost keys are then checked too.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -31,6 +33,7 @@ from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from postingengine.v1.payment_pb2 import PostPaymentsRequest
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
+from tests.checker.approvals.controls import FIRST_CONTROL_SEED, Controls
 from tests.checker.approvals.customers import FIRST_ERASURE_SEED, Customers
 from tests.checker.approvals.routers import Caller, find_address, name_caller
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, RETRY_PAUSE_S, Attempt, send
@@ -105,6 +108,8 @@ class Office:
         self._numbers, self._prepared_cluster_id = count(1), ""
         self._cases, self._approved_writes = list[Case](), list[Case]()
         self._customers = Customers(cluster, books, self._rng) if seed >= FIRST_ERASURE_SEED else None
+        call = partial(self._call, is_repaired=True)
+        self._controls = Controls(cluster, books, call, self._rng, COUNTS) if seed >= FIRST_CONTROL_SEED else None
 
     # Calls.
 
@@ -321,6 +326,8 @@ class Office:
             case = next(filter(lambda case: case.request.id == proposal.id, self._cases), None)
             if case is None or case.decisions:
                 await self._call(Caller.MAKER, _decide(proposal, approves=False), is_repaired=True)
+        if self._controls:
+            await self._controls.check()
 
     async def _check_dry_run(self) -> None:
         """Propose a marked transfer, and require a dry run of it. `_check_effects` shows that nothing has moved."""

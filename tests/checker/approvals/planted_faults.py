@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from engine.core.formats.records import AMOUNT
 from engine.core.proposal_rules import _check_decision, update_proposals
 from engine.core.proposals import ProposalChange
 from engine.core.settings_change import ApplyProposal, BecomeCluster
@@ -43,6 +44,14 @@ def _add_only_new_trees(ring, other):
     return ring._replace([*ring.trees.values(), *(tree for id, tree in other.trees.items() if id not in ring.trees)])
 
 
+def _limit_each_transfer(transfers, thresholds, **_):
+    return transfers[:, AMOUNT] > thresholds
+
+
+async def _keep_searching(*_):
+    return set()
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "proposer-approves-itself": {f"{_RULES}.is_same_person": lambda *_: False},
     "approval-ignores-its-digest": {f"{_RULES}._check_decision": _ignore_digest},
@@ -55,5 +64,8 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "redaction-destroys-no-key": {"engine.storage.erasure.key_file.KeyFile.destroy_keys": lambda *_: None},
     "merge-keeps-destroyed-keys": {"engine.storage.erasure.key_ring.KeyRing.merge": _add_only_new_trees},
     "proposal-is-logged-plain": {"engine.service.api.proposals.seal_proposal": lambda proposal, _: proposal},
+    "threshold-limits-each-transfer": {"engine.access.owner_scope.mask_excess": _limit_each_transfer},
+    "rename-needs-no-approval": {"engine.service.api.ledgers._is_first_group": lambda _: False},
+    "lost-key-is-awaited": {"engine.service.erasure.key_exchange.KeyExchange.find_lost_trees": _keep_searching},
 }
 """The replacements that plant each fault, by the dotted name of their target."""

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.checker.__main__ import main
+from tests.checker.approvals.controls import FIRST_CONTROL_SEED
 from tests.checker.approvals.customers import FIRST_ERASURE_SEED
 from tests.checker.approvals.office import COUNTS, KINDS
 from tests.checker.approvals.planted_faults import PLANTED_FAULTS
@@ -27,6 +28,11 @@ ERASURE_VIOLATIONS = {
     "redaction-destroys-no-key": "key outlasts its redaction",
     "merge-keeps-destroyed-keys": "key outlasts its redaction",
     "proposal-is-logged-plain": "proposal outlasts its erasure",
+}
+CONTROL_VIOLATIONS = {
+    "threshold-limits-each-transfer": "request above its threshold needs no approval",
+    "rename-needs-no-approval": "ledger is renamed without approval",
+    "lost-key-is-awaited": "proposal without its key does not end",
 }
 ERASURE_SEED = FIRST_ERASURE_SEED + 14
 """A short history with a restore."""
@@ -54,6 +60,12 @@ def test_proposals_are_safe_while_their_customers_are_erased():
     assert COUNTS["erased and rejected"]
 
 
+def test_thresholds_renames_and_lost_keys_follow_their_rules_after_a_restore():
+    COUNTS.clear()
+    assert MODE.check(parse_script(FIRST_GROUP_IS_LOST), FIRST_CONTROL_SEED).violation is None
+    assert all(COUNTS[kind] for kind in ("above a threshold", "within a threshold", "renames", "lost keys")), COUNTS
+
+
 @pytest.mark.parametrize("seed", seeds(1, 20, first=3))
 def test_a_restore_of_an_early_first_group_repeats_no_change_of_roles(seed):
     assert MODE.check(parse_script(FIRST_GROUP_IS_LOST), seed).violation is None
@@ -75,6 +87,7 @@ def test_every_kind_of_command_is_proposed_under_disasters():
         *seeds(0, 100, first=FIRST_COMPLETE_SEED),
         *seeds(0, 30, first=FIRST_PERIOD_SEED),
         *seeds(0, 30, first=FIRST_ERASURE_SEED + 1),
+        *seeds(0, 10, first=FIRST_CONTROL_SEED),
     ],
 )
 def test_proposals_are_safe_on_further_seeds(mode, seed):
@@ -85,11 +98,16 @@ def test_proposals_are_safe_on_further_seeds(mode, seed):
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_fault_only_if_it_is_planted(name):
     first_seed = ERASURE_SEED if name in ERASURE_VIOLATIONS else 1
+    first_seed = FIRST_CONTROL_SEED if name in CONTROL_VIOLATIONS else first_seed
     for seed in range(first_seed, first_seed + TRIED_SEEDS_MAX):
-        scenario = parse_script(FIRST_GROUP_IS_LOST) if "revives" in name else MODE.generate(seed)
+        scenario = (
+            parse_script(FIRST_GROUP_IS_LOST)
+            if "revives" in name or name in CONTROL_VIOLATIONS
+            else MODE.generate(seed)
+        )
         with plant(name):
             violation = MODE.check(scenario, seed).violation
-        if violation is not None and violation.kind == (VIOLATIONS | ERASURE_VIOLATIONS)[name]:
+        if violation is not None and violation.kind == (VIOLATIONS | ERASURE_VIOLATIONS | CONTROL_VIOLATIONS)[name]:
             assert MODE.check(scenario, seed).violation is None
             return
     pytest.fail(f"no seed finds {name}")
