@@ -24,9 +24,9 @@ from engine.payments.stored_legs import Leg, has_several_payees
 from engine.payments.terms import Terms, find_reservation_label
 from postingengine.common.amounts import AMOUNT_ALL, minor_units, whole_units
 from postingengine.common.faults import invalid
-from postingengine.common.ids import NO_ID, Id
+from postingengine.common.ids import NO_ID, Id, as_id
 from postingengine.common.ledgers import Ledger
-from postingengine.common.leg_ids import leg_id
+from postingengine.common.leg_ids import hash_label, leg_id
 from postingengine.common.payments import Adjust, Commit, Payment, Refund
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.shares import key_legs
@@ -71,6 +71,8 @@ def follow(leg: Leg, kind: Kind, amount: int, id: Id, flags: int = 0) -> Transfe
 
 def add_request_fields(payment: Payment, legs: Sequence[Transfer], *, are_linked: bool = True) -> list[Transfer]:
     """Give legs the flags, the code, the reference and the value date of their request, but not its texts."""
+    if not (payment.flags or payment.code or payment.effective_at or payment.keyed_legs) and payment.reference is None:
+        return list(legs)
     # A release has no check that FORCE could skip.
     release_flags = (
         payment.flags & ~Flag.FORCE if payment.flags and isinstance(payment.action, Commit) else payment.flags
@@ -116,7 +118,7 @@ def select_hold(legs: Sequence[Leg], named_id: bytes) -> Sequence[Leg]:
 def build_ending(payment: Payment, hold: Sequence[Leg], terms: Terms | None, amount: int) -> ChangeLegs:
     """Return the legs that commit an amount of a hold, or that release the hold if there are no `terms`."""
     keep_rest = isinstance(payment.action, Commit) and payment.action.keep_rest
-    is_forced = bool(payment.flags & Flag.FORCE)
+    is_forced = Flag.FORCE in payment.flags
     parts = [0] * len(hold) if terms is None else allocate_commit(terms, hold, amount, is_forced=is_forced)
     # An empty reservation cannot be extended, so it could expire before its release and have the chain refused.
     skips_empty = any(leg.is_extended for leg in hold)
@@ -129,7 +131,7 @@ def build_ending(payment: Payment, hold: Sequence[Leg], terms: Terms | None, amo
     needed = needed or [(next((leg for leg in reversed(hold) if leg.total), hold[0]), 0)]
     legs = list[Transfer]()
     for leg, part in needed:
-        id = leg_id(payment.id, f"source:{len(legs)}") if legs else payment.id
+        id = hash_label(as_id(payment.id), f"source:{len(legs)}") if legs else payment.id
         flags = Flag.KEEP_REST.value if keep_rest else 0
         legs.append(follow(leg, Kind.COMMIT, part, id, flags) if part else follow(leg, Kind.RELEASE, 0, id))
     return ChangeLegs(legs)
@@ -213,7 +215,7 @@ def build_refund(id: Id, refund: Refund, legs: Sequence[PaidLeg], amount: int, l
             raise MoreCommitsNeeded
         for commit, share in zip(commits, shares, strict=True):
             if share:
-                own_id = leg_id(id, format_id(commit.id)) if reversals else id
+                own_id = hash_label(as_id(id), format_id(commit.id)) if reversals else id
                 reversal = _reverse(leg, commit, AMOUNT_ALL if is_all else share, own_id, ledger)
                 reversals.append(copy_with(reversal, expected_total=commit.reversed) if expects_totals else reversal)
     if len(reversals) > REVERSALS_MAX:

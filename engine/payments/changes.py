@@ -113,12 +113,14 @@ class PlannedChange(PlannedPayment):
     """A later request on its way to an outcome. Its coroutines raise `CallFailed` or the client's `Fault`."""
 
     _plan: Plan
+    _amount: int
     _states: list[PaymentState]
     """The state of each named payment."""
 
     def __init__(self, call: PaymentCall, payment: Payment, location: Location | None) -> None:
         """Without a `location`, the request finds its payments itself."""
         self._call, self._payment, self._location, self._id = call, payment, location, as_id(payment.id)
+        self._followed_ids = list_followed_ids(payment)
         self._commits_max = USUAL_COMMITS_MAX if isinstance(payment.action, Refund) else 0
         self._turn: tuple[bytes, int] | None = None
         self._only_group: int | None = None
@@ -133,6 +135,7 @@ class PlannedChange(PlannedPayment):
             await call.give_way(sum(len(state.legs) for state in self._states))
             self.ledger = ledger = await self._find_ledger()
             change = describe_change(self._payment, ledger)
+            self._amount = int(change.amounts[0])
             if own_plan := next((decode_plan(state.own_plan) for state in logs if state.own_plan), None):
                 may_be_partial = len(own_plan.bases) > 1 and not call.is_dry_run
                 if may_be_partial and await append_plan(call, own_plan) is Appending.OUTDATED:
@@ -160,7 +163,7 @@ class PlannedChange(PlannedPayment):
 
     async def _read(self) -> list[PaymentState]:
         """Read the versions of the payments, and then or at the same time their states. Return the former."""
-        call, ids = self._call, list_followed_ids(self._payment)
+        call, ids = self._call, self._followed_ids
         self._only_group = await call.groups.cluster.find_only_group(call.deadline_s)
         is_direct = self._location is None and len(ids) == 1 and may_read_all_ledgers(call.context)
         if is_direct and (group := await self._find_coordinator(ids[0])) is not None:  # No roles must be checked.
@@ -203,7 +206,7 @@ class PlannedChange(PlannedPayment):
         self._commits_max = REVERSALS_MAX + 1
 
     async def _find_ledger(self) -> Ledger:
-        call, named_id = self._call, list_followed_ids(self._payment)[0]
+        call, named_id = self._call, self._followed_ids[0]
         ledger = await call.find_ledger(next(leg.ledger for leg in self._states[0].legs if leg.id == named_id))
         if self._payment.ledger is not None and (stated := await call.find_ledger(self._payment.ledger)) != ledger:
             raise invalid(f"ledger must be {ledger.code}, as in the earlier payment; got {stated.code}", "ledger")
@@ -220,14 +223,14 @@ class PlannedChange(PlannedPayment):
     async def _read_terms(self, state: PaymentState, legs: Sequence[Leg]) -> Terms:
         if len(legs) < len(state.legs):
             return derive_terms(legs)
-        if state.terms is None and self._payment.flags & Flag.FORCE:  # An excess may be due to a further destination.
+        if state.terms is None and Flag.FORCE in self._payment.flags:  # An excess may be due to a further destination.
             return await read_terms(self._call, legs)
         is_read = self._only_group is not None or not has_several_payees(legs)
         return await read_terms(self._call, legs, state.terms, is_read=is_read)
 
     async def _build_legs(self) -> ChangeLegs:
-        payment, action, ids = self._payment, self._payment.action, list_followed_ids(self._payment)
-        amount = int(describe_change(payment, self.ledger).amounts[0])
+        payment, action, ids = self._payment, self._payment.action, self._followed_ids
+        amount = self._amount
         if isinstance(action, Refund):
             refunded = list[RefundedPayment]()
             for index, (id, state) in enumerate(zip(ids, self._states, strict=True)):
@@ -250,12 +253,12 @@ class PlannedChange(PlannedPayment):
             return None
         if stored[0].id != self._id:
             return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
-        amount = int(describe_change(payment, self.ledger).amounts[0])
+        amount = self._amount
         if isinstance(action, Refund):
             originals = await call.own_session.look_up([leg.followed for leg in stored if leg.kind == Kind.REVERSE])
             payments = [state.legs for state in self._states]
             return unplanned_requests.match_refund(action, amount, payments, stored, originals)
-        hold = change_legs.select_hold(self._states[0].legs, list_followed_ids(payment)[0])
+        hold = change_legs.select_hold(self._states[0].legs, self._followed_ids[0])
         if isinstance(action, Adjust):
             return unplanned_requests.match_adjustment(action, amount, hold, stored, self.ledger)
         return unplanned_requests.match_ending(payment, amount, hold, stored)

@@ -71,7 +71,7 @@ class _Lane:
         self._next_flush: asyncio.Handle | None = None
 
     def put(self, operation: ReadOperation | LogEntry, deadline_s: float) -> asyncio.Future[Result | Fault]:
-        """Queue an operation. It is not sent if the returned future is cancelled in time."""
+        """Queue an operation. It is not sent if the returned future is done by then."""
         self._waiting.append(waiter := _Waiter(encode_message(operation), deadline_s, self._loop.create_future()))
         if self._next_flush is None:
             schedule = partial(self._loop.call_later, OVERTAKE_S) if self._requests else self._loop.call_soon
@@ -153,11 +153,15 @@ class PaymentGroups:
         return lane.put(operation, deadline_s)
 
     async def _wait(self, group: int, future: asyncio.Future[Result | Fault], deadline_s: float) -> Result | Fault:
+        timer = future.get_loop().call_at(deadline_s, self._time_out, group, future)
         try:
-            async with asyncio.timeout_at(deadline_s):
-                return await future
-        except TimeoutError:
-            return self.cluster.build_timeout_fault(group)._replace(logged=Logged.UNKNOWN)
+            return await future
+        finally:
+            timer.cancel()
+
+    def _time_out(self, group: int, future: asyncio.Future[Result | Fault]) -> None:
+        if not future.done():
+            future.set_result(self.cluster.build_timeout_fault(group)._replace(logged=Logged.UNKNOWN))
 
 
 def _unwrap(result: Result | Fault) -> Result | None:

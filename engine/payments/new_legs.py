@@ -11,34 +11,45 @@ The first leg has the payment's id. The id of every other leg derives from that 
 """
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
+
+import msgspec
 
 from engine.payments.allocation import allocate
 from engine.payments.terms import INTO_VIA, PART_LABEL, SHARE_LABEL, Terms, get_account
-from postingengine.common.destinations import LEGS_MAX, Destination, fill_in_order
+from postingengine.common.destinations import LEGS_MAX, Destination, check_order, fill_in_order
 from postingengine.common.faults import invalid
-from postingengine.common.ids import as_id
-from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.ids import NO_ID, as_id, copy_placement_key
+from postingengine.common.leg_ids import hash_label, require_placement_key
 from postingengine.common.payments import Pay
-from postingengine.common.rows import Flag, Kind
-from postingengine.common.shares import key_legs
-from postingengine.common.sources import legs_from_sources
-from postingengine.common.transfers import Transfer, copy_with
+from postingengine.common.rows import Flag
+from postingengine.common.sources import list_source_flags
+from postingengine.common.transfers import Transfer
 
 ACCOUNTS_MAX: Final = 1000
 """The most sources, and the most parts, of one payment."""
+SOURCE_LABEL: Final = "source"
 BALANCING_FLAGS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 
-NumberedLegs: TypeAlias = list[tuple[int, Transfer]]
-"""Legs, each with the index of its destination."""
+
+class NewLeg(msgspec.Struct, gc=False):
+    """The fields in which the legs of a new payment differ."""
+
+    debit: bytes
+    credit: bytes
+    amount: int
+    flags: int
+    destination: int
+    """The index of the destination that the leg pays, or `INTO_VIA`."""
+    id: bytes = b""
 
 
-def check_accounts(pay: Pay, flags: Flag) -> None:
+def check_accounts(pay: Pay, flags: int) -> None:
     """Raise `InvalidItem` unless the accounts of a payment fit together, and fit its options."""
     for name, accounts in (("sources", pay.sources), ("destinations", pay.destinations)):
         if not 1 <= len(accounts) <= ACCOUNTS_MAX:
             raise invalid(f"{name} must have 1 to {ACCOUNTS_MAX} accounts; got {len(accounts)}", name)
-    sources, destinations = {as_id(id, "sources") for id in pay.sources}, set(map(get_account, pay.destinations))
+    sources, destinations = set(pay.sources), set(map(get_account, pay.destinations))
     if pay.expires_after_s and not pay.reserve:
         raise invalid("expires_after_s is allowed only for a reservation", "expires_after_s")
     if pay.via is None:
@@ -46,56 +57,79 @@ def check_accounts(pay: Pay, flags: Flag) -> None:
             raise invalid("destinations must differ from all sources", "destinations")
     elif pay.reserve:
         raise invalid("a reservation cannot use via: reserve for that account, and pay on after the commit", "via")
-    elif as_id(pay.via, "via") in sources | destinations:
+    elif pay.via in sources | destinations:
         raise invalid("via must differ from all sources and destinations", "via")
     elif flags & BALANCING_FLAGS:
         raise invalid("a balancing flag cannot be used with via, which must pass on what it receives", "flags")
 
 
-def build_legs(terms: Terms, template: Transfer, *, keyed_legs: bool, uses_tranches: bool = True) -> NumberedLegs:
-    """Return the legs of a payment, which copy all but the accounts from `template`. Raises `InvalidItem`.
+def build_legs(
+    terms: Terms, id: bytes, amount: int, flags: int, *, is_reserved: bool, keyed_legs: bool, uses_tranches: bool = True
+) -> list[NewLeg]:
+    """Return the legs that divide an amount of minor units. Raises `InvalidItem`.
 
-    `template` has the payment's id, and the amount to divide in minor units. Without `uses_tranches`, debts and caps
-    get one leg each (`fill_in_order`).
+    Without `uses_tranches`, debts and caps get one leg each (`fill_in_order`).
     """
-    legs_max = LEGS_MAX if uses_tranches else 0
+    sources, has_weights, legs_max = terms.sources, bool(terms.destinations[0].weight), LEGS_MAX * uses_tranches
     if terms.via:
-        legs = [(INTO_VIA, leg) for leg in legs_from_sources(terms.sources, copy_with(template, credit=terms.via))]
-        onward = copy_with(template, debit=terms.via, id=leg_id(template.id, f"{SHARE_LABEL}:0"))
-        for index, leg in _pay_destinations(terms, onward, legs_max - len(terms.sources)):
-            has_weight = bool(terms.destinations[index].weight)
-            legs.append(
-                (index, copy_with(leg, id=leg_id(template.id, f"{SHARE_LABEL}:{index}")) if has_weight else leg)
-            )
+        legs = _take_from_sources(sources, NewLeg(sources[0], terms.via, amount, flags, INTO_VIA))
+        onward_legs = _pay_destinations(terms, terms.via, amount, flags, legs_max - len(sources))
+        _label_legs(legs, id, SOURCE_LABEL)
+        _label_legs(onward_legs, hash_label(id, f"{SHARE_LABEL}:0"), "")
+        for leg in onward_legs if has_weights else ():
+            leg.id = hash_label(id, f"{SHARE_LABEL}:{leg.destination}")
+        legs += onward_legs
     else:
-        legs = _pay_destinations(terms, copy_with(template, debit=terms.sources[0]), legs_max)
-        if len(terms.sources) > 1:
+        legs = _pay_destinations(terms, sources[0], amount, flags, legs_max)
+        if len(sources) > 1:
             _check_matrix(terms, len(legs))
-            legs = [(index, part) for index, leg in legs for part in legs_from_sources(terms.sources, leg)]
-        if len(terms.destinations) > 1 or terms.destinations[0].weight:
-            legs = _number_legs(terms, legs, template, keyed_legs=keyed_legs)
-            keyed_legs = keyed_legs and template.kind != Kind.RESERVE
-    if not keyed_legs:
-        return legs
-    return list(zip((index for index, _ in legs), key_legs([leg for _, leg in legs]), strict=True))
+            legs = [part for leg in legs for part in _take_from_sources(sources, leg)]
+        if len(terms.destinations) == 1 and not has_weights:
+            _label_legs(legs, id, SOURCE_LABEL)
+        elif is_reserved:  # The labels mark the legs as one hold, so keyed legs keep them.
+            _label_legs(legs, id, SHARE_LABEL if has_weights else PART_LABEL, is_keyed=keyed_legs)
+            return legs
+        else:
+            _label_legs(legs, id, "")
+    if keyed_legs:
+        _label_legs(legs, id, "", is_keyed=True)
+    return legs
 
 
-def list_ordered_destinations(terms: Terms) -> list[Destination]:
-    """Return the destinations that a payment fills in order, or none if they have weights."""
-    payees = (payee for payee in terms.destinations if not payee.weight)
-    return [Destination(payee.account, int(payee.cap) if payee.cap else None) for payee in payees]
+def _label_legs(legs: Sequence[NewLeg], first_id: bytes, label: str, *, is_keyed: bool = False) -> None:
+    """Give the first leg an id, and derive the id of each further leg from a label and its position."""
+    legs[0].id = first_id
+    for number in range(1, len(legs)):
+        id = hash_label(first_id, f"{label}:{number}" if label else str(number))
+        legs[number].id = copy_placement_key(require_placement_key(first_id, "id"), id) if is_keyed else id
 
 
-def _pay_destinations(terms: Terms, payment: Transfer, legs_max: int) -> NumberedLegs:
+def _take_from_sources(sources: Sequence[bytes], leg: NewLeg) -> list[NewLeg]:
+    turns = zip(sources, list_source_flags(sources), strict=True)
+    return [NewLeg(source, leg.credit, leg.amount, leg.flags | flags, leg.destination) for source, flags in turns]
+
+
+def _pay_destinations(terms: Terms, debit: bytes, amount: int, flags: int, legs_max: int) -> list[NewLeg]:
     """Return the legs from one account to all destinations. A destination whose part is zero has no leg."""
-    amount, accounts = int(payment.amount), [payee.account for payee in terms.destinations]
-    if (weights := terms.weights) is not None:
-        parts = enumerate(allocate(amount, [amount] * len(weights), weights))
-        return [(index, copy_with(payment, credit=accounts[index], amount=part)) for index, part in parts if part]
-    if len(accounts) == 1 and not terms.destinations[0].cap:
-        return [(0, copy_with(payment, credit=accounts[0]))]
-    legs = fill_in_order(list_ordered_destinations(terms), payment, legs_max)
-    return [(accounts.index(as_id(leg.credit)), leg) for leg in legs]
+    payees = terms.destinations
+    if len(payees) == 1 and not payees[0].cap:
+        return [NewLeg(debit, payees[0].account, amount, flags, 0)]
+    accounts, weights = [payee.account for payee in payees], terms.weights
+    if weights is None:
+        check_order(debit, accounts, is_last_capped=bool(payees[-1].cap))
+    if list_debts(terms):  # Only the ledger can divide the amount, because it knows the debts.
+        destinations = [Destination(payee.account, int(payee.cap) if payee.cap else None) for payee in payees]
+        return [
+            NewLeg(debit, credit := as_id(leg.credit), int(leg.amount), int(leg.flags), accounts.index(credit))
+            for leg in fill_in_order(destinations, Transfer(debit, NO_ID, amount, 0, flags=Flag(flags), id=1), legs_max)
+        ]
+    parts = allocate(amount, [int(payee.cap or amount) for payee in payees], weights)
+    return [NewLeg(debit, accounts[index], part, flags, index) for index, part in enumerate(parts) if part]
+
+
+def list_debts(terms: Terms) -> list[bytes]:
+    """Return the destinations that receive at most their debt."""
+    return [payee.account for payee in terms.destinations[:-1] if not (payee.weight or payee.cap)]
 
 
 def _check_matrix(terms: Terms, legs_per_source: int) -> None:
@@ -103,20 +137,8 @@ def _check_matrix(terms: Terms, legs_per_source: int) -> None:
     if (len(terms.destinations) > 1 or terms.weights) and legs_per_source * len(terms.sources) > LEGS_MAX:
         problem = f"a leg from each source to each destination would make more than {LEGS_MAX} legs"
         raise invalid(f"{problem}: name an account that the money passes through as via", "via")
-    if any(cap is None for _, cap in list_ordered_destinations(terms)[:-1]):
+    if list_debts(terms):
         # A leg from a source to a debt depends on both balances, which no single group may know.
         raise invalid(
             "several sources cannot pay debts directly: name an account that the money passes through as via", "via"
         )
-
-
-def _number_legs(
-    terms: Terms, legs: Sequence[tuple[int, Transfer]], template: Transfer, *, keyed_legs: bool
-) -> NumberedLegs:
-    is_reserved = template.kind == Kind.RESERVE
-    label = f"{SHARE_LABEL if terms.destinations[0].weight else PART_LABEL}:" if is_reserved else ""
-    derive_id = id_for if keyed_legs and is_reserved else leg_id
-    return [
-        (index, copy_with(leg, id=derive_id(template.id, f"{label}{number}") if number else template.id))
-        for number, (index, leg) in enumerate(legs)
-    ]

@@ -7,7 +7,7 @@ then have fixed amounts, which the ledger refuses as a whole if a source has los
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Final, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -16,11 +16,12 @@ from engine.access.callers import may_post_anything
 from engine.core.outcomes import is_conflict
 from engine.core.payment_log import SetFact
 from engine.messages.row_results import RowResult, Rows
+from engine.messages.texts import Texts
 from engine.payments.allocation import allocate
-from engine.payments.new_legs import BALANCING_FLAGS, build_legs, check_accounts
+from engine.payments.new_legs import BALANCING_FLAGS, NewLeg, build_legs, check_accounts, list_debts
 from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.preventions import honor_prevention
-from engine.payments.request_fields import add_texts, build_chain, convert_amount, convert_conditions
+from engine.payments.request_fields import build_chain, convert_amount, convert_conditions, encode_reference
 from engine.payments.results import build_conflict
 from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms, parse_terms
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed
@@ -30,11 +31,10 @@ from postingengine.common.destinations import build_overpaid_debt_fault
 from postingengine.common.faults import invalid
 from postingengine.common.ids import NO_ID, as_id
 from postingengine.common.ledgers import Ledger
-from postingengine.common.metadata import NO_METADATA
 from postingengine.common.payments import Part, Pay, Payment
 from postingengine.common.rows import RECORD, RECORD_BYTES, Flag, Kind
 from postingengine.common.spelling import format_id
-from postingengine.common.transfers import Transfer, TransferDraft, copy_with
+from postingengine.common.transfers import Transfer
 from postingengine.v1.account_pb2 import (
     ACCOUNT_FLAG_BUCKET,
     ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
@@ -43,6 +43,9 @@ from postingengine.v1.account_pb2 import (
 )
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
+
+_POST: Final = int(Kind.POST)
+_RESERVE: Final = int(Kind.RESERVE)
 
 
 class Funds(msgspec.Struct, frozen=True, array_like=True):
@@ -62,7 +65,8 @@ class _Request(NamedTuple):
     payment: Payment
     ledger: Ledger
     terms: Terms
-    template: Transfer
+    amount: int
+    flags: int
     conditions: list[Condition]
 
 
@@ -78,15 +82,12 @@ async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> Pla
     if payment.ledger is None:
         raise invalid('ledger is required for a new payment, such as "EUR"', "ledger", "FIELD_MISSING")
     ledger = await call.find_ledger(payment.ledger)
-    amount, kind = convert_amount(payment, ledger), Kind.RESERVE if pay.reserve else Kind.POST
-    check_accounts(pay, payment.flags)
-    reference = NO_ID if payment.reference is None else payment.reference
-    fields = (payment.flags, NO_ID, reference, payment.code, pay.expires_after_s, payment.effective_at)
-    template = TransferDraft(NO_ID, NO_ID, amount, ledger.ledger, kind, payment.id, *fields, "", NO_METADATA).freeze()
-    terms, conditions = parse_terms(pay, amount, ledger.scale), convert_conditions(payment, ledger)
-    if len(terms.sources) > 1 or len(terms.destinations) > 1 or terms.via:
-        await call.give_way(len(terms.sources) * len(terms.destinations))
-    request = _Request(payment, ledger, terms, template, conditions)
+    amount, flags = convert_amount(payment, ledger), int(payment.flags)
+    check_accounts(pay, flags)
+    terms = parse_terms(pay, amount, ledger.scale)
+    request = _Request(payment, ledger, terms, amount, flags, convert_conditions(payment, ledger))
+    if (leg_count := len(terms.sources) * len(terms.destinations)) > 1:
+        await call.give_way(leg_count)
     if len(terms.destinations) > 1 or terms.via:
         return await _plan_with_terms(call, request)
     planned = _plan_as_stated(request)
@@ -96,43 +97,63 @@ async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> Pla
 
 def _plan_as_stated(request: _Request) -> PlannedPayment:
     """Plan the legs that divide the stated amount, whatever the balances are."""
-    legs = [leg for _, leg in build_legs(request.terms, request.template, keyed_legs=request.payment.keyed_legs)]
-    return PlannedPayment(request.ledger, _pack(request.payment, request.conditions, legs), len(request.conditions))
+    return _pack(request, _build_legs(request, uses_tranches=True))
 
 
-def _pack(payment: Payment, conditions: Sequence[Condition], legs: Sequence[Transfer]) -> Rows:
-    return add_texts(build_chain(conditions, legs), len(conditions), payment.description, payment.metadata)
+def _build_legs(request: _Request, *, uses_tranches: bool) -> list[NewLeg]:
+    payment, _, terms, amount, flags, _ = request
+    id, is_reserved = as_id(payment.id), cast(Pay, payment.action).reserve
+    return build_legs(
+        terms, id, amount, flags, is_reserved=is_reserved, keyed_legs=payment.keyed_legs, uses_tranches=uses_tranches
+    )
 
 
-async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayment | PaymentResult:
-    payment, ledger, terms, template, conditions = request
-    id, is_balancing = as_id(payment.id), bool(payment.flags & BALANCING_FLAGS)
+def _pack(request: _Request, legs: Sequence[NewLeg]) -> PlannedPayment:
+    """Return a payment with the rows of its conditions and legs. Raises `InvalidItem`."""
+    payment, ledger, *_, conditions = request
+    pay, texts, reference, rows = cast(Pay, payment.action), Texts(), NO_ID, list[bytes]()
+    if payment.reference is not None or payment.description or payment.metadata:
+        id, text = (NO_ID, payment.reference) if isinstance(payment.reference, str) else (payment.reference, "")
+        reference = encode_reference(as_id(id or NO_ID), text, payment.description, payment.metadata, texts)
+    if conditions:
+        rows += (row.data for row in build_chain(conditions, [_to_transfer(legs[0], ledger)])[:-1])
+    shared_fields = NO_ID, reference, payment.effective_at, 0, ledger.ledger, pay.expires_after_s, payment.code
+    kind = _RESERVE if pay.reserve else _POST
+    for leg in legs:
+        (high, low), flags = divmod(leg.amount, 1 << 64), leg.flags | (leg is not legs[-1])
+        rows.append(RECORD.pack(leg.id, leg.debit, leg.credit, low, high, *shared_fields, kind, flags, 0))
+    return PlannedPayment(ledger, Rows(b"".join(rows), texts), len(conditions))
+
+
+def _to_transfer(leg: NewLeg, ledger: Ledger) -> Transfer:
+    return Transfer(leg.debit, leg.credit, leg.amount, ledger.ledger, id=leg.id)
+
+
+async def _plan_with_terms(call: PaymentCall, stated: _Request) -> PlannedPayment | PaymentResult:
+    payment, ledger, terms, _, flags, _ = request = stated
+    id, is_balancing = as_id(payment.id), bool(flags & BALANCING_FLAGS)
     if is_balancing and terms.weights is not None:
-        if payment.flags & Flag.BALANCING_CREDIT:
-            return await _replay_or_reject(call, request)
-        template, conditions = await _fix_amount(call, request)
-    await _check_debts(call, terms, id)
-    numbered_legs = build_legs(terms, template, keyed_legs=payment.keyed_legs, uses_tranches=not is_balancing)
-    legs = [leg for _, leg in numbered_legs]
-    call.count_legs(len(conditions) + len(legs))
-    rows = _pack(payment, conditions, legs)
+        if flags & Flag.BALANCING_CREDIT:
+            return await _replay_or_reject(call, stated)
+        request = await _fix_amount(call, stated)
+    if debts := list_debts(terms):
+        await _check_debts(call, debts, id)
+    legs = _build_legs(request, uses_tranches=not is_balancing)
+    call.count_legs(len(request.conditions) + len(legs))
+    planned = _pack(request, legs)
     if not (call.is_dry_run or may_post_anything(call.context)):
-        await call.check(rows)
-    name = name_terms((as_id(leg.debit), as_id(leg.credit), int(leg.amount)) for leg in legs)
-    value = encode_terms(replace(terms, leg_destinations=tuple(index for index, _ in numbered_legs)))
+        await call.check(planned.rows)
+    name = name_terms([(leg.debit, leg.credit, leg.amount) for leg in legs])
+    value = encode_terms(replace(terms, leg_destinations=tuple([leg.destination for leg in legs])))
     if await call.set_fact(terms.sources[0], SetFact(id, name, value)) != value:
         return build_conflict(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, ledger)
-    if template.kind == Kind.RESERVE and legs[0].credit != terms.destinations[0].account:
-        await honor_prevention(call, legs[0], terms.destinations[0].account)
-    if is_balancing:
-        return _BalancingPayment(call, request, PlannedPayment(ledger, rows, len(conditions)))
-    return PlannedPayment(ledger, rows, len(conditions))
+    if cast(Pay, payment.action).reserve and legs[0].credit != terms.destinations[0].account:
+        await honor_prevention(call, _to_transfer(legs[0], ledger), terms.destinations[0].account)
+    return _BalancingPayment(call, stated, planned) if is_balancing else planned
 
 
-async def _check_debts(call: PaymentCall, terms: Terms, id: bytes) -> None:
+async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> None:
     """Reject a new payment that would overpay a debt, as far as its caller may read the accounts."""
-    if not (debts := [payee.account for payee in terms.destinations[:-1] if not (payee.weight or payee.cap)]):
-        return
     try:
         for account in (state.account for state in await call.session.accounts(debts, hidden_as_missing=True) if state):
             has_overdraft = ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS in account.flags and unsigned(
@@ -146,9 +167,9 @@ async def _check_debts(call: PaymentCall, terms: Terms, id: bytes) -> None:
             raise
 
 
-async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, list[Condition]]:
-    """Return the template and the conditions of the legs that divide what the sources have."""
-    payment, ledger, terms, template, conditions = request
+async def _fix_amount(call: PaymentCall, request: _Request) -> _Request:
+    """Return the request whose legs divide what the sources have."""
+    payment, ledger, terms, _, flags, conditions = request
     if not (call.is_dry_run or may_post_anything(call.context)):
         await call.check(_plan_as_stated(request).rows)
     accounts = await call.own_session.accounts(terms.sources)
@@ -164,10 +185,9 @@ async def _fix_amount(call: PaymentCall, request: _Request) -> tuple[Transfer, l
     fact = SetFact(as_id(payment.id), name, msgspec.msgpack.encode(funds))
     funds = msgspec.msgpack.decode(await call.set_fact(terms.sources[0], fact), type=Funds)
     if (amount := sum(map(int, funds.parts))) <= 1:  # One minor unit has one leg per source, which can be balancing.
-        return copy_with(template, amount=1), conditions
+        return request._replace(amount=1)
     tests = (Condition(terms.sources[index], int(funds.parts[index]), available=True) for index in funds.tested_sources)
-    conditions = [*conditions, *tests]
-    return copy_with(template, amount=amount, flags=template.flags & ~Flag.BALANCING_DEBIT), conditions
+    return request._replace(amount=amount, flags=flags & ~Flag.BALANCING_DEBIT.value, conditions=[*conditions, *tests])
 
 
 def _measure_available(state: AccountState | None) -> int:

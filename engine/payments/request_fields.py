@@ -26,6 +26,8 @@ _PAY_FLAGS: Final = int(_FLAGS | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 
 def check_options(payment: Payment) -> None:
     """Raise `InvalidItem` unless a payment's flags and conditions suit its action."""
+    if not (payment.flags or payment.conditions):
+        return
     action = payment.action
     if unsuitable := int(payment.flags) & ~(_PAY_FLAGS if isinstance(action, Pay) else _FLAGS):
         raise invalid(f"flags must not have {Flag(unsuitable).name} in this request", "flags", "FLAGS_INVALID")
@@ -54,6 +56,8 @@ def convert_amount(payment: Payment, ledger: Ledger) -> int:
 
 def convert_conditions(payment: Payment, ledger: Ledger) -> list[Condition]:
     """Return a payment's conditions with their bounds in minor units. Raises `InvalidItem`."""
+    if not payment.conditions:
+        return []
 
     def convert(bound: Amount | None) -> int | None:
         if isinstance(bound, Decimal):
@@ -87,6 +91,14 @@ def build_chain(conditions: Sequence[Condition], legs: Sequence[Transfer]) -> tu
     return tuple([pack_leg(leg, is_linked=leg is not chain[-1]) for leg in chain])
 
 
+def encode_reference(reference: bytes, text: str, description: str, metadata: Mapping[str, str], texts: Texts) -> bytes:
+    """Return the reference field of a row, and add the texts that it stands for to `texts`. Raises `InvalidItem`."""
+    try:
+        return register_texts(reference, text, description, metadata, texts)
+    except TextRefused as error:
+        raise invalid(str(error), error.field.removesuffix("_text"), "TEXT_INVALID") from None
+
+
 def add_texts(rows: Sequence[Row], condition_count: int, description: str, metadata: Mapping[str, str]) -> Rows:
     """Give a description and metadata to the rows after the first `condition_count`. Raises `InvalidItem`."""
     texts, keys, parts = Texts(), dict[tuple[bytes, str], bytes](), [row.data for row in rows]
@@ -94,9 +106,6 @@ def add_texts(rows: Sequence[Row], condition_count: int, description: str, metad
         data, text = parts[index], rows[index].reference_text
         if (reference := data[REFERENCE_AT:_REFERENCE_END]) != NO_ID or text or description or metadata:
             if (key := keys.get((reference, text))) is None:
-                try:
-                    key = keys[reference, text] = register_texts(reference, text, description, metadata, texts)
-                except TextRefused as error:
-                    raise invalid(str(error), error.field, "TEXT_INVALID") from None
+                key = keys[reference, text] = encode_reference(reference, text, description, metadata, texts)
             parts[index] = data[:REFERENCE_AT] + key + data[_REFERENCE_END:]
     return Rows(b"".join(parts), texts)

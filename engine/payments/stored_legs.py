@@ -19,6 +19,7 @@ from postingengine.v1.transfer_pb2 import (
     StoredTransfer,
 )
 
+_CONDITION_FLAGS: Final = int(CONDITION_FLAGS)
 _ENDED_STATES: Final = frozenset({RESERVATION_STATE_COMMITTED, RESERVATION_STATE_RELEASED, RESERVATION_STATE_EXPIRED})
 
 
@@ -64,7 +65,7 @@ class Leg(msgspec.Struct, array_like=True, gc=False):
     @property
     def is_condition(self) -> bool:
         """Whether the transfer only tests a balance."""
-        return self.kind == Kind.POST and self.flags & CONDITION_FLAGS == CONDITION_FLAGS
+        return self.kind == Kind.POST and self.flags & _CONDITION_FLAGS == _CONDITION_FLAGS
 
     @property
     def has_ended(self) -> bool:

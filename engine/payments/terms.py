@@ -27,6 +27,7 @@ SHARE_LABEL: Final = "share"
 PART_LABEL: Final = "part"
 INTO_VIA: Final = -1
 """The entry of `Terms.leg_destinations` for a leg from a source to the account that the money passes through."""
+_REMAINDER: Final = int(Flag.REMAINDER)
 _AMOUNT_BYTES: Final = 16
 
 
@@ -74,21 +75,23 @@ def name_stored_terms(legs: Sequence[Leg]) -> bytes:
 
 def parse_terms(pay: Pay, amount: int, scale: int) -> Terms:
     """Return the terms of a new payment of `amount` minor units, without its legs. Raises `InvalidItem`."""
-    accounts = list(map(get_account, pay.destinations))
-    if any(isinstance(item, Part) for item in pay.destinations):
+    if Part in map(type, pay.destinations):
+        accounts = list(map(get_account, pay.destinations))
         weights = zip(accounts, _weigh_parts(pay.destinations, accounts), strict=True)
         payees = [Payee(account, str(weight)) for account, weight in weights]
     else:
-        caps = zip(
-            accounts, (item.cap if isinstance(item, Destination) else None for item in pay.destinations), strict=True
-        )
-        payees = [Payee(account, "", "" if cap is None else str(minor_units(cap, scale))) for account, cap in caps]
+        payees = [
+            Payee(get_account(item), "", str(minor_units(item.cap, scale)))
+            if isinstance(item, Destination) and item.cap is not None
+            else Payee(get_account(item))
+            for item in pay.destinations
+        ]
     return Terms(str(amount), tuple(map(as_id, pay.sources)), tuple(payees), b"" if pay.via is None else as_id(pay.via))
 
 
 def get_account(destination: Id | Destination | Part) -> bytes:
     """Return the account of a destination."""
-    return as_id(destination.account if isinstance(destination, Destination | Part) else destination, "destinations")
+    return as_id(destination.account if isinstance(destination, tuple) else destination, "destinations")
 
 
 def _weigh_parts(destinations: Sequence[Id | Destination | Part], accounts: Sequence[bytes]) -> list[int]:
@@ -129,10 +132,12 @@ def derive_terms(legs: Sequence[Leg]) -> Terms:
     The sources of one destination are consecutive REMAINDER legs. A reservation with shares has its reserved amounts as
     weights. The amount is empty if the legs do not state it.
     """
+    if len(legs) == 1 and not (leg := legs[0]).flags & _REMAINDER:
+        return Terms(str(leg.amount % AMOUNT_ALL or ""), (leg.debit,), (Payee(leg.credit),), b"", (0,))
     indexes = {leg.id: index for index, leg in enumerate(legs)}
     leg_destinations, accounts, totals = [0] * len(legs), list[bytes](), list[int]()
     for leg, moved in sort_by_destination([(leg, leg.moved) for leg in legs]):
-        if not (accounts and leg.flags & Flag.REMAINDER and leg.credit == accounts[-1]):
+        if not (accounts and leg.flags & _REMAINDER and leg.credit == accounts[-1]):
             accounts.append(leg.credit)
             totals.append(0)
         leg_destinations[indexes[leg.id]] = len(accounts) - 1
@@ -144,7 +149,7 @@ def derive_terms(legs: Sequence[Leg]) -> Terms:
 
 
 def _derive_amount(legs: Sequence[Leg]) -> str:
-    stated = [(leg, leg.amount) for leg in legs if not leg.flags & Flag.REMAINDER and leg.ledger == legs[0].ledger]
+    stated = [(leg, leg.amount) for leg in legs if not leg.flags & _REMAINDER and leg.ledger == legs[0].ledger]
     if any(amount == AMOUNT_ALL for _, amount in stated):
         return ""
     ordered = sort_by_money_flow(stated)

@@ -52,11 +52,8 @@ def legs_to_destinations(
     decimal places as `scale`. Raises `InvalidItem`.
     """
     parsed = parse_destinations(destinations)
-    accounts = {as_id(account, "destinations") for account, _ in parsed}
-    if len(accounts - {as_id(payment.debit, "debit")}) < len(parsed):
-        raise invalid("destinations must differ from each other and from the debit account", "destinations")
-    if parsed[-1].cap is not None:
-        raise invalid("the last destination receives the rest, so it must not have a cap", "destinations")
+    accounts = [as_id(account, "destinations") for account, _ in parsed]
+    check_order(as_id(payment.debit, "debit"), accounts, is_last_capped=parsed[-1].cap is not None)
     if not (unassigned := to_minor_units(payment.amount, scale)):
         raise invalid("amount must be above zero; got 0", "amount")
     debts, plain_legs, balancing_legs = list[Id](), list[Transfer](), list[Transfer]()
@@ -71,6 +68,18 @@ def legs_to_destinations(
                 plain_legs.append(copy_with(payment, amount=amount, credit=account))
     legs = enumerate(plain_legs + balancing_legs)
     return [copy_with(leg, id=leg_id(payment.id, str(index))) if index else leg for index, leg in legs]
+
+
+def check_order(debit: bytes, accounts: Sequence[bytes], *, is_last_capped: bool) -> None:
+    """Raise `InvalidItem` unless a payment can fill these accounts in order."""
+    if len(accounts) > DESTINATIONS_MAX:
+        raise invalid(
+            f"destinations must be a list of 1 to {DESTINATIONS_MAX} accounts; got {len(accounts)}", "destinations"
+        )
+    if len({debit, *accounts}) <= len(accounts):
+        raise invalid("destinations must differ from each other and from the debit account", "destinations")
+    if is_last_capped:
+        raise invalid("the last destination receives the rest, so it must not have a cap", "destinations")
 
 
 def fill_in_order(destinations: Sequence[Destination], payment: Transfer, legs_max: int = LEGS_MAX) -> list[Transfer]:

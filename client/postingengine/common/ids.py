@@ -89,9 +89,14 @@ def id_of_name(name: str, *, key: str | None = None) -> uuid.UUID:
     name = unicodedata.normalize("NFC", name)
     if key is not None:
         return NameId(_derive_keyed_id(name, key), name)
+    return NameId(hash_name(name), name)
+
+
+def hash_name(name: str) -> bytes:
+    """Return the id of a valid name that is in Unicode's form NFC."""
     name_hash = _EMPTY_NAME_HASH.copy()
     name_hash.update(name.encode())
-    return NameId(custom(name_hash.digest()), name)
+    return custom(name_hash.digest())
 
 
 def _derive_keyed_id(name: str, key: str) -> bytes:

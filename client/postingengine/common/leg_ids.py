@@ -5,10 +5,11 @@ later release than its first attempt. A program therefore requests keyed leg ids
 `key_legs`. `tests/conformance/test_retries_across_releases.py` covers both directions.
 """
 
+import unicodedata
 import uuid
 
 from postingengine.common.faults import invalid, wrong_type
-from postingengine.common.ids import Id, as_id, copy_placement_key, has_placement_key, id_of_name
+from postingengine.common.ids import Id, as_id, copy_placement_key, has_placement_key, hash_name
 from postingengine.common.spelling import format_id
 
 
@@ -27,7 +28,12 @@ def leg_id(order: Id, label: str) -> uuid.UUID:
         raise wrong_type(f'a leg\'s label must be a str, such as "fee"; got a {type(label).__name__}', "label")
     if not label or label != label.strip():
         raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
-    return uuid.UUID(int=id_of_name(f"{format_id(as_id(order, 'order'))}/{label}").int)
+    return uuid.UUID(bytes=hash_label(as_id(order, "order"), unicodedata.normalize("NFC", label)))
+
+
+def hash_label(order: bytes, label: str) -> bytes:
+    """Return the bytes of `leg_id` for a valid label that is in Unicode's form NFC."""
+    return hash_name(f"{format_id(order)}/{label}")
 
 
 def id_for(parent: Id, label: str) -> uuid.UUID:

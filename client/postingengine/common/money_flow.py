@@ -21,10 +21,14 @@ totals, and partial refunds that add up to the whole order reverse every leg exa
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 from postingengine.common.ids import Id, as_id
 from postingengine.common.rows import Flag
+
+_REMAINDER: Final = int(Flag.REMAINDER)
+_BALANCING_CREDIT: Final = int(Flag.BALANCING_CREDIT)
+_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 
 
 class FlowLeg(Protocol):
@@ -50,9 +54,9 @@ def sort_by_destination[L: FlowLeg](originals: Sequence[tuple[L, int]]) -> list[
     """
     first_indexes, keys, rank = dict[tuple[bytes, bytes], int](), list[tuple[int, int]](), 0
     for index, (leg, _) in enumerate(originals):
-        is_rest = leg.flags & (Flag.REMAINDER | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.REMAINDER
-        ends_tranche = is_rest and bool(originals[index - 1][0].flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT))
-        if leg.flags & Flag.BALANCING_CREDIT:
+        is_rest = int(leg.flags) & (_REMAINDER | _BALANCING) == _REMAINDER
+        ends_tranche = is_rest and bool(int(originals[index - 1][0].flags) & _BALANCING)
+        if int(leg.flags) & _BALANCING_CREDIT:
             rank = first_indexes.setdefault((as_id(leg.debit), as_id(leg.credit)), index)
         elif not ends_tranche:
             rank = index
@@ -62,6 +66,8 @@ def sort_by_destination[L: FlowLeg](originals: Sequence[tuple[L, int]]) -> list[
 
 def sort_by_money_flow[L: FlowLeg](originals: Sequence[tuple[L, int]]) -> list[tuple[L, int]]:
     """Move each leg after the legs that credit its payer. In a cycle, the earliest waiting leg goes first."""
+    if len(originals) < 2:
+        return list(originals)
     credits_left = Counter(as_id(original.credit) for original, _ in originals)
     waiting, order = defaultdict[bytes, list[int]](list), dict[int, None]()
 

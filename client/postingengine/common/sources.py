@@ -8,12 +8,16 @@ The first leg has the payment's own id, so `chain` finds all legs by that id.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from postingengine.common.faults import invalid
 from postingengine.common.ids import Id, as_id
 from postingengine.common.leg_ids import leg_id
 from postingengine.common.rows import Flag
 from postingengine.common.transfers import Transfer, copy_with
+
+_BALANCING: Final = int(Flag.BALANCING_DEBIT)
+_REMAINDER: Final = int(Flag.REMAINDER)
 
 
 def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer]:
@@ -22,15 +26,18 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
     The legs copy all fields of `payment` except its debit account. Raises `InvalidItem`.
     """
     require_sources(sources)
-    if len({as_id(source, "sources") for source in sources}) < len(sources):
+    source_flags = list_source_flags([as_id(source, "sources") for source in sources])
+    return [
+        copy_with(payment, debit=source, id=derive_leg_id(payment.id, index), flags=Flag(payment.flags | flags))
+        for index, (source, flags) in enumerate(zip(sources, source_flags, strict=True))
+    ]
+
+
+def list_source_flags(sources: Sequence[bytes]) -> list[int]:
+    """Return the flags that make each source pay in its turn. Raises `InvalidItem` if an account is repeated."""
+    if len(set(sources)) < len(sources):
         raise invalid("sources must not name an account twice", "sources")
-    legs = []
-    for index, source in enumerate(sources):
-        flags = payment.flags | Flag.REMAINDER if index else payment.flags
-        if index < len(sources) - 1:
-            flags |= Flag.BALANCING_DEBIT
-        legs.append(copy_with(payment, debit=source, id=derive_leg_id(payment.id, index), flags=flags))
-    return legs
+    return [_REMAINDER * (index > 0) | _BALANCING * (index < len(sources) - 1) for index in range(len(sources))]
 
 
 def require_sources(sources: Sequence[Id]) -> None:

@@ -18,7 +18,7 @@ async def _give_each_leg_a_destination(_change, _state, legs):
 
 
 async def _keep_stated_amount(_call, request):
-    return request.template, request.conditions
+    return request
 
 
 _STATE_READER: Final = "engine.service.payments.state_reader.PaymentStateReader"

@@ -6,7 +6,7 @@ from cli.ledger import new_ids
 from cli.ledger.leg_labels import list_leg_labels
 from engine.payments.new_legs import build_legs
 from engine.payments.terms import parse_terms
-from postingengine import Destination, Kind, Part, Pay, Payment, Transfer, as_id, id_of_name
+from postingengine import Destination, Part, Pay, Payment, as_id, id_of_name
 from postingengine.sending.routes import SLOTS, Routes
 
 ROUTES = Routes("", {}, group_of_slot=[slot % 4 for slot in range(SLOTS)], claims_ids=True)
@@ -30,9 +30,8 @@ SHARES = [Part(FEES, share=1), Part(SHOP, share=9)]
 def test_all_ids_that_the_server_derives_for_a_short_payment_hash_to_the_payers_group(pay):
     for _ in range(5):
         id = new_ids.find_local_chain_id(ROUTES, PAYER, list_leg_labels(None, Payment(pay), ()))
-        template = Transfer(PAYER, SHOP, 100, 1, Kind.RESERVE if pay.reserve else Kind.POST, id)
-        legs = build_legs(parse_terms(pay, 100, 2), template, keyed_legs=False)
-        assert ROUTES.group_of_accounts([PAYER, *(as_id(leg.id) for _, leg in legs)]) is not None
+        legs = build_legs(parse_terms(pay, 100, 2), as_id(id), 100, 0, is_reserved=pay.reserve, keyed_legs=False)
+        assert ROUTES.group_of_accounts([PAYER, *(leg.id for leg in legs)]) is not None
 
 
 def test_search_for_a_long_chain_ends_at_its_bound(monkeypatch):
