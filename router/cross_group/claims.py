@@ -34,8 +34,8 @@ from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Wor
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.routing.id_span import IdSpan, find_id_span
 from engine.core.routing.id_tables import CLAIM_REFUSED, ClaimedIds
+from router.posting.batch import BatchContext
 from router.posting.classify import RowIndexes
-from router.posting.network import BatchContext
 
 IN_DOUBT_CLAIM_S: Final = 5.0
 """How long a transfer id stays claimed after an unknown outcome, because the request may still reach its group."""

@@ -23,22 +23,21 @@ from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, Step, StepCommand
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import RECORD_BYTES, Words
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import CallFailed, Fault, after_unknown
 from router.cross_group.claims import look_up_ids
 from router.cross_group.lookups import send_step
-from router.posting.batch_results import BatchResults
+from router.posting.batch import Posting
 from router.posting.classify import RowIndexes
 
 _UNDECIDED: Final = (BucketUnderfunded, OriginalElsewhere, PlanWithdrawn, RouteDoubted)
 
 
 async def report_earlier_refusals(
-    transfers: Words,
+    posting: Posting,
     retried_rows: RowIndexes,
     homes: Sides,
     sides: Sides,
-    results: BatchResults,
     lanes: Lanes,
     origin: Origin,
 ) -> list[int]:
@@ -46,7 +45,7 @@ async def report_earlier_refusals(
 
     `homes` and `sides` have each transfer's home groups and its present groups, shape (n, 2).
     """
-    starts = chain_starts(transfers)
+    starts = chain_starts(transfers := posting.transfers)
     ends = np.append(starts[1:], len(transfers))
     moved_rows = retried_rows[(homes[retried_rows] != sides[retried_rows]).any(axis=1)]
     numbers = np.unique(np.searchsorted(starts, moved_rows, side="right") - 1)
@@ -59,11 +58,11 @@ async def report_earlier_refusals(
         other_homes = {*homes[rows].flat} - {*sides[rows].flat}
         try:
             for group in sorted(map(int, other_homes)):
-                if await _report_refusal(transfers[rows].tobytes(), rows.start, group, results, lanes, origin):
+                if await _report_refusal(transfers[rows].tobytes(), rows.start, group, posting, lanes, origin):
                     finished_rows.extend(rows)
                     return
         except CallFailed as error:
-            results.fail(np.array(rows), after_unknown(error.fault))
+            posting.fail(np.array(rows), after_unknown(error.fault))
             finished_rows.extend(rows)
 
     routes = {start: set(sides[rows].reshape(-1).tolist()) for start, rows in chains.items()}
@@ -73,7 +72,7 @@ async def report_earlier_refusals(
 
 
 async def _report_refusal(
-    rows: bytes, first_row: int, group: int, results: BatchResults, lanes: Lanes, origin: Origin
+    rows: bytes, first_row: int, group: int, posting: Posting, lanes: Lanes, origin: Origin
 ) -> bool:
     """Finish a chain that `group` has refused, and return whether it has. Raises `CallFailed`."""
     probe = build_transaction(rows, TransactionPlan((LegGroups(group, group),) * (len(rows) // RECORD_BYTES), group))
@@ -86,7 +85,7 @@ async def _report_refusal(
     driver = TransactionDriver(logged.transaction, lanes, origin)
     driver.states[group] = logged
     try:
-        results.store_decision(first_row, driver.own, await driver.drive_to_decision(), is_replay=True)
+        posting.store_decision(first_row, driver.own, await driver.drive_to_decision(), is_replay=True)
     except _UNDECIDED:
         return False
     return True

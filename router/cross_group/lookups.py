@@ -11,7 +11,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_responses import StepReply
 from engine.rpc.faults import CallFailed, Fault
-from router.posting.network import BatchContext
+from router.posting.batch import BatchContext
 
 
 def send_step(

@@ -36,8 +36,8 @@ from engine.core.formats.records import Words
 from engine.rpc.faults import CallFailed, stale_placement
 from router.cross_group.lookups import start_lookups
 from router.cross_group.planner import TransactionPlanner
+from router.posting.batch import BatchContext
 from router.posting.classify import list_accounts, locate_homes
-from router.posting.network import BatchContext
 
 ROUTE_OUTDATED: Final = stale_placement("an account of this transfer was split; retry with the same ids")
 _CLAIM_LOST: Final = stale_placement("a leader changed during the search for an original; retry with the same ids")

@@ -37,7 +37,8 @@ from engine.rpc.faults import (
     invalid,
 )
 from router.cross_group.lookups import query_group, start_lookups
-from router.posting.network import BatchContext, ReadRemainingAmounts
+from router.posting.batch import BatchContext
+from router.posting.network import ReadRemainingAmounts
 from router.split.split_map import SplitMap
 
 _STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.RELEASED, State.WITHDRAWN}

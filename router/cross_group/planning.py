@@ -28,10 +28,9 @@ from router.cross_group.lookups import query_groups, read_account_flags
 from router.cross_group.original_search import ROUTE_OUTDATED, search_originals
 from router.cross_group.planner import ENTANGLED_AMOUNTS, PLAN_FAULT_MESSAGES, TransactionPlanner
 from router.cross_group.refusals import check_credit_limit, refuse_missing_original
-from router.posting.batch_results import BatchResults
+from router.posting.batch import BatchContext
 from router.posting.classify import list_accounts
 from router.posting.local_driver import LocalDriver
-from router.posting.network import BatchContext
 from router.split.bucket_chains import drive_on_buckets
 
 PLAN_ATTEMPTS_MAX: Final = 8
@@ -106,13 +105,12 @@ class PlanningSession:
     def __init__(
         self,
         context: BatchContext,
-        results: BatchResults,
         recent: RecentIds | None,
         rows: range,
         planner: TransactionPlanner,
     ) -> None:
         """`rows` are the transaction's indexes in its batch."""
-        self._context, self._results, self._recent, self._rows, self._planner = context, results, recent, rows, planner
+        self._context, self._recent, self._rows, self._planner = context, recent, rows, planner
         self._splits, self._deadline_s = context.network.splits, context.deadline_s
 
     async def drive(
@@ -133,7 +131,7 @@ class PlanningSession:
             own, driver.is_begun = driver.own, replayed is False
             driver.replayed = driver.replayed if replayed is None else replayed
             if not driver.states and not own.is_cross_group and not is_redirected:
-                is_redirected = await LocalDriver(context, self._results).post_chain(np.array(self._rows), own)
+                is_redirected = await LocalDriver(context).post_chain(np.array(self._rows), own)
                 if not is_redirected:
                     return None
                 await planner.look_up_originals(context)
@@ -145,7 +143,7 @@ class PlanningSession:
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
             except RouteDoubted:
-                self._results.newly_logged.update(self._rows if driver.replayed is False else ())
+                context.posting.newly_logged.update(self._rows if driver.replayed is False else ())
                 await self._splits.fetch_map(list_accounts(context.transfers[self._rows]), self._deadline_s)
                 raise CallFailed(ROUTE_OUTDATED) from None
             except PlanWithdrawn:
@@ -153,7 +151,8 @@ class PlanningSession:
             except CallFailed as error:
                 raise CallFailed(driver.mark_in_doubt(error).fault) from error
             finally:
-                self._results.recorded.update(self._rows if driver.may_be_on_record else ())
+                if driver.may_be_on_record:
+                    context.posting.mark_logged(self._rows)
         raise CallFailed(ORIGINAL_CHANGING)
 
     async def _move_legs_to_original_buckets(self) -> None:

@@ -32,8 +32,8 @@ from engine.core.outcomes import Outcome
 from engine.core.scheme_options import is_recall
 from engine.rpc.faults import CallFailed, Fault, Reason
 from router.cross_group.lookups import send_step
-from router.posting.batch_results import BatchResults
-from router.posting.network import BatchContext, SplitAccountServices
+from router.posting.batch import BatchContext
+from router.posting.network import SplitAccountServices
 
 
 async def refuse(driver: TransactionDriver, transaction: PlannedTransaction, reason: int, leg: int) -> None:
@@ -98,7 +98,7 @@ async def check_credit_limit(
 
 
 async def refuse_conflicting_chain(
-    context: BatchContext, results: BatchResults, first_row: int, own: PlannedTransaction, owner: TransactionState
+    context: BatchContext, first_row: int, own: PlannedTransaction, owner: TransactionState
 ) -> None:
     """Store the outcomes of a chain with an id that `owner` has taken, after recording its unused ids as refused."""
     planned_legs, reply = list_caller_legs(own), StepReply(None)
@@ -111,10 +111,10 @@ async def refuse_conflicting_chain(
         if unused_legs:
             reply = await record_unused_ids(context.network.lanes, context.origin, context.transfers[rows], sides)
     except CallFailed as error:
-        results.fail(first_row + np.arange(len(planned_legs)), error.fault)
+        context.posting.fail(first_row + np.arange(len(planned_legs)), error.fault)
     else:
-        results.store_decision(first_row, own, owner)
-        results.store_refused_ids(rows, reply)
+        context.posting.store_decision(first_row, own, owner)
+        context.posting.store_refused_ids(rows, reply)
 
 
 async def record_unused_ids(lanes: Lanes, origin: Origin, legs: Words, sides: Sequence[LegGroups]) -> StepReply:

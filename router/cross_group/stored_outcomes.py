@@ -28,9 +28,8 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.routing.row_copies import mask_undecided
 from engine.messages.responses import Results, empty_results
 from engine.rpc.faults import CallFailed
-from router.posting.batch_results import BatchResults
+from router.posting.batch import BatchContext
 from router.posting.classify import RowIndexes
-from router.posting.network import BatchContext
 
 ROWS_MIN: Final = 128
 """Fewer transfers go straight to their drivers, which saves a round trip."""
@@ -41,7 +40,7 @@ _IS_APPLIED: Final = np.isin(np.arange(256), (State.POSTED, State.COMMITTED, Sta
 
 
 async def report_stored_outcomes(
-    context: BatchContext, results: BatchResults, rows: RowIndexes, other_groups: Collection[int] = ()
+    context: BatchContext, rows: RowIndexes, other_groups: Collection[int] = ()
 ) -> RowIndexes:
     """Store the outcomes of finished `rows`, and return the others. All must be unlinked, with the same groups.
 
@@ -51,8 +50,8 @@ async def report_stored_outcomes(
         return rows
     with suppress(CallFailed):  # The drivers meet the fault too, and report it.
         for start in range(0, len(rows), QUERY_ROWS_MAX):
-            await _query(context, results, rows[start : start + QUERY_ROWS_MAX], other_groups)
-    return rows[mask_undecided(results.results[rows])]
+            await _query(context, rows[start : start + QUERY_ROWS_MAX], other_groups)
+    return rows[mask_undecided(context.posting.results[rows])]
 
 
 def _build_probes(transfers: Words, sides: Sides) -> StepRecord:
@@ -61,7 +60,7 @@ def _build_probes(transfers: Words, sides: Sides) -> StepRecord:
     return record
 
 
-async def _query(context: BatchContext, results: BatchResults, rows: RowIndexes, other_groups: Collection[int]) -> None:
+async def _query(context: BatchContext, rows: RowIndexes, other_groups: Collection[int]) -> None:
     transfers, sides, lanes = context.transfers.take(rows, axis=0), context.sides[rows], context.network.lanes
     record = _build_probes(transfers, sides)
     records = {group: _build_probes(transfers, np.full_like(sides, group)) for group in other_groups}
@@ -75,7 +74,7 @@ async def _query(context: BatchContext, results: BatchResults, rows: RowIndexes,
     for entries, *_ in responses.values():
         is_replay &= _IS_APPLIED[entries["state"]] & (entries["flags"] & OTHER_TRANSACTION == 0)
     for group, (entries, *_) in responses.items():
-        results.note_log_index(group, items[group].log_index)
+        context.posting.note_log_index(group, items[group].log_index)
         is_decider = is_replay & (sides[:, 1] == group)
         outcomes[is_decider] = 0, 0, Outcome.POSTED, ResultFlag.REPLAYED, group
         for field in ("position", "timestamp"):
@@ -83,7 +82,7 @@ async def _query(context: BatchContext, results: BatchResults, rows: RowIndexes,
         if (is_participant := is_replay & ~is_decider).any():
             await _count_retries(context, group, select_steps(record, is_participant))
     has_outcome = outcomes["outcome"] != 0
-    results.store_outcomes(rows[has_outcome], outcomes[has_outcome])
+    context.posting.store_outcomes(rows[has_outcome], outcomes[has_outcome])
 
 
 async def _count_retries(context: BatchContext, participant: int, queries: StepRecord) -> None:

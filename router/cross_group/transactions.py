@@ -9,9 +9,8 @@ long chain with that id is read only once.
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Coroutine, Iterable
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final
 
 import numpy as np
@@ -40,19 +39,17 @@ from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import KIND_BYTE, Kind
 from engine.core.outcomes import Outcome, is_conflict
+from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
 from router.cross_group.claims import name_reused_legs
 from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
 from router.cross_group.refusals import refuse_conflicting_chain
-from router.posting.batch_results import BatchResults
+from router.posting.batch import NO_PROGRESS, BatchContext, RoundProgress
 from router.posting.classify import list_accounts, locate_homes
-from router.posting.network import BatchContext
-from router.posting.round_call import ResumeDriver
-from router.posting.state import PostingState
+from router.posting.transitions import Event
 
 RUNNING_MAX: Final = 1024
-_USUAL_COORDINATORS: Final[Mapping[int, int]] = MappingProxyType({})
 _NO_TIME_LEFT: Final = outcome_unknown(
     f"the batch has more cross-group transactions than can finish within the deadline; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
@@ -79,10 +76,21 @@ class TransactionPoster:
     """Posts some transactions of one batch that all have the same groups. Call `post` only once."""
 
     def __init__(
-        self, context: BatchContext, results: BatchResults, state: PostingState, *, is_redirected: bool = False
+        self,
+        context: BatchContext,
+        recent: RecentIds | None,
+        progress: RoundProgress = NO_PROGRESS,
+        *,
+        is_redirected: bool = False,
     ) -> None:
         """`is_redirected` marks local transfers for which their group has named another coordinator."""
-        self._context, self._results, self._state, self._is_redirected = context, results, state, is_redirected
+        self._context, self._posting, self._recent, self._is_redirected = (
+            context,
+            context.posting,
+            recent,
+            is_redirected,
+        )
+        self._resume, self._coordinators, _ = progress
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
         self._waiting, self._tasks = deque[_Transaction](), set[asyncio.Task[None]]()
@@ -90,21 +98,10 @@ class TransactionPoster:
         """The transactions that wait for an earlier one with the same id."""
         self._doubted: list[tuple[_Transaction, TransactionDriver]] = []
         self._running_count, self._is_starting = 0, False
-        self._resume: ResumeDriver | None = None
-        self._coordinators = _USUAL_COORDINATORS
 
-    async def post(
-        self,
-        chains: Iterable[range],
-        resume: ResumeDriver | None = None,
-        coordinators: Mapping[int, int] = _USUAL_COORDINATORS,
-    ) -> None:
-        """Give each transaction an outcome, a fault or a stale mark.
-
-        Pass `resume` if they have left their rounds, and the `coordinators` that the rounds chose, by first row.
-        """
+    async def post(self, chains: Iterable[range]) -> None:
+        """Give each transaction an outcome or a fault, or report its stale route."""
         transfers, sides, ids = self._context.transfers, self._context.sides.tobytes(), set[bytes]()
-        self._resume, self._coordinators = resume, coordinators
         for rows in chains:
             packed = transfers[rows.start : rows.stop].tobytes()
             transaction = _Transaction(rows, packed, unpack_sides(sides[4 * rows.start : 4 * rows.stop]))
@@ -167,7 +164,8 @@ class TransactionPoster:
 
     def _recover(self, transaction: _Transaction, driver: TransactionDriver, error: Exception) -> None:
         """Continue a transaction whose driver has stopped without a decision."""
-        self._results.recorded.update(transaction.rows if driver.may_be_on_record else ())
+        if driver.may_be_on_record:
+            self._posting.mark_logged(transaction.rows)
         if isinstance(error, RouteDoubted):
             self._doubted.append((transaction, driver))
             if len(self._doubted) == 1:
@@ -186,7 +184,7 @@ class TransactionPoster:
         planner = self._create_planner(transaction)
         if original is not None:
             planner.record_originals(original)
-        session = PlanningSession(self._context, self._results, self._state.recent, transaction.rows, planner)
+        session = PlanningSession(self._context, self._recent, transaction.rows, planner)
         if (decided := await session.drive(is_redirected=self._is_redirected, replayed=replayed)) is None:
             self._end(transaction)
         else:
@@ -220,12 +218,12 @@ class TransactionPoster:
             ):
                 driver.start(partial(self._on_end, transaction))
             else:
-                self._results.stale += transaction.rows
-                self._results.newly_logged.update(transaction.rows if driver.replayed is False else ())
+                self._posting.report(Event.STALE_ROUTE, np.array(transaction.rows))
+                self._posting.newly_logged.update(transaction.rows if driver.replayed is False else ())
                 self._end(transaction)
 
     def _report(self, transaction: _Transaction, driver: TransactionDriver, decision: TransactionState) -> None:
-        self._results.note_log_indexes(driver.log_indexes)
+        self._posting.note_log_indexes(driver.log_indexes)
         if self._repeats and decision.transaction.leg_count > SHORT_CHAIN_LEGS_MAX:
             self._refuse_repeats(transaction, driver, decision)
         self._store(transaction, driver.own, decision, is_replay=bool(driver.replayed))
@@ -255,26 +253,26 @@ class TransactionPoster:
         elif decision.leg and decision.reason == Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN and own.leg_count > 1:
             self._spawn(transaction, self._report_reused_legs(transaction, own, decision, is_replay=is_replay))
         else:
-            self._results.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
+            self._posting.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
             self._end(transaction)
 
     async def _report_reused_legs(
         self, transaction: _Transaction, own: PlannedTransaction, decision: TransactionState, *, is_replay: bool
     ) -> None:
-        self._results.recorded.update(transaction.rows)
+        self._posting.mark_logged(transaction.rows)
         conflicts = await name_reused_legs(self._context, transaction.rows)
-        self._results.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
+        self._posting.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
         for row, conflict in conflicts.items():
-            self._results.results[row] = NO_POSITION, 0, conflict, 0, decision.transaction.coordinator
+            self._posting.results[row] = NO_POSITION, 0, conflict, 0, decision.transaction.coordinator
         self._end(transaction)
 
     async def _refuse_chain(self, transaction: _Transaction, own: PlannedTransaction, owner: TransactionState) -> None:
-        self._results.recorded.update(transaction.rows)  # Other groups may have prepared and released the chain.
-        await refuse_conflicting_chain(self._context, self._results, transaction.rows.start, own, owner)
+        self._posting.mark_logged(transaction.rows)  # Other groups may have prepared and released the chain.
+        await refuse_conflicting_chain(self._context, transaction.rows.start, own, owner)
         self._end(transaction)
 
     def _fail(self, transaction: _Transaction, fault: Fault) -> None:
-        self._results.fail(np.array(transaction.rows), fault)
+        self._posting.fail(np.array(transaction.rows), fault)
         self._end(transaction)
 
     def _end(self, transaction: _Transaction) -> None:

@@ -49,11 +49,13 @@ from engine.core.cross_group.runs.request import mask_plain_posts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.routing.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
+from engine.core.routing.row_copies import mask_undecided
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason
 from router.cross_group.claims import find_decided_rows, find_known_rows
-from router.posting.batch_results import BatchResults
+from router.posting.batch import BatchContext
 from router.posting.classify import (
+    NO_ROWS,
     RowIndexes,
     classify_batch,
     expand_to_chains,
@@ -63,7 +65,7 @@ from router.posting.classify import (
     split_by_group_pair,
     split_by_key,
 )
-from router.posting.network import BatchContext
+from router.posting.transitions import Event, RowState
 
 SMALL_BATCH_CHAINS_MAX: Final = 8
 """A batch of at most this many single transfers and chains has exactly the outcomes of its order.
@@ -87,7 +89,6 @@ SLOW_STAGE_S: Final = 0.25
 SLOW_STAGE_S_PER_ROW: Final = 0.0001
 """The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
 _LINKED: Final = int(LINKED_BIT)
-_NO_ROWS: Final = np.empty(0, np.int64)
 UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
 """The groups of a transfer whose order no single group keeps."""
 
@@ -100,12 +101,17 @@ Its other arguments are `is_tentative` and `expects_replays` (see `BatchContext`
 """
 
 
-def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes | None:
-    """Return the indexes of the transfers to defer without sending them, or None if the batch need not be tentative.
+def plan_tentative_pass(context: BatchContext) -> RowIndexes | None:
+    """Return the rows to defer without sending them, or None if the context's rows need not be tentative.
 
     The first attempt of a large batch of plain posts is not analyzed, because being tentative costs it nothing.
     """
-    transfers, sides = context.transfers, context.sides
+    positions = _find_unsent_positions(context.compact())
+    return None if positions is None else context.rows[positions]
+
+
+def _find_unsent_positions(context: BatchContext) -> RowIndexes | None:
+    transfers, sides, is_plain = context.transfers, context.sides, context.is_plain
     if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
         return None  # Each account is used in one group only, and that group keeps the order.
     if _is_small(transfers):
@@ -114,7 +120,7 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
         return unsent_rows if len(unsent_rows) else None
     is_retry = context.origin.sent_as.attempt > 1
     if is_plain and not is_retry:
-        return _NO_ROWS
+        return NO_ROWS
     dependencies = BatchDependencies(transfers, _list_ordering_sides(context))
     stages = dependencies.assign_stages()
     if not stages.any():
@@ -208,9 +214,10 @@ def _can_be_tentative(context: BatchContext) -> Mask:
 class DeferredPoster:
     """Posts the deferred transfers of one batch after their suppliers."""
 
-    def __init__(self, context: BatchContext, results: BatchResults, post: PostRows) -> None:
-        """Create the poster. `results` marks the deferred transfers, and `post` must update it."""
-        self._context, self._results, self._post = context, results, post
+    def __init__(self, context: BatchContext, post: PostRows) -> None:
+        """Create the poster. It takes the rows in the state `RowState.DEFERRED`."""
+        self._context, self._posting, self._post = context, context.posting, post
+        self._posting.redirected, self._posting.prepared, compact = [], [], context.compact()
         self._stages_per_plan = 1
         """How many stages of a long sequence are sent before the remaining transfers are planned again."""
         self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
@@ -219,14 +226,14 @@ class DeferredPoster:
         """For each transfer, whether `_post_decided` has considered it."""
         self._is_replay = np.full(len(context.transfers), context.expects_replays)
         """For each transfer, whether it probably has an outcome from an earlier attempt. This affects only the cost."""
-        self._is_small, self._has_limits = _is_small(context.transfers), _list_known_limits(context)
+        self._is_small, self._has_limits = _is_small(compact.transfers), _list_known_limits(compact)
         self._has_funds = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its payer's group is known to have reserved or refused the amount."""
         self._was_tried = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether it was sent tentatively because its supplier was slow."""
         self._tasks = set[asyncio.Task[None]]()
         """The tentative pass and the stages that have not ended yet."""
-        self._slow_stage_s = SLOW_STAGE_S + SLOW_STAGE_S_PER_ROW * len(context.transfers)
+        self._slow_stage_s = SLOW_STAGE_S + SLOW_STAGE_S_PER_ROW * len(context.rows)
         self._half_time_s = (asyncio.get_running_loop().time() + context.deadline_s) / 2
 
     async def run(self, tentative_pass: Coroutine[Any, Any, None]) -> None:
@@ -243,23 +250,28 @@ class DeferredPoster:
         finally:
             for task in self._tasks:
                 task.cancel()
-        if self._results.stale or np.count_nonzero(self._results.is_deferred):
+        if self._posting.has_events:
             self._end_blocked()
+        self._posting.states[self._posting.states == RowState.TENTATIVE.value] = RowState.FIRM.value
+
+    def _mask_deferred(self) -> Mask:
+        return self._posting.mask(RowState.DEFERRED)
 
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
         # A large batch would need too many stages if it allowed for redirects that no group has reported.
         sides = (_list_ordering_sides(self._context) if self._is_small else self._context.sides).take(rows, axis=0)
-        if self._results.redirected:
-            sides[np.isin(rows, self._results.redirected)] = UNORDERED_SIDES
+        if self._posting.redirected:
+            sides[np.isin(rows, self._posting.redirected)] = UNORDERED_SIDES
         dependencies = _analyze(self._context.transfers.take(rows, axis=0), sides, self._has_limits)
         dependencies.ignore_funds(self._has_funds[rows])
         return dependencies
 
     def _find_blockers(self) -> Mask:
         """Return a mask of the transfers that were sent, have no outcome, and may still get one."""
-        results = self._results
-        is_blocker: Mask = (results.results["outcome"] == 0) & ~results.is_deferred
-        for row, fault in results.faults.items():
+        posting, rows = self._posting, self._context.rows
+        is_blocker = np.zeros(len(posting.states), np.bool_)
+        is_blocker[rows] = (mask_undecided(posting.results) & ~self._mask_deferred())[rows]
+        for row, fault in posting.faults.items():
             if not is_retried(fault):
                 is_blocker[row] = False
         return is_blocker
@@ -279,12 +291,12 @@ class DeferredPoster:
 
     async def _post_unblocked(self) -> None:
         """Post deferred transfers until only those remain that depend on a transfer without an outcome."""
-        while np.count_nonzero(self._results.is_deferred):
+        while self._posting.has_events and self._mask_deferred().any():
             if self._is_small and not len(self._find_unblocked(is_strict=True)):
                 await self._check_competition(self._find_uncontested(is_strict=False))
                 if not len(self._find_unblocked(is_strict=True)) and await self._try_without_suppliers():
                     continue
-            is_deferred, rows = self._results.is_deferred, self._find_unblocked(is_strict=self._is_small)
+            is_deferred, rows = self._mask_deferred(), self._find_unblocked(is_strict=self._is_small)
             if not len(rows):  # A blocked transfer still gets the outcome that an earlier attempt gave it.
                 if self._may_be_unblocked() or not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
                     return
@@ -302,14 +314,14 @@ class DeferredPoster:
                 self._stages_per_plan *= 2
 
     def _find_unblocked(self, *, is_strict: bool) -> RowIndexes:
-        is_deferred = self._results.is_deferred
+        is_deferred = self._mask_deferred()
         return np.flatnonzero(
             is_deferred & ~self._find_blocked(is_deferred, self._find_blockers(), is_strict=is_strict)
         )
 
     def _find_uncontested(self, *, is_strict: bool) -> RowIndexes:
         """Return the deferred transfers that could be sent first if they needed nothing that a blocker brings."""
-        is_deferred, is_blocker = self._results.is_deferred, self._find_blockers()
+        is_deferred, is_blocker = self._mask_deferred(), self._find_blockers()
         rows = np.flatnonzero(is_deferred | is_blocker)
         dependencies = self._analyze(rows)
         dependencies.ignore_supplies(is_blocker[rows])
@@ -362,11 +374,11 @@ class DeferredPoster:
     async def _post_stages(self, stages: list[RowIndexes], *, is_tentative: bool = False) -> None:
         """Post stages in order, until one is slow or leaves a transfer without an outcome."""
         for rows in stages:
-            self._results.is_deferred[rows] = False
+            self._posting.states[rows] = RowState.TENTATIVE if is_tentative else RowState.FIRM
             expects_replays = bool(self._is_replay[rows].all())
             self._tasks.add(task := asyncio.create_task(self._post(rows, is_tentative, expects_replays)))
             await asyncio.wait({task}, timeout=self._slow_stage_s)
-            if not self._results.results["outcome"][rows].all():
+            if mask_undecided(self._posting.results[rows]).any():
                 return
 
     async def _post_decided(self, rows: RowIndexes) -> bool:
@@ -406,7 +418,7 @@ class DeferredPoster:
 
         self._is_looked_up[rows] = True
         lookups = await asyncio.gather(*map(look_up, split_by_group_pair(rows, context.sides)))
-        if known_rows := set[int]().union(*lookups) - self._results.newly_logged:
+        if known_rows := set[int]().union(*lookups).difference(self._posting.prepared):
             await self._post_stages([expand_to_chains(context.transfers, np.array(sorted(known_rows)))])
 
     def _read_deadline_s(self) -> float:
@@ -414,7 +426,7 @@ class DeferredPoster:
 
     async def _plan_stages(self, rows: RowIndexes) -> Integers:
         """Return the stage of each of these deferred transfers. If there are many, read the accounts to find fewer."""
-        dependencies, is_prepared = self._analyze(rows), np.isin(rows, list(self._results.newly_logged))
+        dependencies, is_prepared = self._analyze(rows), np.isin(rows, self._posting.prepared)
         stages = _choose_stages(dependencies, is_prepared)
         if stages.max() < UNCHECKED_STAGES_MAX:
             return stages
@@ -433,19 +445,18 @@ class DeferredPoster:
         return _choose_stages(dependencies, is_prepared)
 
     def _end_blocked(self) -> None:
-        """Give a fault to the transfers that depend on a failed one, and mark the other deferred transfers as stale.
+        """Give a fault to the transfers that depend on a failed one, and report the other deferred ones as stale.
 
         Those depend on stale transfers. A stale transfer can get a fault too, because it is sent again without its
         failed supplier.
         """
-        results = self._results
-        is_waiting = results.is_deferred.copy()
-        is_waiting[results.stale] = True
+        posting = self._posting
+        if not (is_waiting := self._mask_deferred() | posting.mask(RowState.STALE)).any():
+            return
         is_failed = self._find_blockers() & ~is_waiting
         if len(blocked_rows := np.flatnonzero(self._find_blocked(is_waiting, is_failed, is_strict=self._is_small))):
-            results.fail_stale_rows(blocked_rows, results.faults[int(is_failed.argmax())])
-            is_waiting[blocked_rows] = False
-        results.stale, results.is_deferred[:] = np.flatnonzero(is_waiting).tolist(), False
+            posting.give_up(blocked_rows, posting.collect_faults()[int(is_failed.argmax())])
+        posting.report(Event.STALE_ROUTE, np.flatnonzero(self._mask_deferred()))
 
 
 def _choose_stages(dependencies: BatchDependencies, is_prepared: Mask) -> Integers:

@@ -33,7 +33,7 @@ _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first 64-bit word of the id of every system-owned account."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
-_NO_ROWS: Final = np.empty(0, np.int64)
+NO_ROWS: Final = np.empty(0, np.int64)
 _NO_CHAINS: Final = np.empty((0, 2), np.int64)
 
 RowIndexes = npt.NDArray[np.int64]
@@ -88,7 +88,7 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
         return _classify_single(sides)
     chains, other_rows = find_cross_group_chains(transfers, sides)
     if not len(other_rows):
-        return ClassifiedBatch({}, _NO_ROWS, chains)
+        return ClassifiedBatch({}, NO_ROWS, chains)
     local, cross_group, _ = partition_unlinked(sides[other_rows] if len(chains) else sides)
     if len(chains):
         local, cross_group = {group: other_rows[rows] for group, rows in local.items()}, other_rows[cross_group]
@@ -113,6 +113,13 @@ def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list
     if len(rows) <= 1:
         return [rows] if len(rows) else []
     return split_by_key(rows, sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1])
+
+
+def list_chains(transfers: Words, rows: RowIndexes) -> list[range]:
+    """Return the rows of each single transfer or chain among `rows`, which must hold complete chains."""
+    starts = chain_starts(transfers.take(rows, axis=0)) if len(rows) else rows
+    first_rows, leg_counts = rows[starts].tolist(), np.diff(starts, append=len(rows)).tolist()
+    return [range(row, row + count) for row, count in zip(first_rows, leg_counts, strict=True)]
 
 
 def find_balancing_rows(transfers: Words) -> RowIndexes:
@@ -151,5 +158,5 @@ def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
     if debit == credit:
-        return ClassifiedBatch({debit: row}, _NO_ROWS, _NO_CHAINS)
+        return ClassifiedBatch({debit: row}, NO_ROWS, _NO_CHAINS)
     return ClassifiedBatch({}, row, _NO_CHAINS)

@@ -13,7 +13,7 @@ from engine.commit_driver.steps import StepRequestOptions
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.formats.records import Words
 from engine.messages.batch import Batch
-from engine.messages.texts import packed_texts, select_referenced_texts
+from engine.messages.texts import Texts, packed_texts, select_referenced_texts
 from engine.rpc import faults
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, Reason
 from engine.rpc.groups.group_client import (
@@ -56,6 +56,7 @@ async def post_local(
     client_of: Callable[[int], GroupClient],
     sent_as: StepRequestOptions,
     batch: Batch,
+    texts: Texts,
     group: int,
     transfers: Words,
     deadline_s: float,
@@ -63,12 +64,12 @@ async def post_local(
 ) -> LocalPostResponse:
     """Post some of a batch's transfers, shape (n, 16), to one group, with their descriptions and text references.
 
-    With its first three arguments bound, this is a `PostLocal`. `transfers` is sent without being copied, and must
+    With its first four arguments bound, this is a `PostLocal`. `transfers` is sent without being copied, and must
     never be modified afterwards.
     """
     client = client_of(group)
     metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
-    metadata, request = (*metadata, FINAL_TEXT_KEYS), encode_batch(batch, transfers)
+    metadata, request = (*metadata, FINAL_TEXT_KEYS), encode_batch(batch, texts, transfers)
     if len(transfers) > 1 and not batch.is_shared:
         metadata = (*metadata, RESENDS_WAITING)
     with client.expect_prompt_response() if batch.is_shared else nullcontext():
@@ -76,12 +77,12 @@ async def post_local(
     return read_local_response(response, follows_lost_attempt)
 
 
-def encode_batch(batch: Batch, transfers: Words) -> MessageParts:
+def encode_batch(batch: Batch, texts: Texts, transfers: Words) -> MessageParts:
     """Return a packed request for some of a batch's transfers, shape (n, 16), with their texts."""
     texts_field = b""
-    if batch.texts:
-        texts = packed_texts(select_referenced_texts(transfers, batch.texts))
-        texts_field = PostTransfersRequest(texts=texts).SerializeToString()
+    if texts:
+        used_texts = packed_texts(select_referenced_texts(transfers, texts))
+        texts_field = PostTransfersRequest(texts=used_texts).SerializeToString()
     return encode_packed_request(transfers, max(batch.attempt, 1), texts_field, is_shared=batch.is_shared)
 
 

@@ -1,4 +1,4 @@
-"""The context of one batch: its transfers, their routing, and the means to reach the groups."""
+"""One version of the routing, and the means to reach the groups under it."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -6,7 +6,6 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.commit_driver.items import Origin
 from engine.commit_driver.lanes import Lanes
 from engine.config import LimitsConfig
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
@@ -104,23 +103,5 @@ class GroupNetwork(NamedTuple):
     chain_routing: ChainRouting = ChainRouting.OFF
     unqueried_groups_max: int = TRANSACTION_GROUPS_MAX
     """A chain with more groups queries them first, because it may have been withdrawn before a group was added."""
-
-
-class BatchContext(NamedTuple):
-    """One batch with its routing and deadlines, shared by the posting paths."""
-
-    transfers: Words
-    """The batch's `n` valid transfers as 128-byte rows, shape (n, 16), containing only complete chains."""
-    sides: npt.NDArray[np.uint16]
-    """The groups that run each transfer's debit side and credit side, shape (n, 2)."""
-    routed_by_map: npt.NDArray[np.bool_] | None
-    """A mask of the transfers that were routed to a split account's bucket, shape (n,), or None if there are none."""
-    network: GroupNetwork
-    origin: Origin
-    deadline_s: float
-    """The request's deadline on the event loop's clock."""
-    is_shared: bool = False
-    is_tentative: bool = False
-    """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
-    expects_replays: bool = False
-    """Whether the groups probably know the ids of the cross-group posts, and would therefore skip them in runs."""
+    version: tuple[int, int, int] = (0, 0, 0)
+    """The epochs of the placement and of the map of split accounts, and the chain routing."""

@@ -30,10 +30,10 @@ import numpy as np
 from engine.core.routing.batch_dependencies import BatchDependencies
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from router.cross_group.claims import find_known_rows
+from router.posting.batch import BatchContext
 from router.posting.batch_order import UNORDERED_SIDES, PostRows, is_retried
-from router.posting.batch_results import BatchResults
-from router.posting.classify import RowIndexes, expand_to_chains, split_by_group_pair, split_by_key
-from router.posting.network import BatchContext
+from router.posting.classify import NO_ROWS, RowIndexes, expand_to_chains, split_by_group_pair, split_by_key
+from router.posting.transitions import Event, RowState
 
 STAGES_WITHOUT_LOOKUP_MAX: Final = 16
 """Before it sends more stages than this, the router looks up which transfers an earlier attempt has logged."""
@@ -44,25 +44,28 @@ _UNFINISHED: Final = unavailable(
 )
 
 
-async def post_in_strict_order(context: BatchContext, results: BatchResults, post: PostRows) -> None:
-    """Give each transfer an outcome, a fault or a stale mark. `post` must update `results`."""
-    is_unsent = np.ones(len(context.transfers), np.bool_)
-    stages, known_rows = _list_stages(context, np.flatnonzero(is_unsent)), np.empty(0, np.int64)
+async def post_in_strict_order(context: BatchContext, post: PostRows) -> None:
+    """Give each of the context's rows an outcome or a fault, or report its stale route."""
+    posting, is_unsent = context.posting, np.zeros(len(context.transfers), np.bool_)
+    is_unsent[context.rows] = True
+    stages, known_rows = _list_stages(context, context.rows), NO_ROWS
     if len(stages) > STAGES_WITHOUT_LOOKUP_MAX and len(known_rows := await _find_logged_rows(context)):
-        stages = [known_rows, *_list_stages(context, np.delete(np.flatnonzero(is_unsent), known_rows))]
+        stages = [known_rows, *_list_stages(context, np.setdiff1d(context.rows, known_rows))]
     for rows in stages:
         is_unsent[rows], abandoned_count = False, context.network.lanes.background.left_to_recovery
         await post(rows, False, rows is known_rows)
-        if len(decided_rows := await _find_uncommitted_rows(context, results, rows, abandoned_count)):
-            results.recorded.update(decided_rows.tolist())
-            results.fail(decided_rows, _UNFINISHED)  # The caller must repeat them, or its retry could overtake them.
-        faults = (results.faults[row] for row in rows.tolist() if row in results.faults) if results.faults else ()
-        if fault := next(filter(is_retried, faults), None):
-            is_unsent[results.stale] = True
-            results.fail_stale_rows(np.flatnonzero(is_unsent), fault)
+        # The caller must repeat the transfers with open final steps, or its retry could overtake them.
+        if len(decided_rows := await _find_uncommitted_rows(context, rows, abandoned_count)):
+            posting.mark_logged(decided_rows)
+            posting.fail(decided_rows, _UNFINISHED)
+        faults = posting.collect_faults()
+        if fault := next(
+            filter(is_retried, (faults[row] for row in rows.tolist() if row in faults) if faults else ()), None
+        ):
+            posting.give_up(np.flatnonzero(is_unsent | posting.mask(RowState.STALE)), fault)
             return
-        if results.stale:
-            results.stale += np.flatnonzero(is_unsent).tolist()
+        if (posting.states[rows] == RowState.STALE.value).any():
+            posting.report(Event.STALE_ROUTE, np.flatnonzero(is_unsent))
             return
 
 
@@ -80,15 +83,13 @@ def _list_stages(context: BatchContext, rows: RowIndexes) -> list[RowIndexes]:
 async def _find_logged_rows(context: BatchContext) -> RowIndexes:
     """Return the chains that one of their groups has logged, or none if a group cannot be queried."""
     with suppress(CallFailed):
-        pairs = split_by_group_pair(np.arange(len(context.transfers)), context.sides)
+        pairs = split_by_group_pair(context.rows, context.sides)
         rows = np.sort(np.concatenate([await find_known_rows(context, pair_rows) for pair_rows in pairs]))
         return expand_to_chains(context.transfers, rows)
-    return np.empty(0, np.int64)
+    return NO_ROWS
 
 
-async def _find_uncommitted_rows(
-    context: BatchContext, results: BatchResults, rows: RowIndexes, abandoned_count: int
-) -> RowIndexes:
+async def _find_uncommitted_rows(context: BatchContext, rows: RowIndexes, abandoned_count: int) -> RowIndexes:
     """Wait for the final steps in a stage's groups. If they fail or are late, return the stage's decided transfers.
 
     `abandoned_count` is the number of transfers that the router had left to recovery workers before the stage.
@@ -99,5 +100,5 @@ async def _find_uncommitted_rows(
             await background.flush(np.unique(context.sides[rows]).tolist())
             if background.left_to_recovery == abandoned_count:
                 return rows[:0]
-    decided_rows: RowIndexes = rows[results.results["outcome"][rows] != 0]
+    decided_rows: RowIndexes = rows[context.posting.results["outcome"][rows] != 0]
     return decided_rows

@@ -6,6 +6,7 @@ from itertools import batched
 from typing import Final
 
 import msgspec
+import numpy as np
 
 from engine.commit_driver.items import AccountFlagsItem, Origin
 from engine.commit_driver.lanes import Lanes
@@ -13,13 +14,14 @@ from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.core.formats.records import ID, Words
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT
 from engine.messages.batch import Batch
-from engine.messages.opaque_keys import LOOKUP_IDS_MAX, StoredKey, choose_keys
+from engine.messages.opaque_keys import LOOKUP_IDS_MAX, StoredKey, choose_keys, mask_doubtful, plan_second_attempt
 from engine.messages.responses import Results
 from engine.peer.v1.peer_service_pb2 import ReadTextKeysRequest, ReadTextKeysResponse
-from engine.rpc.faults import CallFailed, Fault, Reason
+from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown
 from engine.upgrade_gate.levels import LEVEL_13
 from router.directory import ClusterDirectory
-from router.posting.classify import RowIndexes, locate_homes
+from router.posting.batch import Posting
+from router.posting.classify import RowIndexes, expand_to_chains, locate_homes
 
 READ_TEXT_KEYS: Final = "/engine.peer.v1.PeerService/ReadTextKeys"
 PROBE_INTERVAL_S: Final = 1.0
@@ -73,7 +75,23 @@ class TextKeys:
         finally:
             self._probe = None
 
-    async def look_up(
+    async def compare(self, posting: Posting, sent: Batch) -> None:
+        """Do steps 3 and 4 of `engine.messages.opaque_keys` for a posting that was made from `sent`."""
+        rows, results = posting.batch.words, posting.build_response().results
+        if not len(items := np.flatnonzero(mask_doubtful(sent, rows, results))):
+            return
+        posting.has_doubtful_texts = True
+        stored_keys, faults = await self._look_up(rows, results, items, posting.deadline_s)
+        for item, fault in list(faults.items()):
+            faults |= dict.fromkeys(expand_to_chains(rows, np.array([item])).tolist(), fault)
+        stored_keys = {item: stored for item, stored in stored_keys.items() if item not in faults}
+        second = plan_second_attempt(sent, rows, results, stored_keys, may_be_opaque=self.may_be_opaque)
+        for item in faults.keys() - posting.faults.keys():
+            posting.give_up(np.array([item]), after_unknown(faults[item]))
+        if second is not None:
+            posting.replace_keys(second.items, second.rows, second.texts)
+
+    async def _look_up(
         self, rows: Words, results: Results, items: RowIndexes, deadline_s: float
     ) -> tuple[dict[int, StoredKey | None], dict[int, Fault]]:
         """Return the stored keys of some rows, shape (n, 16), by index, and the faults of those that stay unknown.

@@ -11,8 +11,8 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Logged
 from engine.service.pipeline.cross_group_pause import _ABOUT_TO_MOVE_MESSAGE
 from postingengine.v1 import admin_service_pb2 as admin
-from router.post_handlers import ACCOUNTS_MOVING
 from router.posting.background_work import STILL_IN_PROGRESS
+from router.posting.pipeline import ACCOUNTS_MOVING
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, send, send_until_final
 from tests.checker.history import History, Request, Step, items_of
 from tests.checker.model import NS

@@ -99,7 +99,7 @@ def test_attempt_that_misses_the_original_agrees_with_a_retry_that_finds_it(is_h
 @pytest.mark.long
 def test_router_that_does_not_search_for_originals_cannot_post(monkeypatch):
     monkeypatch.setattr("router.directory.SEARCHES_ORIGINALS", ("earlier-release", "yes"))
-    monkeypatch.setattr("router.post_handlers.STALE_PAUSE_S", 2.0)
+    monkeypatch.setattr("router.posting.pipeline.STALE_PAUSE_S", 2.0)
 
     async def scenario(cluster):
         await route_chains(cluster)

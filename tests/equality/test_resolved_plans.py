@@ -10,7 +10,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
 from engine.storage.reading.events import EventReader, JournalEventCursor, JournalEventFilter
-from router.posting.dispatch import ABORT_DELAY_S_MIN
+from router.posting.pipeline import ABORT_DELAY_S_MIN
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
 from tests.simulation.groups.wire import failed

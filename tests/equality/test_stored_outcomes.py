@@ -37,7 +37,7 @@ def test_router_starts_a_cross_group_transaction_only_for_ids_not_yet_applied(
     first, outcomes, needs_drivers, monkeypatch
 ):
     drivers, start = [], TransactionDriver.start
-    for module in ("cross_group.stored_outcomes", "posting.dispatch"):
+    for module in ("cross_group.stored_outcomes", "posting.contested_ids"):
         monkeypatch.setattr(f"router.{module}.ROWS_MIN", COUNT)
 
     async def scenario(cluster):

@@ -17,7 +17,7 @@ from postingengine.common.wire import ROUTES_KEY
 from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from router.post_handlers import PostHandlers
+from router.posting.pipeline import Pipeline
 from tests.equality.acts import Batch, read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of, outcome_of, transfers_of
@@ -150,7 +150,7 @@ def test_id_conflict_with_a_transfer_predating_global_uniqueness_names_the_diffe
 
 
 def test_groups_reject_transfers_that_skipped_the_global_id_uniqueness_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PostHandlers, "needs_claims", False)  # The routers behave like those of an earlier release.
+    monkeypatch.setattr(Pipeline, "needs_claims", False)  # The routers behave like those of an earlier release.
     runs = " ; ".join(f"post ann bob 1 id=r{number}" for number in range(20))
 
     async def scenario(cluster: SplitCluster) -> str:

@@ -7,8 +7,6 @@ with random scenarios, run `python -m tests.checker interleavings --plant NAME`.
 from collections.abc import Mapping
 from typing import Any, Final
 
-import numpy as np
-
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import (
     ADJUSTMENT_RULES,
@@ -24,7 +22,6 @@ from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
 from engine.service.recall.peers import Reading
 from engine.service.recall.rounds import Rounds
-from router.posting.batch_results import BatchResults
 from tests.checker.old_rules import has_prepare, log_steps_with
 
 
@@ -58,8 +55,8 @@ def _hide_other_buckets(rounds: Rounds, mark: AccountMark, need: Need, reading: 
     return build_mark(mark.account, home.group, [home], [home], is_exclusive=True)
 
 
-async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object) -> tuple[object, ...]:
-    return np.arange(len(transfers)), BatchResults(len(transfers)), False
+async def _claim_nothing(_: object, __: object, rows: object, *___: object, **____: object) -> object:
+    return rows
 
 
 _NO_WITHDRAWALS: Final = log_steps_with(lambda _: ADJUSTMENT_RULES)
@@ -82,7 +79,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
     "ids-are-not-claimed": {
         "router.cross_group.id_claims.IdClaimer.claim": _claim_nothing,
-        "router.posting.dispatch.BatchDispatcher.can_claim_in_rounds": False,
+        "router.posting.pipeline.Pipeline._can_claim_in_rounds": lambda *_: False,
     },
 }
 """The replacements that revert each fix, by the dotted name of their target."""

@@ -20,7 +20,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "reversal-is-checked-forwards": {
         "engine.access.owner_scope.Kind": SimpleNamespace(RESERVE=Kind.RESERVE, REVERSE=0)
     },
-    "dependent-names-false-accounts": {"router.post_handlers.confirm_originals": _confirm_all},
+    "dependent-names-false-accounts": {"router.posting.pipeline.confirm_originals": _confirm_all},
     "request-is-not-checked": {"engine.access.owner_rules.OwnerCheck.check_request": _accept_request},
 }
 """The replacements that plant each fault, by the dotted name of their target."""

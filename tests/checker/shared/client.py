@@ -25,7 +25,7 @@ CALL_WAIT_S_MAX: Final = 0.05
 """The longest time for which a batch waits for the first response to the previous batch."""
 CHAIN_LEGS_MAX: Final = 32
 THRESHOLDS: Final = {
-    "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
+    "router.posting.pipeline.CLEAN_BATCHES_MIN": 0,
 }
 """Lets a dozen callers take the paths that would otherwise need hundreds of callers and no refusals."""
 

@@ -186,7 +186,7 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.service.replica_core.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
         # The simulated batches are small, and would otherwise rarely travel in rounds.
-        patches.enter_context(mock.patch("router.posting.dispatch.FEW_TRANSACTIONS_MAX", FEW_TRANSACTIONS_MAX))
+        patches.enter_context(mock.patch("router.posting.pipeline.FEW_TRANSACTIONS_MAX", FEW_TRANSACTIONS_MAX))
         patches.enter_context(mock.patch("router.posting.rounds.RUN_POSTS_MIN", 2))
         for server in (Node, RouterNode):
             patches.enter_context(mock.patch.object(server, "serves_short_calls", True))

@@ -10,7 +10,7 @@ BEGIN_NS = 1_700_000_000_000_000_000
 CLOCKED = (
     "router.split.buckets",
     "router.request_context",
-    "router.posting.dispatch",
+    "router.posting.pipeline",
     "router.posting.local_posts",
     "router.post_handlers",
     "engine.rpc.groups.group_client",

@@ -6,14 +6,14 @@ from typing import Any
 
 from engine.commit_driver.steps import StepRequestOptions
 from engine.core.formats.records import Words, as_words
-from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from router.posting.state import PostingState
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+from tests.support.router.single_pass import SinglePass
 
 FINE = Weather()
 STORM = Weather(lost=0.1, answer_lost=0.1, twice=0.2, late_s_max=0.05)
@@ -40,8 +40,8 @@ def run[T](work: Coroutine[Any, Any, T]) -> T:
     return virtually(work, to_the_end=True)
 
 
-async def post(router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
+async def post(router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> Posting:
     loop = asyncio.get_running_loop()
-    return await BatchDispatcher(
+    return await SinglePass(
         as_request_rows(b"".join(rows)), router, StepRequestOptions((), 1), loop.time() + deadline_s, PostingState()
     ).run()

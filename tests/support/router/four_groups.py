@@ -5,13 +5,13 @@ import random
 from itertools import permutations
 
 from engine.commit_driver.steps import StepRequestOptions
-from router.posting.dispatch import BatchDispatcher
 from router.posting.state import PostingState
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
 from tests.support.router.fake_router import as_request_rows
+from tests.support.router.single_pass import SinglePass
 
 GROUPS = range(4)
 FUNDS = 1_000
@@ -32,11 +32,11 @@ class FourGroups:
 
     def dispatcher(
         self, rows: list[bytes], timeout_s: float = 30.0, sent_as: StepRequestOptions = FIRST_ATTEMPT
-    ) -> BatchDispatcher:
+    ) -> SinglePass:
         """Return the dispatcher for one call."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         transfers = as_request_rows(b"".join(rows))
-        return BatchDispatcher(transfers, self.router, sent_as, deadline_s, self.state)
+        return SinglePass(transfers, self.router, sent_as, deadline_s, self.state)
 
     def balances(self) -> list[int]:
         """Return the posted balance of each group's account."""

@@ -32,8 +32,9 @@ from engine.rpc.tcp_transport.frames import STEP, join_parts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
 from router.directory import Placement
-from router.post_handlers import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX, PostHandlers
+from router.post_handlers import PostHandlers
 from router.posting.network import SMALL_CALL_ROWS_MAX
+from router.posting.pipeline import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX
 from router.split.buckets import BucketManager
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import HASH_SEED, names_in

@@ -113,7 +113,7 @@ async def test_fee_job_without_the_force_role_posts_only_if_no_limit_would_count
     access = AccessControl("cluster", lambda: roles)
     monkeypatch.setattr("router.post_handlers.get_caller_identity", lambda _: "clerk")
     monkeypatch.setattr(
-        "router.post_handlers.denied_transfers", lambda _, words: access.denied_transfers("clerk", words)
+        "router.posting.pipeline.denied_transfers", lambda _, words: access.denied_transfers("clerk", words)
     )
     for customer in bank.customers:
         _, error = await charge(bank.cluster, bank.income, "--amount", "2.50")

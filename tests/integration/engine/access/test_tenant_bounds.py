@@ -21,7 +21,7 @@ from postingengine import (
     new_id,
 )
 from postingengine.v1 import admin_service_pb2 as admin
-from router import post_handlers
+from router.posting import pipeline
 from tests.support.security.owned_cluster import (
     FEES,
     FOREIGN,
@@ -220,7 +220,7 @@ async def test_only_the_side_that_placed_a_reservation_ends_it(cluster, bank, kn
         return [()] * len(transfers)
 
     if not knows_callers:
-        monkeypatch.setattr(post_handlers, "read_possible_callers", read_no_callers)
+        monkeypatch.setattr(pipeline, "read_possible_callers", read_no_callers)
     for wallet in (new_id().bytes for _ in range(3)):
         await bank.create_account(Account(wallet, "EUR", owner="north"))
         for kind, amount in (("RELEASE", 0), ("COMMIT", 1), ("COMMIT", 10), ("ADJUST", 1)):
@@ -234,7 +234,7 @@ async def test_a_reservation_that_either_side_may_have_placed_can_only_be_commit
         prefix = f"spiffe://{cluster.config.cluster_id}/client/"
         return [[prefix + name for name in names]] * len(transfers)
 
-    monkeypatch.setattr(post_handlers, "read_possible_callers", read_both)
+    monkeypatch.setattr(pipeline, "read_possible_callers", read_both)
     end = partial(end_reservation, cluster, "north", "north", await open_wallet(bank, overdraft_limit=99))
     names = "north", "operator"
     assert [await end("RELEASE", 0), await end("COMMIT", 9), await end("COMMIT", 10)] == [False, False, True]

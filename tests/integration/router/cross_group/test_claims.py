@@ -16,14 +16,14 @@ from engine.rpc.faults import Logged
 from router.cross_group import claims as chains_claims
 from router.cross_group.claims import IdClaimRegistry
 from router.posting.background_work import BackgroundWork
-from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from router.posting.state import PostingState
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_network import FakeNetwork, Weather
 from tests.support.router.fake_router import FINE, NAMES, run, world
+from tests.support.router.single_pass import SinglePass
 from tests.support.seeds import seeds
 
 (A1, A2, *_), (B1, B2, *_), (C1, C2, *_) = NAMES[3]
@@ -39,10 +39,10 @@ class Router:
         self.recent, self.claims = RecentIds(), IdClaimRegistry()
         self.unfinished = BackgroundWork(net.down.__contains__)
 
-    async def post(self, *rows: bytes, shared: bool = False, within_s: float = WITHIN_S) -> BatchResults:
+    async def post(self, *rows: bytes, shared: bool = False, within_s: float = WITHIN_S) -> Posting:
         until_s = asyncio.get_running_loop().time() + within_s
         words = as_words(bytearray(b"".join(rows)))
-        batch = BatchDispatcher(
+        batch = SinglePass(
             words,
             self.network,
             StepRequestOptions((), 1),
@@ -52,7 +52,7 @@ class Router:
         return await (batch.run_shared() if shared else batch.run())
 
 
-def outcomes(batch: BatchResults) -> list[Outcome]:
+def outcomes(batch: Posting) -> list[Outcome]:
     assert not batch.faults
     return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
 

@@ -16,8 +16,8 @@ from engine.service.pipeline.write import Caller, Priority
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
-from router.posting import dispatch
-from router.posting.dispatch import FEW_TRANSACTIONS_MAX
+from router.posting import pipeline
+from router.posting.pipeline import FEW_TRANSACTIONS_MAX
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.unresponsive_group import Waiting
 from tests.support.service.peer_groups import NEVER_MS
@@ -93,7 +93,7 @@ async def test_merged_bulk_calls_get_no_priority_over_live_payments(
             requests.append((submission.count, submission.caller))
         return admit(pipeline, submission, *arguments)
 
-    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_TRANSACTIONS_MAX)
+    monkeypatch.setattr(pipeline, "SMALL_CALL_ROWS_MAX", FEW_TRANSACTIONS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)

@@ -6,6 +6,7 @@ from functools import wraps
 from statistics import median
 
 import pytest
+from msgspec.structs import replace
 
 from engine.commit_driver import background, lanes
 from engine.commit_driver import lanes as latency
@@ -189,7 +190,7 @@ async def test_background_commit_messages_piggyback_on_the_next_batched_request_
 async def test_background_commit_messages_wait_for_the_next_batch_only_if_batches_follow_closely(
     cluster, monkeypatch, pause_delays, separate_requests, small_rows_max
 ):
-    monkeypatch.setattr("router.posting.dispatch.SMALL_CALL_ROWS_MAX", small_rows_max)
+    monkeypatch.setattr("router.posting.pipeline.SMALL_CALL_ROWS_MAX", small_rows_max)
     for number in range(4):
         await asyncio.sleep(pause_delays * background.DELAY_S)
         await asyncio.gather(*(post(cluster, transfer(f"{name}{number}", 0, 1)) for name in "ab"))
@@ -214,7 +215,7 @@ async def test_background_commit_messages_are_postponed_repeatedly_only_under_co
 @in_virtual_time
 async def test_background_commit_messages_are_sent_at_once_if_a_caller_needs_the_balances(cluster, reader):
     dispatcher = cluster.dispatcher([transfer("a", 0, 1)])
-    dispatcher.origin.hurries_final_steps = reader == "the caller"
+    dispatcher.batch = replace(dispatcher.batch, with_balances=reader == "the caller")
     await dispatcher.run()
     if reader == "a waiting read":
         cluster.router.lanes.background.hurry()
@@ -236,7 +237,7 @@ async def test_background_commit_messages_are_sent_at_once_if_a_caller_needs_the
 async def test_settlements_share_the_part_of_their_callers_runs_and_arrive_even_if_it_is_rejected(
     cluster, monkeypatch, second_caller, response, expected_parts
 ):
-    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 0)
+    monkeypatch.setattr("router.posting.pipeline.FEW_TRANSACTIONS_MAX", 0)
     assert is_posted(await post(cluster, transfer("first", 0, 1)))
     cluster.network.sent.clear()
     cluster.network.intercept = lambda _, part: response if len(part.steps) == 2 else None

@@ -12,12 +12,12 @@ from engine.commit_driver.transaction import RECALL_UNAVAILABLE
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.routing.id_tables import RecentIds
+from engine.messages.batch import Batch
 from engine.rpc.faults import Logged, cold_history_unavailable
 from router.posting import background_work as chains_unfinished
 from router.posting.background_work import BackgroundWork, RunningPart
-from router.posting.batch_results import BatchResults
+from router.posting.batch import Posting
 from router.posting.classify import RowIndexes
-from router.posting.dispatch import BatchDispatcher, PartialResultsCallback
 from router.posting.network import GroupNetwork
 from router.posting.state import PostingState
 from tests.model.ledger import Account
@@ -25,6 +25,7 @@ from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+from tests.support.router.single_pass import SinglePass
 
 WITHIN_S = 30.0
 NAMES = [names_in(group, 2, 3, "account") for group in (0, 1)]
@@ -46,11 +47,11 @@ class Shared:
         *rows: bytes,
         attempt: int = 1,
         recent: RecentIds | None = None,
-        tell: PartialResultsCallback | None = None,
-    ) -> BatchResults:
+        tell=None,
+    ) -> Posting:
         until_s = asyncio.get_running_loop().time() + WITHIN_S
         words = as_words(bytearray(b"".join(rows)))
-        run = BatchDispatcher(
+        run = SinglePass(
             words,
             self.router,
             StepRequestOptions((), 1, attempt),
@@ -59,7 +60,7 @@ class Shared:
         )
         return await run.run_shared(tell)
 
-    async def until_told(self, *rows: bytes) -> BatchResults:
+    async def until_told(self, *rows: bytes) -> Posting:
         """Ask again, as clients do."""
         for attempt in range(2, 1000):
             answers = await self.post(*rows, attempt=attempt)
@@ -68,11 +69,11 @@ class Shared:
         raise AssertionError("it never ended")
 
 
-def outcomes(answers: BatchResults) -> list[int]:
+def outcomes(answers: Posting) -> list[int]:
     return answers.results["outcome"].tolist()  # type: ignore[no-any-return]
 
 
-def is_replayed(answers: BatchResults) -> list[bool]:
+def is_replayed(answers: Posting) -> list[bool]:
     return [bool(flags & ResultFlag.REPLAYED) for flags in answers.results["flags"].tolist()]
 
 
@@ -100,8 +101,8 @@ def test_single_group_results_are_returned_before_cross_group_results() -> None:
         shared, told = Shared(), []
         shared.network.delays_s = {0: 0.02, 1: 0.02}
 
-        def tell(answers: BatchResults, rows: RowIndexes) -> None:
-            first = answers.partial_response(rows)
+        def tell(answers: Posting, rows: RowIndexes) -> None:
+            first = answers.build_partial_response(rows)
             told.append((rows.tolist(), first.results["outcome"].tolist(), first.log_indexes))
 
         other = row("stays, too", debit=B2, credit=B3)
@@ -194,7 +195,7 @@ def test_background_transfer_is_marked_as_replayed_after_its_result_was_returned
         await shared.post(CROSSING, INSIDE)
         shared.network.down.clear()
         words, until_s = as_words(bytearray(CROSSING)), asyncio.get_running_loop().time() + WITHIN_S
-        alone = BatchDispatcher(
+        alone = SinglePass(
             words,
             shared.router,
             StepRequestOptions((), 1, attempt),
@@ -266,13 +267,14 @@ def test_definite_failure_of_a_background_transfer_is_reported_as_unknown_to_a_l
     """It may have been posted since, through another router."""
 
     async def work() -> None:
-        unfinished, words, ended = BackgroundWork(lambda _: False), as_words(bytearray(CROSSING)), BatchResults(1)
+        unfinished, words = BackgroundWork(lambda _: False), as_words(bytearray(CROSSING))
+        ended, answers = (Posting(Batch(words, True, attempt, []), 0.0, (), []) for attempt in (1, 2))
         rows, task = np.array([0]), asyncio.create_task(asyncio.sleep(0))
         ended.fail(rows, RECALL_UNAVAILABLE)
         assert ended.faults[0].logged is Logged.NO
-        unfinished.continue_in_background(words, ended, RunningPart(rows, {0, 1}, task))
+        unfinished.continue_in_background(ended, RunningPart(rows, {0, 1}, task))
         await task
-        answers = await unfinished.wait_for_parts(words, BatchResults(1), [], unfinished.find_running(words, 2))
+        await unfinished.wait_for_parts(answers, rows, [], unfinished.find_running(words, rows, 2))
         assert answers.faults[0].logged is Logged.UNKNOWN
 
     run(work())

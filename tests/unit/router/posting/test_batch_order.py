@@ -6,11 +6,11 @@ import pytest
 
 from engine.commit_driver.steps import StepRequestOptions
 from engine.core.outcomes import Outcome, ResultFlag
-from router.posting.dispatch import BatchDispatcher
 from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row
 from tests.support.router import fake_router
 from tests.support.router.fake_router import FUNDS, NAMES, as_request_rows, post, run
+from tests.support.router.single_pass import SinglePass
 
 RELAY = [
     row(f"hop-{hop}-{pair}", debit=NAMES[2][hop % 2][pair], credit=NAMES[2][1 - hop % 2][pair], amount=amount)
@@ -33,7 +33,7 @@ def retry_relay(posted_count, attempt):
         network.run_requests.clear()
         transfers, deadline_s = as_request_rows(b"".join(RELAY)), asyncio.get_running_loop().time() + 30
         sent_as = StepRequestOptions((), 1, attempt)
-        retry = await BatchDispatcher(transfers, router, sent_as, deadline_s, PostingState()).run()
+        retry = await SinglePass(transfers, router, sent_as, deadline_s, PostingState()).run()
         await router.lanes.background.drain()
         expected_flags = [ResultFlag.REPLAYED] * posted_count + [0] * (len(RELAY) - posted_count)
         assert retry.results[["outcome", "flags"]].tolist() == [(Outcome.POSTED, flags) for flags in expected_flags]
@@ -52,6 +52,6 @@ def test_retry_of_a_posted_batch_of_dependent_transfers_needs_few_requests_per_g
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("posted_count", [0, 10, 22])
 def test_retry_of_a_partly_posted_batch_sends_the_remainder_in_order_as_bulk_requests(posted_count, monkeypatch):
-    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
+    monkeypatch.setattr("router.posting.pipeline.FEW_TRANSACTIONS_MAX", 1)
     sent_rows = b"".join(request.rows.tobytes() for _, request in retry_relay(posted_count, 2).run_requests)
     assert all(hop[:16] in sent_rows for hop in RELAY[posted_count:])

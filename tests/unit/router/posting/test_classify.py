@@ -8,9 +8,10 @@ from engine.core.formats.records import Flag, Kind, Words
 from engine.core.outcomes import ResultFlag
 from engine.messages.responses import empty_results
 from engine.rpc.faults import Logged
-from router.posting.batch_results import BatchResults
 from router.posting.classify import ClassifiedBatch, classify_batch, split_by_group_pair
 from router.posting.network import LocalPostResponse
+from tests.support.core.protocol_rows import row
+from tests.support.router.fake_router import NAMES, post, run, world
 
 
 def batch(*linked: bool) -> Words:
@@ -68,8 +69,15 @@ def test_router_classifies_an_empty_batch_as_having_no_local_or_cross_group_tran
 def test_transfer_awaiting_rebalancing_fails_with_an_unknown_outcome_after_a_lost_attempt(
     follows_lost: bool, logged: Logged
 ) -> None:
-    answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
+    short = empty_results(1)
     short["flags"] = ResultFlag.SHORT
-    answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))
-    answers.fail(rows, RECALL_UNAVAILABLE)
-    assert answers.faults[0].logged is logged
+
+    async def post_local(*_):
+        return LocalPostResponse(short, [], 0, follows_lost)
+
+    async def work():
+        debit, credit, *_ = NAMES[2][0]
+        return await post(world().router()._replace(post_local=post_local), row(debit=debit, credit=credit))
+
+    fault = run(work()).faults[0]
+    assert (fault.reason, fault.logged) == (RECALL_UNAVAILABLE.reason, logged)

@@ -10,13 +10,14 @@ from engine.core.cross_group.states import State
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.faults import Logged, Reason
-from router.posting.batch_results import BatchResults
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.core.protocol_rows import linked, row
 from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.router.fake_network import FakeNetwork
 from tests.support.router.fake_router import FINE, FUNDS, NAMES, STORM, post, run, world
+from tests.support.router.single_pass import list_stale
 from tests.support.seeds import seeds
 
 
@@ -24,11 +25,11 @@ async def post_and_settle(net: FakeNetwork, router: GroupNetwork, *rows: bytes) 
     batch = await post(router, *rows)
     await router.lanes.background.drain()
     await net.settle()
-    assert not batch.faults and not batch.stale
+    assert not batch.faults and not list_stale(batch)
     return batch.results["outcome"].tolist()  # type: ignore[no-any-return]
 
 
-def flags(batch: BatchResults) -> list[int]:
+def flags(batch: Posting) -> list[int]:
     return batch.results["flags"].tolist()  # type: ignore[no-any-return]
 
 
@@ -77,7 +78,7 @@ def test_a_posted_batch_is_freed_without_the_garbage_collector() -> None:
     rows = [row(f"t{number}", debit=A3, credit=B3 if number % 2 else A4, amount=1) for number in range(100)]
     with record_cyclic_garbage() as garbage_types:
         assert set(run(post_and_settle(net, net.router(), *rows))) == {Outcome.POSTED}
-    assert garbage_types.isdisjoint({"BatchDispatcher", "BatchResults", "VectorizedDriver"})
+    assert garbage_types.isdisjoint({"BatchContext", "Posting", "RoundCall"})
 
 
 def test_underfunded_cross_group_transfer_is_refused_and_reserves_nothing() -> None:
@@ -261,9 +262,9 @@ async def history(groups: int, seed: int) -> None:
     check_rest(net, groups)
 
 
-def check_same(first: BatchResults, last: BatchResults) -> None:
+def check_same(first: Posting, last: Posting) -> None:
     """I3: whatever was told at any time, by any router, is told again."""
-    assert not last.stale and not last.faults
+    assert not list_stale(last) and not last.faults
     for at, outcome in enumerate(first.results["outcome"].tolist()):
         if at not in first.faults:
             assert (at, outcome) == (at, int(last.results["outcome"][at]))

@@ -20,16 +20,18 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
+from engine.messages.batch import Batch
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
-from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from router.posting.state import PostingState
+from router.posting.transitions import Event, RowState
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+from tests.support.router.single_pass import SinglePass, list_stale
 
 EPOCH = 5
 (A1, A2), (B1, B2) = (names_in(at, 2, 2, "account") for at in range(2))
@@ -66,9 +68,9 @@ class Cluster:
         network, fake.intercept = fake.router(), lambda group, part: self.ways[group].intercept(part)
         self.network: GroupNetwork = network._replace(splits=network.splits._replace(read_remaining=self._away))
 
-    async def post(self, rows: bytes) -> BatchResults:
+    async def post(self, rows: bytes) -> Posting:
         until_s = asyncio.get_running_loop().time() + 5.0
-        return await BatchDispatcher(
+        return await SinglePass(
             as_words(bytearray(rows)), self.network, StepRequestOptions((), EPOCH), until_s, PostingState()
         ).run()
 
@@ -95,7 +97,7 @@ def test_in_doubt_transfer_is_rerouted_after_its_accounts_move(rows: bytes) -> N
         cluster.ways[0].says = lambda *_: said.pop(0)
         answers = await cluster.post(rows)
         assert cluster.ways[0].sent == [(Step.RESERVE, EPOCH)] * 3
-        assert answers.stale == list(range(len(answers.results))) and not answers.faults
+        assert list_stale(answers) == list(range(len(answers.results))) and not answers.faults
 
     run(work())
 
@@ -151,15 +153,17 @@ def test_overload_after_an_earlier_prepare_reports_an_unknown_outcome() -> None:
 
 
 def test_rerouted_transfer_that_a_group_already_recorded_fails_with_an_unknown_outcome() -> None:
-    rows, again = np.array([1, 2]), BatchResults(2)
-    answers = BatchResults(3)
-    answers.recorded.add(2)
-    again.fail(np.arange(2), BUSY.fault)
-    answers.merge_retry(rows, again)
-    assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
-    answers.stale = [1, 2]
-    answers.fail_stale_rows(rows, overloaded("too late", reason=Reason.PLACEMENT_STALE))
-    assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
+    rows, posting = np.array([1, 2]), Posting(Batch(as_words(bytearray(SINGLE * 3)), True, 1, []), 0.0, (), [])
+    posting.states[:] = RowState.FIRM
+    posting.mark_logged(np.array([2]))
+    posting.report(Event.STALE_ROUTE, rows)
+    posting.states[:] = RowState.FIRM
+    posting.fail(rows, BUSY.fault)
+    assert [_told(posting.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
+    posting.report(Event.STALE_ROUTE, rows)
+    assert not posting.faults
+    posting.give_up(rows, overloaded("too late", reason=Reason.PLACEMENT_STALE))
+    assert [_told(posting.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
 
 
 def test_transfer_awaiting_rerouting_does_not_report_the_outcome_of_another_transfer_with_its_id() -> None:
@@ -170,7 +174,7 @@ def test_transfer_awaiting_rerouting_does_not_report_the_outcome_of_another_tran
         said = [CallFailed(stale_placement("some accounts are about to move"))]
         cluster.ways[0].says = lambda step, _: said.pop(0) if step is Step.RESERVE else None
         answers = await cluster.post(SINGLE)
-        assert (answers.stale, answers.results["outcome"].tolist()) == ([0], [0])
+        assert (list_stale(answers), answers.results["outcome"].tolist()) == ([0], [0])
 
     run(work())
 

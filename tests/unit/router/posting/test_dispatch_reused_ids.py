@@ -12,24 +12,24 @@ from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
 from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import stale_placement
-from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from router.posting.state import PostingState
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_router import NAMES, as_request_rows, run, world
+from tests.support.router.single_pass import SinglePass, list_stale
 
 (A1, A2, *_), (B1, B2, *_) = NAMES[2]
 
 
-async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> BatchResults:
+async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> Posting:
     until_s = asyncio.get_running_loop().time() + 30.0
-    return await BatchDispatcher(
+    return await SinglePass(
         as_request_rows(b"".join(rows)), router, StepRequestOptions((), 1), until_s, PostingState(recent)
     ).run()
 
 
-def outcomes(batch: BatchResults) -> list[Outcome]:
+def outcomes(batch: Posting) -> list[Outcome]:
     assert not batch.faults
     return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
 
@@ -54,7 +54,7 @@ def test_id_reused_in_disjoint_groups_within_one_batch_is_refused(is_shared: boo
         net = world()
         words = as_words(bytearray(b"".join(row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2)))))
         until_s = asyncio.get_running_loop().time() + 30.0
-        posting = BatchDispatcher(words, net.router(), StepRequestOptions((), 1), until_s, PostingState(RecentIds()))
+        posting = SinglePass(words, net.router(), StepRequestOptions((), 1), until_s, PostingState(RecentIds()))
         told = await (posting.run_shared() if is_shared else posting.run())
         assert outcomes(told) == [Outcome.POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
 
@@ -97,7 +97,7 @@ def test_id_reuse_is_detected_despite_a_stale_placement() -> None:
         assert outcomes(await post(router, recent, row("t1", debit=A1, credit=A2))) == [Outcome.POSTED]
         net.intercept = lambda _, part: stale_placement("a group was added") if part.fields.placement_epoch else None
         told = await post(router, recent, row("t1", debit=B1, credit=B2))
-        assert not told.stale, "it would be posted again, and nobody asked"
+        assert not list_stale(told), "it would be posted again, and nobody asked"
         assert outcomes(told) == [Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
 
     run(work())

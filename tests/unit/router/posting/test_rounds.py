@@ -22,14 +22,15 @@ from engine.rpc.faults import (
     stale_placement,
     with_item_index,
 )
-from router.posting import dispatch
-from router.posting.batch_results import BatchResults
-from router.posting.dispatch import FEW_TRANSACTIONS_MAX, BatchDispatcher
+from router.posting import pipeline
+from router.posting.batch import Posting
 from router.posting.network import LocalPostResponse
+from router.posting.pipeline import FEW_TRANSACTIONS_MAX
 from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import FUNDS, NAMES, STORM, as_request_rows, run, world
+from tests.support.router.single_pass import SinglePass, list_stale
 from tests.support.seeds import seeds
 
 ACCOUNTS = NAMES[3]
@@ -43,7 +44,7 @@ def ids_of(transfers: Words) -> list[str]:
     return [transfer[:2].tobytes().rstrip(b"\0").decode() for transfer in transfers]
 
 
-def outcomes(posted: BatchResults) -> list[int]:
+def outcomes(posted: Posting) -> list[int]:
     return [int(outcome) for outcome in posted.results["outcome"]]
 
 
@@ -71,8 +72,8 @@ class Router:
         self.merged_fault: Fault | None = None
         self.alone_fault: Fault | None = None
 
-    def post(self, rows: list[bytes]) -> asyncio.Task[BatchResults]:
-        dispatcher = BatchDispatcher(
+    def post(self, rows: list[bytes]) -> asyncio.Task[Posting]:
+        dispatcher = SinglePass(
             as_request_rows(b"".join(rows)),
             self.network,
             StepRequestOptions((), 1),
@@ -183,7 +184,7 @@ def test_router_resends_each_call_separately_after_their_coalesced_request_is_re
         assert [outcomes(posted) for posted in calls] == [ALL_POSTED] * 2
         assert [names[0] for names in router.alone] == ["a0", "b0"]
         router.merged_fault = router.alone_fault = stale_placement("the accounts have moved")
-        assert (await router.post(within(0, "c"))).stale == list(range(SIZE))
+        assert list_stale(await router.post(within(0, "c"))) == list(range(SIZE))
 
     run(work())
 
@@ -250,7 +251,7 @@ def test_router_coalesces_bulk_calls_up_to_a_size_limit_and_separately_from_smal
         assert sorted(router.bulk) == [(0, 30), (0, 60), (0, 60), (1, 50)]
         assert len(router.merged) == len(router.bulk) + 2 and not router.alone
 
-    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
+    monkeypatch.setattr(pipeline, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
     monkeypatch.setattr("router.posting.rounds.TABLE_ROWS_MAX", 89)
     monkeypatch.setattr("engine.commit_driver.sender.PART_SIZE_MAX", 89)
     run(work())
@@ -267,7 +268,7 @@ def test_coalesced_calls_get_final_outcomes_despite_message_loss_and_cancellatio
             row(f"t{index}", debit=debit, credit=credit, amount=rng.randrange(1, FUNDS // 2))
             for index, (debit, credit) in enumerate(pairs)
         ]
-        calls = list[tuple[list[int], asyncio.Task[BatchResults]]]()
+        calls = list[tuple[list[int], asyncio.Task[Posting]]]()
         for _ in range(12):
             indexes = rng.sample(range(len(rows)), rng.randrange(SIZE, 2 * SIZE))
             calls.append((indexes, router.post([rows[index] for index in indexes])))

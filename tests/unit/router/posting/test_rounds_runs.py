@@ -11,8 +11,8 @@ from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.peer.v1.peer_service_pb2 import PART_KIND_RUNS
 from engine.rpc.faults import Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
-from router.posting import dispatch
-from router.posting.batch_results import BatchResults
+from router.posting import pipeline
+from router.posting.batch import Posting
 from tests.model.group import freeze
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_network import Weather
@@ -28,6 +28,7 @@ from tests.support.router.four_groups import (
     expected_balances,
     transfer,
 )
+from tests.support.router.single_pass import list_stale
 from tests.support.seeds import seeds
 
 NEW, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
@@ -38,12 +39,12 @@ AFTER_THREE_POSTS = [FUNDS - 30, FUNDS + 30, FUNDS, FUNDS]
 @pytest.fixture(autouse=True)
 def send_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a few transfers of one payer reach the driver together, as the transfers of a large batch do."""
-    monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
-    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
+    monkeypatch.setattr("router.posting.pipeline.plan_tentative_pass", lambda *_, **__: None)
+    monkeypatch.setattr("router.posting.pipeline.FEW_TRANSACTIONS_MAX", 1)
     monkeypatch.setattr("router.posting.rounds.RUN_POSTS_MIN", 2)
 
 
-async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> BatchResults:
+async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> Posting:
     """Post one call, and wait for everything that follows its response."""
     posted = await cluster.dispatcher(rows, sent_as=sent_as).run()
     await cluster.router.lanes.background.drain()
@@ -51,8 +52,8 @@ async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptio
     return posted
 
 
-def list_results(posted: BatchResults) -> list[tuple[int, int]]:
-    assert not posted.faults and not posted.stale
+def list_results(posted: Posting) -> list[tuple[int, int]]:
+    assert not posted.faults and not list_stale(posted)
     return list(posted.results[["outcome", "flags"]].tolist())
 
 
@@ -193,7 +194,7 @@ def test_cross_group_batch_rejected_for_a_stale_group_map_is_marked_for_reroutin
         cluster = FourGroups()
         fail_once(cluster, Step.RESERVE, stale_placement("accounts have moved"))
         posted = await post(cluster, THREE_POSTS)
-        assert sorted(posted.stale) == [0, 1, 2]
+        assert sorted(list_stale(posted)) == [0, 1, 2]
         assert_at_rest(cluster, [FUNDS] * 4)
 
     run(work())
@@ -231,7 +232,7 @@ def test_only_a_bulk_call_waits_for_a_slightly_slower_participant_to_share_one_d
         assert list_results(await post(cluster, [transfer("a", 0, 2), transfer("b", 1, 2)])) == [NEW] * 2
         assert [group for group, _ in cluster.network.sent].count(2) == request_count
 
-    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", small_rows_max)
+    monkeypatch.setattr(pipeline, "SMALL_CALL_ROWS_MAX", small_rows_max)
     run(work())
 
 
@@ -239,7 +240,7 @@ def test_only_a_bulk_call_waits_for_a_slightly_slower_participant_to_share_one_d
 def test_slow_coordinator_does_not_delay_commits_of_the_batchs_transfers_to_other_groups(
     small_rows_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", small_rows_max)
+    monkeypatch.setattr(pipeline, "SMALL_CALL_ROWS_MAX", small_rows_max)
 
     async def work() -> None:
         cluster = FourGroups()
@@ -305,9 +306,9 @@ def test_posts_of_a_shared_batch_use_runs_if_its_chains_stay_in_their_groups(mon
 
     async def scenario() -> None:
         cluster = FourGroups()
-        for batch in range(dispatch.CLEAN_BATCHES_MIN + 1):
+        for batch in range(pipeline.CLEAN_BATCHES_MIN + 1):
             chain = linked(*(transfer(f"leg{batch}-{leg}", 2, chain_payee, 1) for leg in range(2)))
-            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(dispatch.FEW_TRANSACTIONS_MAX + 1)]
+            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(pipeline.FEW_TRANSACTIONS_MAX + 1)]
             assert list_results(await cluster.dispatcher([chain, *posts]).run_shared())[2:] == [NEW] * len(posts)
         await cluster.router.lanes.background.drain()
         assert sum(Step.RESERVE in runs.step_kinds for _, runs in cluster.network.run_requests) == run_count

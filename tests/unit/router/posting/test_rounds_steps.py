@@ -20,6 +20,7 @@ from tests.support.router.fake_groups import id_of
 from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import ACCOUNTS, FUNDS, FourGroups, expected_balances, transfer
+from tests.support.router.single_pass import list_stale
 from tests.support.seeds import seeds
 
 POSTED, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
@@ -28,8 +29,8 @@ POSTED, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
 @pytest.fixture(autouse=True)
 def drivers(monkeypatch):
     """Let a few transfers of one payer use rounds, and return the ids of the transfers that got a driver."""
-    monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
-    monkeypatch.setattr("router.posting.dispatch.FEW_TRANSACTIONS_MAX", 1)
+    monkeypatch.setattr("router.posting.pipeline.plan_tentative_pass", lambda *_, **__: None)
+    monkeypatch.setattr("router.posting.pipeline.FEW_TRANSACTIONS_MAX", 1)
     ids, build_driver = [], transactions.build_driver
 
     def build(context, own):
@@ -50,7 +51,7 @@ async def post(cluster, rows):
     results = await cluster.dispatcher(rows).run()
     await cluster.router.lanes.background.drain()
     await cluster.network.settle()
-    assert not results.faults and not results.stale
+    assert not results.faults and not list_stale(results)
     return results
 
 
@@ -76,7 +77,11 @@ def test_reservations_commits_releases_and_reversals_need_no_driver(drivers):
             build_row("refund", Kind.REVERSE, 20, "paid"),
         ]
         results = await cluster.dispatcher(endings).run()
-        assert list_outcomes(results) == [POSTED] * 4 and results.collect_moved()[0][1].tolist() == [100, 0]
+        assert list_outcomes(results) == [POSTED] * 4
+        assert results.collect_moved(results.results)[0][1].tolist() == [
+            100,
+            0,
+        ]
         assert cluster.balances()[:2] == [FUNDS - 200, FUNDS + 200] and count_reserved(cluster) == 0
         assert not drivers and not cluster.network.groups.open_states()
 
@@ -134,7 +139,7 @@ def test_array_with_a_stale_placement_is_marked_for_rerouting():
         cluster = FourGroups()
         cluster.network.intercept = lambda *_: stale_placement("moved")
         results = await cluster.dispatcher([build_row(name, Kind.RESERVE, 10) for name in "ab"]).run()
-        assert sorted(results.stale) == [0, 1] and not results.faults
+        assert sorted(list_stale(results)) == [0, 1] and not results.faults
 
     run(work())
 

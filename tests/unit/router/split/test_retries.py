@@ -9,7 +9,7 @@ import pytest
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from router.posting.batch_results import BatchResults
+from router.posting.batch import Posting
 from router.posting.network import GroupNetwork
 from tests.model.ledger import Account
 from tests.support.core.protocol_rows import linked, row
@@ -17,6 +17,7 @@ from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
 from tests.support.router.fake_router import FINE, STORM, run
 from tests.support.router.fake_router import post as post_once
+from tests.support.router.single_pass import list_stale
 
 (A,), (B,), (C,) = (names_in(at, 3, 1, "account") for at in range(3))
 FUNDS = 1_000
@@ -45,10 +46,10 @@ def external(net: FakeNetwork, name: str) -> tuple[int, int, int]:
     )
 
 
-async def post(net: FakeNetwork, router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
+async def post(net: FakeNetwork, router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> Posting:
     """Post, and what was laid out by an old map again by the newest one."""
     batch = await post_once(router, *rows, deadline_s=deadline_s)
-    return await post_once(net.router(net.split), *rows, deadline_s=deadline_s) if batch.stale else batch
+    return await post_once(net.router(net.split), *rows, deadline_s=deadline_s) if list_stale(batch) else batch
 
 
 async def settled(net: FakeNetwork, *routers: GroupNetwork) -> None:
