@@ -30,7 +30,7 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start: [index.md, choosing.md, tutorial.md, clients.md, http.md, testing.md, glossary.md]
+  - Start: [index.md, choosing.md, tutorial.md, grpc.md, clients.md, http.md, testing.md, glossary.md]
   - Concepts:
       - concepts/guarantees.md
       - concepts/accounts.md

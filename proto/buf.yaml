@@ -4,6 +4,11 @@ lint:
   use:
     - STANDARD
     - COMMENTS
+  ignore_only:
+    # PostingService and PaymentService share the messages of PostPayments and GetPayment.
+    RPC_REQUEST_RESPONSE_UNIQUE:
+      - postingengine/v1/payment.proto
+      - postingengine/v1/posting_service.proto
 breaking:
   use:
     - FILE

@@ -30,7 +30,7 @@ from engine.rpc.groups.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC
 from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.telemetry.tracing import CURRENT_SPAN, TRACEPARENT
-from postingengine.v1 import admin_service_pb2, posting_service_pb2
+from postingengine.v1 import admin_service_pb2, payment_pb2, posting_service_pb2
 from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
 
@@ -100,7 +100,7 @@ CLUSTER_FAULT_CODES: Final = frozenset(
 POST_METHODS: Final = frozenset({"PostTransfers", "StreamTransfers"})
 _REQUEST_TYPES: Final = {
     method.name: GetMessageClass(method.input_type)
-    for file in (admin_service_pb2, posting_service_pb2)
+    for file in (admin_service_pb2, payment_pb2, posting_service_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }

@@ -1,6 +1,5 @@
 """Types for the event stream: events, batches of events, and the cursors from which to resume."""
 
-import re
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -13,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from postingengine.accounts import ControlChanges, Limits
 from postingengine.annotations import AnnotationRevision, decode_annotation_revision
 from postingengine.common.amounts import signed, unsigned
+from postingengine.common.event_cursors import format_cursor, format_event_id, parse_cursor
 from postingengine.common.faults import invalid
 from postingengine.common.id_bytes import IdBytes
 from postingengine.common.metadata import NO_METADATA, Metadata
@@ -26,11 +26,6 @@ from postingengine.shared import Extended
 from postingengine.statements import Side
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
-
-CLUSTER_ID_PREFIX_LENGTH: Final = 12
-"""The number of characters of a cluster id that an event's id contains."""
-_POSITION_PATTERN: Final = r"[0-9]{1,4}:[0-9]{1,19}:[0-9]{1,19}"
-_CURSOR: Final = re.compile(f"{_POSITION_PATTERN}(,{_POSITION_PATTERN})*")
 
 
 class EventKind(IntEnum):
@@ -225,8 +220,7 @@ class Event(Extended, _Event):
         Treat it as an opaque string.
         """
         number = self.position if self.entry is None else f"entry:{self.entry.sequence}"
-        suffix = f"@{self._origin.cluster_id[:CLUSTER_ID_PREFIX_LENGTH]}" if self._origin.position else ""
-        return f"{self.group}:{number}{suffix}"
+        return format_event_id(self.group, number, *self._origin)
 
     @property
     def cluster_id(self) -> str:
@@ -471,15 +465,14 @@ _KINDS: Final = {member.value: member for member in EventKind}
 
 def cursor_of(places: Mapping[int, Place]) -> str:
     """Format the journal positions of all groups as a cursor string, from which an event stream can resume."""
-    return ",".join(f"{group}:{place.position}:{place.time}" for group, place in sorted(places.items()))
+    return format_cursor(places)
 
 
 def places_of(cursor: str) -> dict[int, Place]:
     """Parse an event cursor string into a journal position per group. Raise ValueError if it is malformed."""
-    if _CURSOR.fullmatch(cursor) is None:
+    if (places := parse_cursor(cursor)) is None:
         raise invalid(f"{cursor!r} is not a cursor: pass the cursor of an event, or a time", "begin")
-    entries = [[int(field) for field in entry.split(":")] for entry in cursor.split(",")]
-    return {group: Place(position, time) for group, position, time in entries}
+    return {group: Place(*place) for group, place in places.items()}
 
 
 def _unpack_numbers(typecode: str, packed: bytes) -> array[int]:

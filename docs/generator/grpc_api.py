@@ -32,9 +32,9 @@ def render() -> Iterator[str]:
     yield "# gRPC API"
     yield (
         f"The package is `{PACKAGE}`, and its files are in `proto/postingengine/v1`. Servers support gRPC reflection. "
-        "[Clients](../clients.md#plain-grpc) explains how to call the API and how to retry."
+        "The [gRPC page](../grpc.md) explains how to call the API and how to retry."
     )
-    for file in sorted(files, key=lambda file: ("posting_service" not in file.name, not file.service, file.name)):
+    for file in sorted(files, key=lambda file: (not file.service, "admin" in file.name, file.name)):
         yield from _render_file(file)
 
 

@@ -626,10 +626,19 @@ def _make_search_requirement(request_type: type[_LedgerSearch], filter_response:
 _ANY_ROLE: Final = (Role.READ, *(role for role in Role if role is not Role.READ))
 _OPERATE: Final = RoleRequirement((Role.OPERATE,), require_all_ledgers)
 POSTING_PREFIX: Final = "/postingengine.v1.PostingService/"
+PAYMENT_PREFIX: Final = "/postingengine.v1.PaymentService/"
 ADMIN_PREFIX: Final = "/postingengine.v1.AdminService/"
 DESCRIBE_CLUSTER: Final = ADMIN_PREFIX + "DescribeCluster"
 
+PAYMENT_SERVICE_ROLES: Final = {
+    **dict.fromkeys(("CreateAccount", "UpdateAccount"), Role.ACCOUNTS),
+    "PostPayments": Role.POST,
+    **dict.fromkeys(("GetAccount", "GetPayment", "ListPayments", "ListStatementLines", "FollowEvents"), Role.READ),
+}
+"""The role of each RPC of PaymentService. Its handlers call PostingService, which checks the ledgers and the owners."""
+
 ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
+    **{PAYMENT_PREFIX + rpc: RoleRequirement((role,)) for rpc, role in PAYMENT_SERVICE_ROLES.items()},
     POSTING_PREFIX + "CreateAccounts": RoleRequirement(
         (Role.ACCOUNTS,), _make_ledger_extractor(posting.CreateAccountsRequest, "accounts")
     ),

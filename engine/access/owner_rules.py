@@ -8,7 +8,13 @@ from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import Message
 
-from engine.access.authorization import ADMIN_PREFIX, POSTING_PREFIX, AccessControl
+from engine.access.authorization import (
+    ADMIN_PREFIX,
+    PAYMENT_PREFIX,
+    PAYMENT_SERVICE_ROLES,
+    POSTING_PREFIX,
+    AccessControl,
+)
 from engine.access.ledger_filters import retain
 from engine.access.managed_accounts import check_managed_creations, check_managed_updates
 from engine.access.owner_scope import HIDDEN_CONFLICT, OwnerScope, is_condition_message
@@ -377,6 +383,7 @@ _CHECKED_PER_ITEM: Final = OwnerRule()
 """Each batch or read passes a check of its own, which denies a limited caller unless it has an `OwnerScope`."""
 
 OWNER_RULES: Final[dict[str, OwnerRule]] = {
+    **{PAYMENT_PREFIX + rpc: _CHECKED_PER_ITEM for rpc in PAYMENT_SERVICE_ROLES},
     POSTING_PREFIX + "CreateAccounts": OwnerRule(
         posting.CreateAccountsRequest, _check_creations, posting.CreateAccountsResponse, _hide_existing_accounts
     ),

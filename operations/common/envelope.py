@@ -11,8 +11,8 @@ from operations.common.values import format_timestamp, id_text
 from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag, Ledger, Proposal
 from postingengine.account_settings import list_changed_controls
 from postingengine.common.account_settings import CONTROLS
+from postingengine.common.event_cursors import CLUSTER_ID_PREFIX_LENGTH
 from postingengine.common.ids import NO_ID
-from postingengine.events import CLUSTER_ID_PREFIX_LENGTH
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
 SOURCE_PREFIX: Final = "/posting-engine/"

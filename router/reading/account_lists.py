@@ -135,6 +135,7 @@ class AccountListRouter:
             for transfer, record in page.replacements:
                 if transfer.reservation_state and page.snapshot_ns:
                     rewind_reservation(transfer, record)
+                record.request_id, record.payment_id = transfer.request_id, transfer.payment_id
                 transfer.CopyFrom(record)
             read.finish(page.response.SerializeToString())
 

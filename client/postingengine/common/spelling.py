@@ -10,7 +10,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Final, Protocol
 
-from postingengine.common.ids import NAMED_PREFIXES, NO_ID, parse_named_id
+from postingengine.common.ids import KEY_PREFIX, KEY_SEPARATOR, NAME_PREFIX, NAMED_PREFIXES, NO_ID, parse_named_id
 
 ALL: Final = "all"
 """The amount that commits or reverses everything that remains."""
@@ -81,6 +81,13 @@ def parse_id(text: str, field: str) -> bytes:
     if id == NO_ID:
         raise MisspelledField(field, "must not be all zeros")
     return id
+
+
+def extract_name(text: str) -> str:
+    """Return the name in `name:TEXT` or `key:KEY~TEXT`, which a new account with that id gets. A UUID has none."""
+    if text.startswith(KEY_PREFIX):
+        return text.partition(KEY_SEPARATOR)[2]
+    return text.removeprefix(NAME_PREFIX) if text.startswith(NAME_PREFIX) else ""
 
 
 def format_id(id: bytes) -> str:

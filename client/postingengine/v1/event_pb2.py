@@ -27,7 +27,7 @@ from postingengine.v1 import annotation_pb2 as postingengine_dot_v1_dot_annotati
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/event.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a!postingengine/v1/annotation.proto\x1a\x1cpostingengine/v1/types.proto\">\n\rGroupPosition\x12\r\n\x05group\x18\x01 \x01(\r\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x06\"\xaa\x02\n\x10SubscribeRequest\x12\x0e\n\x06groups\x18\x01 \x03(\r\x12.\n\x05\x62\x65gin\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x16\n\tfrom_time\x18\x03 \x01(\x06H\x00\x88\x01\x01\x12\x0f\n\x07ledgers\x18\x04 \x03(\r\x12\x10\n\x08\x61\x63\x63ounts\x18\x05 \x03(\x0c\x12*\n\x05kinds\x18\x06 \x03(\x0e\x32\x1b.postingengine.v1.EventKind\x12\r\n\x05\x63odes\x18\x07 \x03(\r\x12\x15\n\rwith_refusals\x18\x08 \x01(\x08\x12\x0f\n\x07\x65ntries\x18\t \x01(\x08\x12\x0e\n\x06owners\x18\n \x03(\t\x12\x1a\n\x12response_bytes_max\x18\x0b \x01(\rB\x0c\n\n_from_time\"\x9c\x02\n\x10KeepPlaceRequest\x12\x14\n\x0csubscription\x18\x01 \x01(\t\x12\x34\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32$.postingengine.v1.SubscriptionAction\x12\x10\n\x08instance\x18\x03 \x01(\x0c\x12/\n\x06places\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x0f\n\x07ledgers\x18\x05 \x03(\r\x12\x14\n\x0cprivate_name\x18\x06 \x01(\t\x12\x0f\n\x07\x62inding\x18\x07 \x01(\t\x12\x0f\n\x07rebinds\x18\x08 \x01(\x08\x12\x30\n\x06report\x18\t \x01(\x0b\x32 .postingengine.v1.ConsumerReport\"7\n\x0e\x43onsumerReport\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x02 \x01(\x04\"Y\n\x11KeepPlaceResponse\x12/\n\x06places\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x13\n\x0bstored_name\x18\x02 \x01(\t\"K\n\x0fRequestedAmount\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12)\n\x06\x61mount\x18\x02 \x01(\x0b\x32\x19.postingengine.v1.Uint128\"I\n\x0e\x41\x64justedAmount\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.postingengine.v1.Int128\"*\n\x0b\x42ookingTime\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x06\"\x96\x02\n\nEventTexts\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x16\n\x0ereference_text\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\x12<\n\x08metadata\x18\x04 \x03(\x0b\x32*.postingengine.v1.EventTexts.MetadataEntry\x12\x19\n\x11replaces_metadata\x18\x05 \x01(\x08\x12\x1c\n\x0fnew_description\x18\x06 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08redacted\x18\x07 \x01(\x08\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_new_description\"}\n\x0b\x45ventLimits\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12.\n\x0c\x64\x65\x62it_limits\x18\x02 \x01(\x0b\x32\x18.postingengine.v1.Limits\x12/\n\rcredit_limits\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Limits\"Q\n\rEventControls\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x31\n\x07\x63hanges\x18\x02 \x01(\x0b\x32 .postingengine.v1.ControlChanges\"*\n\nEventOwner\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\r\n\x05owner\x18\x02 \x01(\t\"3\n\x0b\x45ventOrigin\x12\x10\n\x08position\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"V\n\x0f\x45ventAnnotation\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x34\n\x06\x63hange\x18\x02 \x01(\x0b\x32$.postingengine.v1.AnnotationRevision\"\xea\x05\n\x11SubscribeResponse\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x11\n\tpositions\x18\x03 \x01(\x0c\x12\x0f\n\x07\x63\x61llers\x18\x04 \x03(\t\x12\x10\n\x08\x61sked_by\x18\x05 \x01(\x0c\x12\x34\n\trequested\x18\x06 \x03(\x0b\x32!.postingengine.v1.RequestedAmount\x12-\n\x04next\x18\x07 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\r\n\x05\x61s_of\x18\x08 \x01(\x06\x12+\n\x05texts\x18\t \x03(\x0b\x32\x1c.postingengine.v1.EventTexts\x12-\n\x06limits\x18\n \x03(\x0b\x32\x1d.postingengine.v1.EventLimits\x12\x32\n\x08\x61\x64justed\x18\x0b \x03(\x0b\x32 .postingengine.v1.AdjustedAmount\x12-\n\x06\x62ooked\x18\x0c \x03(\x0b\x32\x1d.postingengine.v1.BookingTime\x12\x31\n\x08\x63utovers\x18\r \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x31\n\x08\x63ontrols\x18\x0e \x03(\x0b\x32\x1f.postingengine.v1.EventControls\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x08\x12\r\n\x05sides\x18\x10 \x01(\x0c\x12\x36\n\x0b\x61nnotations\x18\x11 \x03(\x0b\x32!.postingengine.v1.EventAnnotation\x12.\n\x07origins\x18\x12 \x03(\x0b\x32\x1d.postingengine.v1.EventOrigin\x12,\n\x06owners\x18\x13 \x03(\x0b\x32\x1c.postingengine.v1.EventOwner\x12\x1c\n\x14is_filtered_by_owner\x18\x14 \x01(\x08\x12\x13\n\x0bowner_sides\x18\x15 \x01(\x0c*\xd4\x02\n\tEventKind\x12\x1a\n\x16\x45VENT_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45VENT_KIND_POST\x10\x01\x12\x16\n\x12\x45VENT_KIND_RESERVE\x10\x02\x12\x15\n\x11\x45VENT_KIND_COMMIT\x10\x03\x12\x16\n\x12\x45VENT_KIND_RELEASE\x10\x04\x12\x16\n\x12\x45VENT_KIND_REVERSE\x10\x05\x12\x15\n\x11\x45VENT_KIND_ADJUST\x10\x06\x12\x1d\n\x19\x45VENT_KIND_CREATE_ACCOUNT\x10@\x12\x1d\n\x19\x45VENT_KIND_UPDATE_ACCOUNT\x10\x41\x12\x16\n\x11\x45VENT_KIND_EXPIRE\x10\x80\x01\x12\x18\n\x13\x45VENT_KIND_SETTINGS\x10\x81\x01\x12\x18\n\x13\x45VENT_KIND_ANNOTATE\x10\x82\x01\x12\x16\n\x11\x45VENT_KIND_REDACT\x10\x83\x01*\xd4\x01\n\x12SubscriptionAction\x12#\n\x1fSUBSCRIPTION_ACTION_UNSPECIFIED\x10\x00\x12\x1c\n\x18SUBSCRIPTION_ACTION_TAKE\x10\x01\x12\x1c\n\x18SUBSCRIPTION_ACTION_KEEP\x10\x02\x12\x1d\n\x19SUBSCRIPTION_ACTION_LEAVE\x10\x03\x12\x1e\n\x1aSUBSCRIPTION_ACTION_FORGET\x10\x04\x12\x1e\n\x1aSUBSCRIPTION_ACTION_REPORT\x10\x05\x42\x42\n\x10postingengine.v1B\nEventProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/event.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a!postingengine/v1/annotation.proto\x1a\x1cpostingengine/v1/types.proto\">\n\rGroupPosition\x12\r\n\x05group\x18\x01 \x01(\r\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x06\"\xc1\x02\n\x10SubscribeRequest\x12\x0e\n\x06groups\x18\x01 \x03(\r\x12.\n\x05\x62\x65gin\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x16\n\tfrom_time\x18\x03 \x01(\x06H\x00\x88\x01\x01\x12\x0f\n\x07ledgers\x18\x04 \x03(\r\x12\x10\n\x08\x61\x63\x63ounts\x18\x05 \x03(\x0c\x12*\n\x05kinds\x18\x06 \x03(\x0e\x32\x1b.postingengine.v1.EventKind\x12\r\n\x05\x63odes\x18\x07 \x03(\r\x12\x15\n\rwith_refusals\x18\x08 \x01(\x08\x12\x0f\n\x07\x65ntries\x18\t \x01(\x08\x12\x0e\n\x06owners\x18\n \x03(\t\x12\x1a\n\x12response_bytes_max\x18\x0b \x01(\r\x12\x15\n\rwith_payments\x18\x0c \x01(\x08\x42\x0c\n\n_from_time\"\x9c\x02\n\x10KeepPlaceRequest\x12\x14\n\x0csubscription\x18\x01 \x01(\t\x12\x34\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32$.postingengine.v1.SubscriptionAction\x12\x10\n\x08instance\x18\x03 \x01(\x0c\x12/\n\x06places\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x0f\n\x07ledgers\x18\x05 \x03(\r\x12\x14\n\x0cprivate_name\x18\x06 \x01(\t\x12\x0f\n\x07\x62inding\x18\x07 \x01(\t\x12\x0f\n\x07rebinds\x18\x08 \x01(\x08\x12\x30\n\x06report\x18\t \x01(\x0b\x32 .postingengine.v1.ConsumerReport\"7\n\x0e\x43onsumerReport\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x02 \x01(\x04\"Y\n\x11KeepPlaceResponse\x12/\n\x06places\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x13\n\x0bstored_name\x18\x02 \x01(\t\"K\n\x0fRequestedAmount\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12)\n\x06\x61mount\x18\x02 \x01(\x0b\x32\x19.postingengine.v1.Uint128\"I\n\x0e\x41\x64justedAmount\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.postingengine.v1.Int128\"*\n\x0b\x42ookingTime\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x06\"E\n\x0c\x45ventPayment\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x12\n\npayment_id\x18\x03 \x01(\x0c\"\x96\x02\n\nEventTexts\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x16\n\x0ereference_text\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\x12<\n\x08metadata\x18\x04 \x03(\x0b\x32*.postingengine.v1.EventTexts.MetadataEntry\x12\x19\n\x11replaces_metadata\x18\x05 \x01(\x08\x12\x1c\n\x0fnew_description\x18\x06 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08redacted\x18\x07 \x01(\x08\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_new_description\"}\n\x0b\x45ventLimits\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12.\n\x0c\x64\x65\x62it_limits\x18\x02 \x01(\x0b\x32\x18.postingengine.v1.Limits\x12/\n\rcredit_limits\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Limits\"Q\n\rEventControls\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x31\n\x07\x63hanges\x18\x02 \x01(\x0b\x32 .postingengine.v1.ControlChanges\"*\n\nEventOwner\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\r\n\x05owner\x18\x02 \x01(\t\"3\n\x0b\x45ventOrigin\x12\x10\n\x08position\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"V\n\x0f\x45ventAnnotation\x12\r\n\x05\x65vent\x18\x01 \x01(\r\x12\x34\n\x06\x63hange\x18\x02 \x01(\x0b\x32$.postingengine.v1.AnnotationRevision\"\x9c\x06\n\x11SubscribeResponse\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x11\n\tpositions\x18\x03 \x01(\x0c\x12\x0f\n\x07\x63\x61llers\x18\x04 \x03(\t\x12\x10\n\x08\x61sked_by\x18\x05 \x01(\x0c\x12\x34\n\trequested\x18\x06 \x03(\x0b\x32!.postingengine.v1.RequestedAmount\x12-\n\x04next\x18\x07 \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\r\n\x05\x61s_of\x18\x08 \x01(\x06\x12+\n\x05texts\x18\t \x03(\x0b\x32\x1c.postingengine.v1.EventTexts\x12-\n\x06limits\x18\n \x03(\x0b\x32\x1d.postingengine.v1.EventLimits\x12\x32\n\x08\x61\x64justed\x18\x0b \x03(\x0b\x32 .postingengine.v1.AdjustedAmount\x12-\n\x06\x62ooked\x18\x0c \x03(\x0b\x32\x1d.postingengine.v1.BookingTime\x12\x31\n\x08\x63utovers\x18\r \x03(\x0b\x32\x1f.postingengine.v1.GroupPosition\x12\x31\n\x08\x63ontrols\x18\x0e \x03(\x0b\x32\x1f.postingengine.v1.EventControls\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x08\x12\r\n\x05sides\x18\x10 \x01(\x0c\x12\x36\n\x0b\x61nnotations\x18\x11 \x03(\x0b\x32!.postingengine.v1.EventAnnotation\x12.\n\x07origins\x18\x12 \x03(\x0b\x32\x1d.postingengine.v1.EventOrigin\x12,\n\x06owners\x18\x13 \x03(\x0b\x32\x1c.postingengine.v1.EventOwner\x12\x1c\n\x14is_filtered_by_owner\x18\x14 \x01(\x08\x12\x13\n\x0bowner_sides\x18\x15 \x01(\x0c\x12\x30\n\x08payments\x18\x16 \x03(\x0b\x32\x1e.postingengine.v1.EventPayment*\xd4\x02\n\tEventKind\x12\x1a\n\x16\x45VENT_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45VENT_KIND_POST\x10\x01\x12\x16\n\x12\x45VENT_KIND_RESERVE\x10\x02\x12\x15\n\x11\x45VENT_KIND_COMMIT\x10\x03\x12\x16\n\x12\x45VENT_KIND_RELEASE\x10\x04\x12\x16\n\x12\x45VENT_KIND_REVERSE\x10\x05\x12\x15\n\x11\x45VENT_KIND_ADJUST\x10\x06\x12\x1d\n\x19\x45VENT_KIND_CREATE_ACCOUNT\x10@\x12\x1d\n\x19\x45VENT_KIND_UPDATE_ACCOUNT\x10\x41\x12\x16\n\x11\x45VENT_KIND_EXPIRE\x10\x80\x01\x12\x18\n\x13\x45VENT_KIND_SETTINGS\x10\x81\x01\x12\x18\n\x13\x45VENT_KIND_ANNOTATE\x10\x82\x01\x12\x16\n\x11\x45VENT_KIND_REDACT\x10\x83\x01*\xd4\x01\n\x12SubscriptionAction\x12#\n\x1fSUBSCRIPTION_ACTION_UNSPECIFIED\x10\x00\x12\x1c\n\x18SUBSCRIPTION_ACTION_TAKE\x10\x01\x12\x1c\n\x18SUBSCRIPTION_ACTION_KEEP\x10\x02\x12\x1d\n\x19SUBSCRIPTION_ACTION_LEAVE\x10\x03\x12\x1e\n\x1aSUBSCRIPTION_ACTION_FORGET\x10\x04\x12\x1e\n\x1aSUBSCRIPTION_ACTION_REPORT\x10\x05\x42\x42\n\x10postingengine.v1B\nEventProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,40 +37,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\nEventProtoP\001Z postingengine/v1;postingenginev1'
   _globals['_EVENTTEXTS_METADATAENTRY']._loaded_options = None
   _globals['_EVENTTEXTS_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_EVENTKIND']._serialized_start=2569
-  _globals['_EVENTKIND']._serialized_end=2909
-  _globals['_SUBSCRIPTIONACTION']._serialized_start=2912
-  _globals['_SUBSCRIPTIONACTION']._serialized_end=3124
+  _globals['_EVENTKIND']._serialized_start=2713
+  _globals['_EVENTKIND']._serialized_end=3053
+  _globals['_SUBSCRIPTIONACTION']._serialized_start=3056
+  _globals['_SUBSCRIPTIONACTION']._serialized_end=3268
   _globals['_GROUPPOSITION']._serialized_start=147
   _globals['_GROUPPOSITION']._serialized_end=209
   _globals['_SUBSCRIBEREQUEST']._serialized_start=212
-  _globals['_SUBSCRIBEREQUEST']._serialized_end=510
-  _globals['_KEEPPLACEREQUEST']._serialized_start=513
-  _globals['_KEEPPLACEREQUEST']._serialized_end=797
-  _globals['_CONSUMERREPORT']._serialized_start=799
-  _globals['_CONSUMERREPORT']._serialized_end=854
-  _globals['_KEEPPLACERESPONSE']._serialized_start=856
-  _globals['_KEEPPLACERESPONSE']._serialized_end=945
-  _globals['_REQUESTEDAMOUNT']._serialized_start=947
-  _globals['_REQUESTEDAMOUNT']._serialized_end=1022
-  _globals['_ADJUSTEDAMOUNT']._serialized_start=1024
-  _globals['_ADJUSTEDAMOUNT']._serialized_end=1097
-  _globals['_BOOKINGTIME']._serialized_start=1099
-  _globals['_BOOKINGTIME']._serialized_end=1141
-  _globals['_EVENTTEXTS']._serialized_start=1144
-  _globals['_EVENTTEXTS']._serialized_end=1422
-  _globals['_EVENTTEXTS_METADATAENTRY']._serialized_start=1355
-  _globals['_EVENTTEXTS_METADATAENTRY']._serialized_end=1402
-  _globals['_EVENTLIMITS']._serialized_start=1424
-  _globals['_EVENTLIMITS']._serialized_end=1549
-  _globals['_EVENTCONTROLS']._serialized_start=1551
-  _globals['_EVENTCONTROLS']._serialized_end=1632
-  _globals['_EVENTOWNER']._serialized_start=1634
-  _globals['_EVENTOWNER']._serialized_end=1676
-  _globals['_EVENTORIGIN']._serialized_start=1678
-  _globals['_EVENTORIGIN']._serialized_end=1729
-  _globals['_EVENTANNOTATION']._serialized_start=1731
-  _globals['_EVENTANNOTATION']._serialized_end=1817
-  _globals['_SUBSCRIBERESPONSE']._serialized_start=1820
-  _globals['_SUBSCRIBERESPONSE']._serialized_end=2566
+  _globals['_SUBSCRIBEREQUEST']._serialized_end=533
+  _globals['_KEEPPLACEREQUEST']._serialized_start=536
+  _globals['_KEEPPLACEREQUEST']._serialized_end=820
+  _globals['_CONSUMERREPORT']._serialized_start=822
+  _globals['_CONSUMERREPORT']._serialized_end=877
+  _globals['_KEEPPLACERESPONSE']._serialized_start=879
+  _globals['_KEEPPLACERESPONSE']._serialized_end=968
+  _globals['_REQUESTEDAMOUNT']._serialized_start=970
+  _globals['_REQUESTEDAMOUNT']._serialized_end=1045
+  _globals['_ADJUSTEDAMOUNT']._serialized_start=1047
+  _globals['_ADJUSTEDAMOUNT']._serialized_end=1120
+  _globals['_BOOKINGTIME']._serialized_start=1122
+  _globals['_BOOKINGTIME']._serialized_end=1164
+  _globals['_EVENTPAYMENT']._serialized_start=1166
+  _globals['_EVENTPAYMENT']._serialized_end=1235
+  _globals['_EVENTTEXTS']._serialized_start=1238
+  _globals['_EVENTTEXTS']._serialized_end=1516
+  _globals['_EVENTTEXTS_METADATAENTRY']._serialized_start=1449
+  _globals['_EVENTTEXTS_METADATAENTRY']._serialized_end=1496
+  _globals['_EVENTLIMITS']._serialized_start=1518
+  _globals['_EVENTLIMITS']._serialized_end=1643
+  _globals['_EVENTCONTROLS']._serialized_start=1645
+  _globals['_EVENTCONTROLS']._serialized_end=1726
+  _globals['_EVENTOWNER']._serialized_start=1728
+  _globals['_EVENTOWNER']._serialized_end=1770
+  _globals['_EVENTORIGIN']._serialized_start=1772
+  _globals['_EVENTORIGIN']._serialized_end=1823
+  _globals['_EVENTANNOTATION']._serialized_start=1825
+  _globals['_EVENTANNOTATION']._serialized_end=1911
+  _globals['_SUBSCRIBERESPONSE']._serialized_start=1914
+  _globals['_SUBSCRIBERESPONSE']._serialized_end=2710
 # @@protoc_insertion_point(module_scope)

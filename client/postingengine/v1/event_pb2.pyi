@@ -65,7 +65,7 @@ class GroupPosition(_message.Message):
     def __init__(self, group: _Optional[int] = ..., position: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries", "owners", "response_bytes_max")
+    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries", "owners", "response_bytes_max", "with_payments")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -77,6 +77,7 @@ class SubscribeRequest(_message.Message):
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    WITH_PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     begin: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     from_time: int
@@ -88,7 +89,8 @@ class SubscribeRequest(_message.Message):
     entries: bool
     owners: _containers.RepeatedScalarFieldContainer[str]
     response_bytes_max: int
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ..., response_bytes_max: _Optional[int] = ...) -> None: ...
+    with_payments: bool
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ..., owners: _Optional[_Iterable[str]] = ..., response_bytes_max: _Optional[int] = ..., with_payments: _Optional[bool] = ...) -> None: ...
 
 class KeepPlaceRequest(_message.Message):
     __slots__ = ("subscription", "action", "instance", "places", "ledgers", "private_name", "binding", "rebinds", "report")
@@ -151,6 +153,16 @@ class BookingTime(_message.Message):
     event: int
     time: int
     def __init__(self, event: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+
+class EventPayment(_message.Message):
+    __slots__ = ("event", "request_id", "payment_id")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    PAYMENT_ID_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    request_id: bytes
+    payment_id: bytes
+    def __init__(self, event: _Optional[int] = ..., request_id: _Optional[bytes] = ..., payment_id: _Optional[bytes] = ...) -> None: ...
 
 class EventTexts(_message.Message):
     __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description", "redacted")
@@ -220,7 +232,7 @@ class EventAnnotation(_message.Message):
     def __init__(self, event: _Optional[int] = ..., change: _Optional[_Union[_annotation_pb2.AnnotationRevision, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "annotations", "origins", "owners", "is_filtered_by_owner", "owner_sides")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "annotations", "origins", "owners", "is_filtered_by_owner", "owner_sides", "payments")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -242,6 +254,7 @@ class SubscribeResponse(_message.Message):
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     IS_FILTERED_BY_OWNER_FIELD_NUMBER: _ClassVar[int]
     OWNER_SIDES_FIELD_NUMBER: _ClassVar[int]
+    PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -263,4 +276,5 @@ class SubscribeResponse(_message.Message):
     owners: _containers.RepeatedCompositeFieldContainer[EventOwner]
     is_filtered_by_owner: bool
     owner_sides: bytes
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., annotations: _Optional[_Iterable[_Union[EventAnnotation, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ..., owners: _Optional[_Iterable[_Union[EventOwner, _Mapping]]] = ..., is_filtered_by_owner: _Optional[bool] = ..., owner_sides: _Optional[bytes] = ...) -> None: ...
+    payments: _containers.RepeatedCompositeFieldContainer[EventPayment]
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., annotations: _Optional[_Iterable[_Union[EventAnnotation, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ..., owners: _Optional[_Iterable[_Union[EventOwner, _Mapping]]] = ..., is_filtered_by_owner: _Optional[bool] = ..., owner_sides: _Optional[bytes] = ..., payments: _Optional[_Iterable[_Union[EventPayment, _Mapping]]] = ...) -> None: ...

@@ -27,7 +27,7 @@ ACCOUNT_STATUS_DEBITS_BLOCKED: AccountStatus
 ACCOUNT_STATUS_CREDITS_BLOCKED: AccountStatus
 
 class ListTransfersRequest(_message.Message):
-    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers", "only_refusals", "annotations", "flags", "caller", "owners")
+    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers", "only_refusals", "annotations", "flags", "caller", "owners", "with_payments")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class ListTransfersRequest(_message.Message):
     FLAGS_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
+    WITH_PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     reference: bytes
     ledger: int
@@ -94,7 +95,8 @@ class ListTransfersRequest(_message.Message):
     flags: _containers.RepeatedScalarFieldContainer[_transfer_pb2.TransferFlag]
     caller: str
     owners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_refusals: _Optional[bool] = ..., annotations: _Optional[_Mapping[str, str]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., caller: _Optional[str] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
+    with_payments: bool
+    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_refusals: _Optional[bool] = ..., annotations: _Optional[_Mapping[str, str]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., caller: _Optional[str] = ..., owners: _Optional[_Iterable[str]] = ..., with_payments: _Optional[bool] = ...) -> None: ...
 
 class ListTransfersResponse(_message.Message):
     __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided", "is_split", "has_only_refusals", "is_audit_search", "is_filtered_by_owner")

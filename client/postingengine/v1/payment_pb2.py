@@ -23,12 +23,13 @@ _sym_db = _symbol_database.Default()
 
 
 from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
+from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import outcome_pb2 as postingengine_dot_v1_dot_outcome__pb2
 from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__pb2
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/payment.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1epostingengine/v1/outcome.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\xbf\n\n\x07Payment\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\t\x12\x0e\n\x06\x61mount\x18\x03 \x01(\t\x12,\n\x03pay\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Payment.PayH\x00\x12\x32\n\x06\x63ommit\x18\x05 \x01(\x0b\x32 .postingengine.v1.Payment.CommitH\x00\x12\x34\n\x07release\x18\x06 \x01(\x0b\x32!.postingengine.v1.Payment.ReleaseH\x00\x12\x32\n\x06\x61\x64just\x18\x07 \x01(\x0b\x32 .postingengine.v1.Payment.AdjustH\x00\x12\x32\n\x06refund\x18\x08 \x01(\x0b\x32 .postingengine.v1.Payment.RefundH\x00\x12\x37\n\nconditions\x18\t \x03(\x0b\x32#.postingengine.v1.Payment.Condition\x12-\n\x05\x66lags\x18\n \x03(\x0e\x32\x1e.postingengine.v1.TransferFlag\x12\x0c\n\x04\x63ode\x18\x0b \x01(\r\x12\x11\n\treference\x18\x0c \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\r \x01(\t\x12\x39\n\x08metadata\x18\x0e \x03(\x0b\x32\'.postingengine.v1.Payment.MetadataEntry\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\x0f \x01(\t\x12\x12\n\nkeyed_legs\x18\x10 \x01(\x08\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x8a\x01\n\x03Pay\x12\x0f\n\x07sources\x18\x01 \x03(\t\x12;\n\x0c\x64\x65stinations\x18\x02 \x03(\x0b\x32%.postingengine.v1.Payment.Destination\x12\x0b\n\x03via\x18\x03 \x01(\t\x12\x0f\n\x07reserve\x18\x04 \x01(\x08\x12\x17\n\x0f\x65xpires_after_s\x18\x05 \x01(\r\x1ai\n\x0b\x44\x65stination\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0f\n\x05share\x18\x02 \x01(\tH\x00\x12\x11\n\x07percent\x18\x03 \x01(\tH\x00\x12\r\n\x03\x63\x61p\x18\x04 \x01(\tH\x00\x12\x0e\n\x04\x64\x65\x62t\x18\x05 \x01(\x08H\x00\x42\x06\n\x04part\x1a,\n\x06\x43ommit\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x11\n\tkeep_rest\x18\x02 \x01(\x08\x1aT\n\x07Release\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x38\n\nor_prevent\x18\x02 \x01(\x0b\x32$.postingengine.v1.Payment.Prevention\x1a\x31\n\nPrevention\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x1aJ\n\x06\x41\x64just\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_after_s\x18\x02 \x01(\r\x12\x16\n\x0e\x65xpected_total\x18\x03 \x01(\t\x1an\n\x06Refund\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x11\n\tbackwards\x18\x02 \x01(\x08\x12\x0e\n\x06others\x18\x03 \x03(\t\x12\x17\n\x0frefunded_before\x18\x04 \x01(\t\x12\x17\n\x0fup_to_available\x18\x05 \x01(\x08\x1a_\n\tCondition\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x12\n\x08\x61t_least\x18\x02 \x01(\tH\x00\x12\x11\n\x07\x61t_most\x18\x03 \x01(\tH\x00\x12\x11\n\tavailable\x18\x04 \x01(\x08\x42\x07\n\x05\x62oundB\x08\n\x06\x61\x63tion\"\xe4\x02\n\nPaymentLeg\x12\n\n\x02id\x18\x01 \x01(\t\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\r\n\x05\x64\x65\x62it\x18\x03 \x01(\t\x12\x0e\n\x06\x63redit\x18\x04 \x01(\t\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x0e\n\x06ledger\x18\x06 \x01(\t\x12\x10\n\x08original\x18\x07 \x01(\t\x12\x15\n\rdebit_balance\x18\x08 \x01(\t\x12\x16\n\x0e\x63redit_balance\x18\t \x01(\t\x12*\n\x07outcome\x18\n \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\x11\n\ttimestamp\x18\x0b \x01(\x06\x12\r\n\x05group\x18\x0c \x01(\r\x12\x15\n\x08position\x18\r \x01(\x04H\x00\x88\x01\x01\x12*\n\x0e\x62\x61lances_fault\x18\x0e \x01(\x0b\x32\x12.google.rpc.StatusB\x0b\n\t_position\"\xc0\x02\n\rPaymentResult\x12,\n\x07outcome\x18\x01 \x01(\x0e\x32\x19.postingengine.v1.OutcomeH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\n\n\x02id\x18\x03 \x01(\t\x12\x10\n\x08replayed\x18\x04 \x01(\x08\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x0e\n\x06ledger\x18\x06 \x01(\t\x12*\n\x04legs\x18\x07 \x03(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12\x1d\n\x10\x66\x61iled_condition\x18\x08 \x01(\rH\x01\x88\x01\x01\x12\x34\n\x0e\x63ondition_legs\x18\t \x03(\x0b\x32\x1c.postingengine.v1.PaymentLegB\x08\n\x06\x61nswerB\x13\n\x11_failed_condition\"{\n\x13PostPaymentsRequest\x12+\n\x08payments\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Payment\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x15\n\rwith_balances\x18\x03 \x01(\x08\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\"~\n\x14PostPaymentsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.PaymentResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"l\n\rPaymentChange\x12\n\n\x02id\x18\x01 \x01(\t\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\x0e\n\x06\x61mount\x18\x03 \x01(\t\x12\x11\n\ttimestamp\x18\x04 \x01(\x06\"\x1f\n\x11GetPaymentRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\xa3\x05\n\x12GetPaymentResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x06status\x18\x02 \x01(\x0e\x32\x1f.postingengine.v1.PaymentStatus\x12*\n\x07outcome\x18\x03 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\x0e\n\x06ledger\x18\x04 \x01(\t\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x10\n\x08reserved\x18\x06 \x01(\t\x12\x0e\n\x06posted\x18\x07 \x01(\t\x12\x10\n\x08released\x18\x08 \x01(\t\x12\x10\n\x08refunded\x18\t \x01(\t\x12\x12\n\nrefundable\x18\n \x01(\t\x12*\n\x04legs\x18\x0b \x03(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12\x30\n\x07\x63hanges\x18\x0c \x03(\x0b\x32\x1f.postingengine.v1.PaymentChange\x12\x18\n\x10has_more_changes\x18\r \x01(\x08\x12\x37\n\nconditions\x18\x0e \x03(\x0b\x32#.postingengine.v1.Payment.Condition\x12\x1d\n\x10\x66\x61iled_condition\x18\x0f \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04\x63ode\x18\x10 \x01(\r\x12\x11\n\treference\x18\x11 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x12 \x01(\t\x12\x44\n\x08metadata\x18\x13 \x03(\x0b\x32\x32.postingengine.v1.GetPaymentResponse.MetadataEntry\x12\x18\n\x10requested_amount\x18\x14 \x01(\t\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x13\n\x11_failed_condition*\xf5\x01\n\rPaymentStatus\x12\x1e\n\x1aPAYMENT_STATUS_UNSPECIFIED\x10\x00\x12\x1a\n\x16PAYMENT_STATUS_PENDING\x10\x01\x12\x1a\n\x16PAYMENT_STATUS_REFUSED\x10\x02\x12\x1b\n\x17PAYMENT_STATUS_RESERVED\x10\x03\x12\x19\n\x15PAYMENT_STATUS_POSTED\x10\x04\x12\x1b\n\x17PAYMENT_STATUS_REFUNDED\x10\x05\x12\x1b\n\x17PAYMENT_STATUS_RELEASED\x10\x06\x12\x1a\n\x16PAYMENT_STATUS_EXPIRED\x10\x07\x42\x44\n\x10postingengine.v1B\x0cPaymentProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/payment.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1epostingengine/v1/outcome.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\x91\x06\n\x0f\x41\x63\x63ountSettings\x12\x11\n\x04name\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x18\n\x0b\x64\x65scription\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x41\n\x08metadata\x18\x03 \x03(\x0b\x32/.postingengine.v1.AccountSettings.MetadataEntry\x12\x33\n\x0c\x62\x61lance_rule\x18\x04 \x01(\x0e\x32\x1d.postingengine.v1.BalanceRule\x12\x1c\n\x0foverdraft_limit\x18\x05 \x01(\tH\x02\x88\x01\x01\x12\x18\n\x0b\x62\x61lance_max\x18\x06 \x01(\tH\x03\x88\x01\x01\x12\x13\n\x06\x66rozen\x18\x07 \x01(\x08H\x04\x88\x01\x01\x12\x18\n\x0b\x64\x65\x62it_block\x18\x08 \x01(\tH\x05\x88\x01\x01\x12\x19\n\x0c\x63redit_block\x18\t \x01(\tH\x06\x88\x01\x01\x12\x46\n\x0c\x64\x65\x62it_limits\x18\n \x01(\x0b\x32\x30.postingengine.v1.AccountSettings.VelocityLimits\x12G\n\rcredit_limits\x18\x0b \x01(\x0b\x32\x30.postingengine.v1.AccountSettings.VelocityLimits\x12\x18\n\x10limits_time_zone\x18\x0c \x01(\t\x12\r\n\x05owner\x18\r \x01(\t\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x82\x01\n\x0eVelocityLimits\x12\x18\n\x0bpayment_max\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x07\x64\x61y_max\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x16\n\tmonth_max\x18\x03 \x01(\tH\x02\x88\x01\x01\x42\x0e\n\x0c_payment_maxB\n\n\x08_day_maxB\x0c\n\n_month_maxB\x07\n\x05_nameB\x0e\n\x0c_descriptionB\x12\n\x10_overdraft_limitB\x0e\n\x0c_balance_maxB\t\n\x07_frozenB\x0e\n\x0c_debit_blockB\x0f\n\r_credit_block\"\x88\x01\n\x14\x43reateAccountRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\t\x12\x33\n\x08settings\x18\x03 \x01(\x0b\x32!.postingengine.v1.AccountSettings\x12\x0c\n\x04\x63ode\x18\x04 \x01(\r\x12\x11\n\treference\x18\x05 \x01(\t\"a\n\x15\x43reateAccountResponse\x12*\n\x07outcome\x18\x01 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\n\n\x02id\x18\x02 \x01(\t\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"\xba\x01\n\x14UpdateAccountRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\r\x12\x33\n\x08settings\x18\x04 \x01(\x0b\x32!.postingengine.v1.AccountSettings\x12\x16\n\x0e\x63lear_metadata\x18\x05 \x01(\x08\x12\x0e\n\x06\x63losed\x18\x06 \x01(\x08\x12\x0e\n\x06ledger\x18\x07 \x01(\t\"a\n\x15UpdateAccountResponse\x12*\n\x07outcome\x18\x01 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\n\n\x02id\x18\x02 \x01(\t\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"6\n\x11GetAccountRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x15\n\ronly_balances\x18\x02 \x01(\x08\"\x92\x02\n\x12GetAccountResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x03 \x01(\t\x12\x11\n\tavailable\x18\x04 \x01(\t\x12\x17\n\x0f\x64\x65\x62its_reserved\x18\x05 \x01(\t\x12\x18\n\x10\x63redits_reserved\x18\x06 \x01(\t\x12\x33\n\x08settings\x18\x07 \x01(\x0b\x32!.postingengine.v1.AccountSettings\x12\x0f\n\x07version\x18\x08 \x01(\r\x12\x0e\n\x06\x63losed\x18\t \x01(\x08\x12\x0c\n\x04\x63ode\x18\n \x01(\r\x12\x11\n\treference\x18\x0b \x01(\t\x12\x12\n\ncreated_at\x18\x0c \x01(\t\"\xbf\n\n\x07Payment\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\t\x12\x0e\n\x06\x61mount\x18\x03 \x01(\t\x12,\n\x03pay\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Payment.PayH\x00\x12\x32\n\x06\x63ommit\x18\x05 \x01(\x0b\x32 .postingengine.v1.Payment.CommitH\x00\x12\x34\n\x07release\x18\x06 \x01(\x0b\x32!.postingengine.v1.Payment.ReleaseH\x00\x12\x32\n\x06\x61\x64just\x18\x07 \x01(\x0b\x32 .postingengine.v1.Payment.AdjustH\x00\x12\x32\n\x06refund\x18\x08 \x01(\x0b\x32 .postingengine.v1.Payment.RefundH\x00\x12\x37\n\nconditions\x18\t \x03(\x0b\x32#.postingengine.v1.Payment.Condition\x12-\n\x05\x66lags\x18\n \x03(\x0e\x32\x1e.postingengine.v1.TransferFlag\x12\x0c\n\x04\x63ode\x18\x0b \x01(\r\x12\x11\n\treference\x18\x0c \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\r \x01(\t\x12\x39\n\x08metadata\x18\x0e \x03(\x0b\x32\'.postingengine.v1.Payment.MetadataEntry\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\x0f \x01(\t\x12\x12\n\nkeyed_legs\x18\x10 \x01(\x08\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x8a\x01\n\x03Pay\x12\x0f\n\x07sources\x18\x01 \x03(\t\x12;\n\x0c\x64\x65stinations\x18\x02 \x03(\x0b\x32%.postingengine.v1.Payment.Destination\x12\x0b\n\x03via\x18\x03 \x01(\t\x12\x0f\n\x07reserve\x18\x04 \x01(\x08\x12\x17\n\x0f\x65xpires_after_s\x18\x05 \x01(\r\x1ai\n\x0b\x44\x65stination\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0f\n\x05share\x18\x02 \x01(\tH\x00\x12\x11\n\x07percent\x18\x03 \x01(\tH\x00\x12\r\n\x03\x63\x61p\x18\x04 \x01(\tH\x00\x12\x0e\n\x04\x64\x65\x62t\x18\x05 \x01(\x08H\x00\x42\x06\n\x04part\x1a,\n\x06\x43ommit\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x11\n\tkeep_rest\x18\x02 \x01(\x08\x1aT\n\x07Release\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x38\n\nor_prevent\x18\x02 \x01(\x0b\x32$.postingengine.v1.Payment.Prevention\x1a\x31\n\nPrevention\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x1aJ\n\x06\x41\x64just\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_after_s\x18\x02 \x01(\r\x12\x16\n\x0e\x65xpected_total\x18\x03 \x01(\t\x1an\n\x06Refund\x12\x0f\n\x07payment\x18\x01 \x01(\t\x12\x11\n\tbackwards\x18\x02 \x01(\x08\x12\x0e\n\x06others\x18\x03 \x03(\t\x12\x17\n\x0frefunded_before\x18\x04 \x01(\t\x12\x17\n\x0fup_to_available\x18\x05 \x01(\x08\x1a_\n\tCondition\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x12\n\x08\x61t_least\x18\x02 \x01(\tH\x00\x12\x11\n\x07\x61t_most\x18\x03 \x01(\tH\x00\x12\x11\n\tavailable\x18\x04 \x01(\x08\x42\x07\n\x05\x62oundB\x08\n\x06\x61\x63tion\"\xa0\x03\n\nPaymentLeg\x12\n\n\x02id\x18\x01 \x01(\t\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\r\n\x05\x64\x65\x62it\x18\x03 \x01(\t\x12\x0e\n\x06\x63redit\x18\x04 \x01(\t\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x0e\n\x06ledger\x18\x06 \x01(\t\x12\x10\n\x08original\x18\x07 \x01(\t\x12\x15\n\rdebit_balance\x18\x08 \x01(\t\x12\x16\n\x0e\x63redit_balance\x18\t \x01(\t\x12*\n\x07outcome\x18\n \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\x11\n\ttimestamp\x18\x0b \x01(\x06\x12\r\n\x05group\x18\x0c \x01(\r\x12\x15\n\x08position\x18\r \x01(\x04H\x00\x88\x01\x01\x12*\n\x0e\x62\x61lances_fault\x18\x0e \x01(\x0b\x32\x12.google.rpc.Status\x12\x11\n\tbooked_at\x18\x0f \x01(\t\x12\x12\n\ndebit_name\x18\x10 \x01(\t\x12\x13\n\x0b\x63redit_name\x18\x11 \x01(\tB\x0b\n\t_position\"\xfe\x02\n\rPaymentResult\x12,\n\x07outcome\x18\x01 \x01(\x0e\x32\x19.postingengine.v1.OutcomeH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\n\n\x02id\x18\x03 \x01(\t\x12\x10\n\x08replayed\x18\x04 \x01(\x08\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x0e\n\x06ledger\x18\x06 \x01(\t\x12*\n\x04legs\x18\x07 \x03(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12\x1d\n\x10\x66\x61iled_condition\x18\x08 \x01(\rH\x01\x88\x01\x01\x12\x34\n\x0e\x63ondition_legs\x18\t \x03(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12.\n\x06status\x18\n \x01(\x0e\x32\x1e.postingengine.v1.ResultStatus\x12\x0c\n\x04name\x18\x0b \x01(\tB\x08\n\x06\x61nswerB\x13\n\x11_failed_condition\"{\n\x13PostPaymentsRequest\x12+\n\x08payments\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Payment\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x15\n\rwith_balances\x18\x03 \x01(\x08\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\"~\n\x14PostPaymentsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.PaymentResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\x7f\n\rPaymentChange\x12\n\n\x02id\x18\x01 \x01(\t\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\x0e\n\x06\x61mount\x18\x03 \x01(\t\x12\x11\n\ttimestamp\x18\x04 \x01(\x06\x12\x11\n\tbooked_at\x18\x05 \x01(\t\"3\n\x11GetPaymentRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nomit_names\x18\x02 \x01(\x08\"\xb1\x05\n\x12GetPaymentResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x06status\x18\x02 \x01(\x0e\x32\x1f.postingengine.v1.PaymentStatus\x12*\n\x07outcome\x18\x03 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\x0e\n\x06ledger\x18\x04 \x01(\t\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x10\n\x08reserved\x18\x06 \x01(\t\x12\x0e\n\x06posted\x18\x07 \x01(\t\x12\x10\n\x08released\x18\x08 \x01(\t\x12\x10\n\x08refunded\x18\t \x01(\t\x12\x12\n\nrefundable\x18\n \x01(\t\x12*\n\x04legs\x18\x0b \x03(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12\x30\n\x07\x63hanges\x18\x0c \x03(\x0b\x32\x1f.postingengine.v1.PaymentChange\x12\x18\n\x10has_more_changes\x18\r \x01(\x08\x12\x37\n\nconditions\x18\x0e \x03(\x0b\x32#.postingengine.v1.Payment.Condition\x12\x1d\n\x10\x66\x61iled_condition\x18\x0f \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04\x63ode\x18\x10 \x01(\r\x12\x11\n\treference\x18\x11 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x12 \x01(\t\x12\x44\n\x08metadata\x18\x13 \x03(\x0b\x32\x32.postingengine.v1.GetPaymentResponse.MetadataEntry\x12\x18\n\x10requested_amount\x18\x14 \x01(\t\x12\x0c\n\x04name\x18\x15 \x01(\t\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x13\n\x11_failed_condition\"\xc3\x02\n\x13ListPaymentsRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12/\n\x06status\x18\x02 \x01(\x0e\x32\x1f.postingengine.v1.PaymentStatus\x12\x11\n\treference\x18\x03 \x01(\t\x12\x45\n\x08metadata\x18\x04 \x03(\x0b\x32\x33.postingengine.v1.ListPaymentsRequest.MetadataEntry\x12\x12\n\nstart_time\x18\x05 \x01(\t\x12\x10\n\x08\x65nd_time\x18\x06 \x01(\t\x12\x11\n\tpage_size\x18\x07 \x01(\x05\x12\x12\n\npage_token\x18\x08 \x01(\t\x12\x12\n\nomit_names\x18\t \x01(\x08\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"g\n\x14ListPaymentsResponse\x12\x36\n\x08payments\x18\x01 \x03(\x0b\x32$.postingengine.v1.GetPaymentResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xc1\x01\n\x19ListStatementLinesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x1c\n\x14one_line_per_payment\x18\x02 \x01(\x08\x12\x14\n\x0cnewest_first\x18\x03 \x01(\x08\x12\x12\n\nstart_time\x18\x04 \x01(\t\x12\x10\n\x08\x65nd_time\x18\x05 \x01(\t\x12\x11\n\tpage_size\x18\x06 \x01(\x05\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x12\n\nomit_names\x18\x08 \x01(\x08\"u\n\x1aListStatementLinesResponse\x12.\n\x05lines\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.StatementLine\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\t\"\x9e\x03\n\rStatementLine\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06leg_id\x18\x03 \x01(\t\x12,\n\x04kind\x18\x04 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\x0e\n\x06\x61mount\x18\x05 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x06 \x01(\t\x12\x17\n\x0f\x63ounter_account\x18\x07 \x01(\t\x12\x1c\n\x14\x63ounter_account_name\x18\x08 \x01(\t\x12\x11\n\tbooked_at\x18\t \x01(\t\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\n \x01(\t\x12\x0c\n\x04\x63ode\x18\x0b \x01(\r\x12\x11\n\treference\x18\x0c \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\r \x01(\t\x12?\n\x08metadata\x18\x0e \x03(\x0b\x32-.postingengine.v1.StatementLine.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x87\x01\n\x13\x46ollowEventsRequest\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12\x12\n\nstart_time\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63\x63ounts\x18\x03 \x03(\t\x12\x0f\n\x07ledgers\x18\x04 \x03(\t\x12\x15\n\rwith_refusals\x18\x05 \x01(\x08\x12\x12\n\nomit_names\x18\x06 \x01(\x08\"U\n\x14\x46ollowEventsResponse\x12-\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1d.postingengine.v1.LedgerEvent\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"\x83\x05\n\x0bLedgerEvent\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12)\n\x04kind\x18\x03 \x01(\x0e\x32\x1b.postingengine.v1.EventKind\x12*\n\x07outcome\x18\x04 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12\x11\n\tbooked_at\x18\x05 \x01(\t\x12=\n\x07\x61\x63\x63ount\x18\x06 \x01(\x0b\x32*.postingengine.v1.LedgerEvent.AccountEventH\x00\x12=\n\x07payment\x18\x07 \x01(\x0b\x32*.postingengine.v1.LedgerEvent.PaymentEventH\x00\x1a\x38\n\x0c\x41\x63\x63ountEvent\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\t\x1a\xaa\x02\n\x0cPaymentEvent\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12)\n\x03leg\x18\x03 \x01(\x0b\x32\x1c.postingengine.v1.PaymentLeg\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\x04 \x01(\t\x12\x0c\n\x04\x63ode\x18\x05 \x01(\r\x12\x11\n\treference\x18\x06 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x07 \x01(\t\x12J\n\x08metadata\x18\x08 \x03(\x0b\x32\x38.postingengine.v1.LedgerEvent.PaymentEvent.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\t\n\x07subject*\x8d\x01\n\x0b\x42\x61lanceRule\x12\x1c\n\x18\x42\x41LANCE_RULE_UNSPECIFIED\x10\x00\x12/\n+BALANCE_RULE_DEBITS_MUST_NOT_EXCEED_CREDITS\x10\x01\x12/\n+BALANCE_RULE_CREDITS_MUST_NOT_EXCEED_DEBITS\x10\x02*\x96\x02\n\x0cResultStatus\x12\x1d\n\x19RESULT_STATUS_UNSPECIFIED\x10\x00\x12\x18\n\x14RESULT_STATUS_POSTED\x10\x01\x12\x1a\n\x16RESULT_STATUS_RESERVED\x10\x02\x12\x1a\n\x16RESULT_STATUS_RELEASED\x10\x03\x12\x1a\n\x16RESULT_STATUS_REFUNDED\x10\x04\x12\x19\n\x15RESULT_STATUS_REFUSED\x10\x05\x12\x1a\n\x16RESULT_STATUS_CONFLICT\x10\x06\x12 \n\x1cRESULT_STATUS_DRY_RUN_PASSED\x10\x07\x12 \n\x1cRESULT_STATUS_DRY_RUN_FAILED\x10\x08*\xf5\x01\n\rPaymentStatus\x12\x1e\n\x1aPAYMENT_STATUS_UNSPECIFIED\x10\x00\x12\x1a\n\x16PAYMENT_STATUS_PENDING\x10\x01\x12\x1a\n\x16PAYMENT_STATUS_REFUSED\x10\x02\x12\x1b\n\x17PAYMENT_STATUS_RESERVED\x10\x03\x12\x19\n\x15PAYMENT_STATUS_POSTED\x10\x04\x12\x1b\n\x17PAYMENT_STATUS_REFUNDED\x10\x05\x12\x1b\n\x17PAYMENT_STATUS_RELEASED\x10\x06\x12\x1a\n\x16PAYMENT_STATUS_EXPIRED\x10\x07\x32\x96\x06\n\x0ePaymentService\x12`\n\rCreateAccount\x12&.postingengine.v1.CreateAccountRequest\x1a\'.postingengine.v1.CreateAccountResponse\x12`\n\rUpdateAccount\x12&.postingengine.v1.UpdateAccountRequest\x1a\'.postingengine.v1.UpdateAccountResponse\x12W\n\nGetAccount\x12#.postingengine.v1.GetAccountRequest\x1a$.postingengine.v1.GetAccountResponse\x12]\n\x0cPostPayments\x12%.postingengine.v1.PostPaymentsRequest\x1a&.postingengine.v1.PostPaymentsResponse\x12W\n\nGetPayment\x12#.postingengine.v1.GetPaymentRequest\x1a$.postingengine.v1.GetPaymentResponse\x12]\n\x0cListPayments\x12%.postingengine.v1.ListPaymentsRequest\x1a&.postingengine.v1.ListPaymentsResponse\x12o\n\x12ListStatementLines\x12+.postingengine.v1.ListStatementLinesRequest\x1a,.postingengine.v1.ListStatementLinesResponse\x12_\n\x0c\x46ollowEvents\x12%.postingengine.v1.FollowEventsRequest\x1a&.postingengine.v1.FollowEventsResponse0\x01\x42\x44\n\x10postingengine.v1B\x0cPaymentProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,46 +37,104 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.payment_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\014PaymentProtoP\001Z postingengine/v1;postingenginev1'
+  _globals['_ACCOUNTSETTINGS_METADATAENTRY']._loaded_options = None
+  _globals['_ACCOUNTSETTINGS_METADATAENTRY']._serialized_options = b'8\001'
   _globals['_PAYMENT_METADATAENTRY']._loaded_options = None
   _globals['_PAYMENT_METADATAENTRY']._serialized_options = b'8\001'
   _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._loaded_options = None
   _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_PAYMENTSTATUS']._serialized_start=3275
-  _globals['_PAYMENTSTATUS']._serialized_end=3520
-  _globals['_PAYMENT']._serialized_start=173
-  _globals['_PAYMENT']._serialized_end=1516
-  _globals['_PAYMENT_METADATAENTRY']._serialized_start=743
-  _globals['_PAYMENT_METADATAENTRY']._serialized_end=790
-  _globals['_PAYMENT_PAY']._serialized_start=793
-  _globals['_PAYMENT_PAY']._serialized_end=931
-  _globals['_PAYMENT_DESTINATION']._serialized_start=933
-  _globals['_PAYMENT_DESTINATION']._serialized_end=1038
-  _globals['_PAYMENT_COMMIT']._serialized_start=1040
-  _globals['_PAYMENT_COMMIT']._serialized_end=1084
-  _globals['_PAYMENT_RELEASE']._serialized_start=1086
-  _globals['_PAYMENT_RELEASE']._serialized_end=1170
-  _globals['_PAYMENT_PREVENTION']._serialized_start=1172
-  _globals['_PAYMENT_PREVENTION']._serialized_end=1221
-  _globals['_PAYMENT_ADJUST']._serialized_start=1223
-  _globals['_PAYMENT_ADJUST']._serialized_end=1297
-  _globals['_PAYMENT_REFUND']._serialized_start=1299
-  _globals['_PAYMENT_REFUND']._serialized_end=1409
-  _globals['_PAYMENT_CONDITION']._serialized_start=1411
-  _globals['_PAYMENT_CONDITION']._serialized_end=1506
-  _globals['_PAYMENTLEG']._serialized_start=1519
-  _globals['_PAYMENTLEG']._serialized_end=1875
-  _globals['_PAYMENTRESULT']._serialized_start=1878
-  _globals['_PAYMENTRESULT']._serialized_end=2198
-  _globals['_POSTPAYMENTSREQUEST']._serialized_start=2200
-  _globals['_POSTPAYMENTSREQUEST']._serialized_end=2323
-  _globals['_POSTPAYMENTSRESPONSE']._serialized_start=2325
-  _globals['_POSTPAYMENTSRESPONSE']._serialized_end=2451
-  _globals['_PAYMENTCHANGE']._serialized_start=2453
-  _globals['_PAYMENTCHANGE']._serialized_end=2561
-  _globals['_GETPAYMENTREQUEST']._serialized_start=2563
-  _globals['_GETPAYMENTREQUEST']._serialized_end=2594
-  _globals['_GETPAYMENTRESPONSE']._serialized_start=2597
-  _globals['_GETPAYMENTRESPONSE']._serialized_end=3272
-  _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._serialized_start=743
-  _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._serialized_end=790
+  _globals['_LISTPAYMENTSREQUEST_METADATAENTRY']._loaded_options = None
+  _globals['_LISTPAYMENTSREQUEST_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_STATEMENTLINE_METADATAENTRY']._loaded_options = None
+  _globals['_STATEMENTLINE_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_LEDGEREVENT_PAYMENTEVENT_METADATAENTRY']._loaded_options = None
+  _globals['_LEDGEREVENT_PAYMENTEVENT_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_BALANCERULE']._serialized_start=7161
+  _globals['_BALANCERULE']._serialized_end=7302
+  _globals['_RESULTSTATUS']._serialized_start=7305
+  _globals['_RESULTSTATUS']._serialized_end=7583
+  _globals['_PAYMENTSTATUS']._serialized_start=7586
+  _globals['_PAYMENTSTATUS']._serialized_end=7831
+  _globals['_ACCOUNTSETTINGS']._serialized_start=203
+  _globals['_ACCOUNTSETTINGS']._serialized_end=988
+  _globals['_ACCOUNTSETTINGS_METADATAENTRY']._serialized_start=703
+  _globals['_ACCOUNTSETTINGS_METADATAENTRY']._serialized_end=750
+  _globals['_ACCOUNTSETTINGS_VELOCITYLIMITS']._serialized_start=753
+  _globals['_ACCOUNTSETTINGS_VELOCITYLIMITS']._serialized_end=883
+  _globals['_CREATEACCOUNTREQUEST']._serialized_start=991
+  _globals['_CREATEACCOUNTREQUEST']._serialized_end=1127
+  _globals['_CREATEACCOUNTRESPONSE']._serialized_start=1129
+  _globals['_CREATEACCOUNTRESPONSE']._serialized_end=1226
+  _globals['_UPDATEACCOUNTREQUEST']._serialized_start=1229
+  _globals['_UPDATEACCOUNTREQUEST']._serialized_end=1415
+  _globals['_UPDATEACCOUNTRESPONSE']._serialized_start=1417
+  _globals['_UPDATEACCOUNTRESPONSE']._serialized_end=1514
+  _globals['_GETACCOUNTREQUEST']._serialized_start=1516
+  _globals['_GETACCOUNTREQUEST']._serialized_end=1570
+  _globals['_GETACCOUNTRESPONSE']._serialized_start=1573
+  _globals['_GETACCOUNTRESPONSE']._serialized_end=1847
+  _globals['_PAYMENT']._serialized_start=1850
+  _globals['_PAYMENT']._serialized_end=3193
+  _globals['_PAYMENT_METADATAENTRY']._serialized_start=703
+  _globals['_PAYMENT_METADATAENTRY']._serialized_end=750
+  _globals['_PAYMENT_PAY']._serialized_start=2470
+  _globals['_PAYMENT_PAY']._serialized_end=2608
+  _globals['_PAYMENT_DESTINATION']._serialized_start=2610
+  _globals['_PAYMENT_DESTINATION']._serialized_end=2715
+  _globals['_PAYMENT_COMMIT']._serialized_start=2717
+  _globals['_PAYMENT_COMMIT']._serialized_end=2761
+  _globals['_PAYMENT_RELEASE']._serialized_start=2763
+  _globals['_PAYMENT_RELEASE']._serialized_end=2847
+  _globals['_PAYMENT_PREVENTION']._serialized_start=2849
+  _globals['_PAYMENT_PREVENTION']._serialized_end=2898
+  _globals['_PAYMENT_ADJUST']._serialized_start=2900
+  _globals['_PAYMENT_ADJUST']._serialized_end=2974
+  _globals['_PAYMENT_REFUND']._serialized_start=2976
+  _globals['_PAYMENT_REFUND']._serialized_end=3086
+  _globals['_PAYMENT_CONDITION']._serialized_start=3088
+  _globals['_PAYMENT_CONDITION']._serialized_end=3183
+  _globals['_PAYMENTLEG']._serialized_start=3196
+  _globals['_PAYMENTLEG']._serialized_end=3612
+  _globals['_PAYMENTRESULT']._serialized_start=3615
+  _globals['_PAYMENTRESULT']._serialized_end=3997
+  _globals['_POSTPAYMENTSREQUEST']._serialized_start=3999
+  _globals['_POSTPAYMENTSREQUEST']._serialized_end=4122
+  _globals['_POSTPAYMENTSRESPONSE']._serialized_start=4124
+  _globals['_POSTPAYMENTSRESPONSE']._serialized_end=4250
+  _globals['_PAYMENTCHANGE']._serialized_start=4252
+  _globals['_PAYMENTCHANGE']._serialized_end=4379
+  _globals['_GETPAYMENTREQUEST']._serialized_start=4381
+  _globals['_GETPAYMENTREQUEST']._serialized_end=4432
+  _globals['_GETPAYMENTRESPONSE']._serialized_start=4435
+  _globals['_GETPAYMENTRESPONSE']._serialized_end=5124
+  _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._serialized_start=703
+  _globals['_GETPAYMENTRESPONSE_METADATAENTRY']._serialized_end=750
+  _globals['_LISTPAYMENTSREQUEST']._serialized_start=5127
+  _globals['_LISTPAYMENTSREQUEST']._serialized_end=5450
+  _globals['_LISTPAYMENTSREQUEST_METADATAENTRY']._serialized_start=703
+  _globals['_LISTPAYMENTSREQUEST_METADATAENTRY']._serialized_end=750
+  _globals['_LISTPAYMENTSRESPONSE']._serialized_start=5452
+  _globals['_LISTPAYMENTSRESPONSE']._serialized_end=5555
+  _globals['_LISTSTATEMENTLINESREQUEST']._serialized_start=5558
+  _globals['_LISTSTATEMENTLINESREQUEST']._serialized_end=5751
+  _globals['_LISTSTATEMENTLINESRESPONSE']._serialized_start=5753
+  _globals['_LISTSTATEMENTLINESRESPONSE']._serialized_end=5870
+  _globals['_STATEMENTLINE']._serialized_start=5873
+  _globals['_STATEMENTLINE']._serialized_end=6287
+  _globals['_STATEMENTLINE_METADATAENTRY']._serialized_start=703
+  _globals['_STATEMENTLINE_METADATAENTRY']._serialized_end=750
+  _globals['_FOLLOWEVENTSREQUEST']._serialized_start=6290
+  _globals['_FOLLOWEVENTSREQUEST']._serialized_end=6425
+  _globals['_FOLLOWEVENTSRESPONSE']._serialized_start=6427
+  _globals['_FOLLOWEVENTSRESPONSE']._serialized_end=6512
+  _globals['_LEDGEREVENT']._serialized_start=6515
+  _globals['_LEDGEREVENT']._serialized_end=7158
+  _globals['_LEDGEREVENT_ACCOUNTEVENT']._serialized_start=6790
+  _globals['_LEDGEREVENT_ACCOUNTEVENT']._serialized_end=6846
+  _globals['_LEDGEREVENT_PAYMENTEVENT']._serialized_start=6849
+  _globals['_LEDGEREVENT_PAYMENTEVENT']._serialized_end=7147
+  _globals['_LEDGEREVENT_PAYMENTEVENT_METADATAENTRY']._serialized_start=703
+  _globals['_LEDGEREVENT_PAYMENTEVENT_METADATAENTRY']._serialized_end=750
+  _globals['_PAYMENTSERVICE']._serialized_start=7834
+  _globals['_PAYMENTSERVICE']._serialized_end=8624
 # @@protoc_insertion_point(module_scope)

@@ -181,7 +181,7 @@ class GetChainResponse(_message.Message):
     def __init__(self, legs: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ...) -> None: ...
 
 class ListEntriesRequest(_message.Message):
-    __slots__ = ("account", "basis", "from_time", "to_time", "page_size", "page_token", "consistency", "packed", "newest_first")
+    __slots__ = ("account", "basis", "from_time", "to_time", "page_size", "page_token", "consistency", "packed", "newest_first", "with_payments")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     BASIS_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -191,6 +191,7 @@ class ListEntriesRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     NEWEST_FIRST_FIELD_NUMBER: _ClassVar[int]
+    WITH_PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     basis: _types_pb2.Basis
     from_time: int
@@ -200,7 +201,8 @@ class ListEntriesRequest(_message.Message):
     consistency: _types_pb2.Consistency
     packed: bool
     newest_first: bool
-    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., packed: _Optional[bool] = ..., newest_first: _Optional[bool] = ...) -> None: ...
+    with_payments: bool
+    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., packed: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., with_payments: _Optional[bool] = ...) -> None: ...
 
 class ListEntriesResponse(_message.Message):
     __slots__ = ("entries", "next_page_token", "read_at", "packed", "texts", "is_split", "is_newest_first")

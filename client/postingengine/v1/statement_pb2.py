@@ -26,7 +26,7 @@ from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n postingengine/v1/statement.proto\x12\x10postingengine.v1\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\xad\x04\n\x05\x45ntry\x12\x13\n\x0btransfer_id\x18\x01 \x01(\x0c\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12)\n\x04side\x18\x03 \x01(\x0e\x32\x1b.postingengine.v1.EntrySide\x12)\n\x06\x61mount\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x31\n\x0frunning_balance\x18\x05 \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x17\n\x0f\x63ounter_account\x18\x06 \x01(\x0c\x12\x0e\n\x06ledger\x18\x07 \x01(\r\x12\x0c\n\x04\x63ode\x18\x08 \x01(\r\x12\x11\n\treference\x18\t \x01(\x0c\x12\x10\n\x08\x66ollowed\x18\n \x01(\x0c\x12\x11\n\ttimestamp\x18\x0b \x01(\x06\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\x0c \x01(\x06\x12\r\n\x05group\x18\r \x01(\r\x12\x10\n\x08position\x18\x0e \x01(\x04\x12\x16\n\x0ereference_text\x18\x0f \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x10 \x01(\t\x12\x1b\n\x13reference_inherited\x18\x11 \x01(\x08\x12\x37\n\x08metadata\x18\x12 \x03(\x0b\x32%.postingengine.v1.Entry.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x88\x02\n\rPostedBalance\x12\x30\n\rdebits_posted\x18\x01 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x31\n\x0e\x63redits_posted\x18\x02 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12)\n\x07\x62\x61lance\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x32\n\x0f\x64\x65\x62its_reserved\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x33\n\x10\x63redits_reserved\x18\x05 \x01(\x0b\x32\x19.postingengine.v1.Uint128*T\n\tEntrySide\x12\x1a\n\x16\x45NTRY_SIDE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NTRY_SIDE_DEBIT\x10\x01\x12\x15\n\x11\x45NTRY_SIDE_CREDIT\x10\x02\x42\x46\n\x10postingengine.v1B\x0eStatementProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n postingengine/v1/statement.proto\x12\x10postingengine.v1\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\xd5\x04\n\x05\x45ntry\x12\x13\n\x0btransfer_id\x18\x01 \x01(\x0c\x12,\n\x04kind\x18\x02 \x01(\x0e\x32\x1e.postingengine.v1.TransferKind\x12)\n\x04side\x18\x03 \x01(\x0e\x32\x1b.postingengine.v1.EntrySide\x12)\n\x06\x61mount\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x31\n\x0frunning_balance\x18\x05 \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x17\n\x0f\x63ounter_account\x18\x06 \x01(\x0c\x12\x0e\n\x06ledger\x18\x07 \x01(\r\x12\x0c\n\x04\x63ode\x18\x08 \x01(\r\x12\x11\n\treference\x18\t \x01(\x0c\x12\x10\n\x08\x66ollowed\x18\n \x01(\x0c\x12\x11\n\ttimestamp\x18\x0b \x01(\x06\x12\x14\n\x0c\x65\x66\x66\x65\x63tive_at\x18\x0c \x01(\x06\x12\r\n\x05group\x18\r \x01(\r\x12\x10\n\x08position\x18\x0e \x01(\x04\x12\x16\n\x0ereference_text\x18\x0f \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x10 \x01(\t\x12\x1b\n\x13reference_inherited\x18\x11 \x01(\x08\x12\x37\n\x08metadata\x18\x12 \x03(\x0b\x32%.postingengine.v1.Entry.MetadataEntry\x12\x12\n\nrequest_id\x18\x13 \x01(\x0c\x12\x12\n\npayment_id\x18\x14 \x01(\x0c\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x88\x02\n\rPostedBalance\x12\x30\n\rdebits_posted\x18\x01 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x31\n\x0e\x63redits_posted\x18\x02 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12)\n\x07\x62\x61lance\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x32\n\x0f\x64\x65\x62its_reserved\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x33\n\x10\x63redits_reserved\x18\x05 \x01(\x0b\x32\x19.postingengine.v1.Uint128*T\n\tEntrySide\x12\x1a\n\x16\x45NTRY_SIDE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NTRY_SIDE_DEBIT\x10\x01\x12\x15\n\x11\x45NTRY_SIDE_CREDIT\x10\x02\x42\x46\n\x10postingengine.v1B\x0eStatementProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,12 +36,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\016StatementProtoP\001Z postingengine/v1;postingenginev1'
   _globals['_ENTRY_METADATAENTRY']._loaded_options = None
   _globals['_ENTRY_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_ENTRYSIDE']._serialized_start=944
-  _globals['_ENTRYSIDE']._serialized_end=1028
+  _globals['_ENTRYSIDE']._serialized_start=984
+  _globals['_ENTRYSIDE']._serialized_end=1068
   _globals['_ENTRY']._serialized_start=118
-  _globals['_ENTRY']._serialized_end=675
-  _globals['_ENTRY_METADATAENTRY']._serialized_start=628
-  _globals['_ENTRY_METADATAENTRY']._serialized_end=675
-  _globals['_POSTEDBALANCE']._serialized_start=678
-  _globals['_POSTEDBALANCE']._serialized_end=942
+  _globals['_ENTRY']._serialized_end=715
+  _globals['_ENTRY_METADATAENTRY']._serialized_start=668
+  _globals['_ENTRY_METADATAENTRY']._serialized_end=715
+  _globals['_POSTEDBALANCE']._serialized_start=718
+  _globals['_POSTEDBALANCE']._serialized_end=982
 # @@protoc_insertion_point(module_scope)

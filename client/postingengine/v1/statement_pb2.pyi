@@ -19,7 +19,7 @@ ENTRY_SIDE_DEBIT: EntrySide
 ENTRY_SIDE_CREDIT: EntrySide
 
 class Entry(_message.Message):
-    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description", "reference_inherited", "metadata")
+    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description", "reference_inherited", "metadata", "request_id", "payment_id")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +45,8 @@ class Entry(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_INHERITED_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    PAYMENT_ID_FIELD_NUMBER: _ClassVar[int]
     transfer_id: bytes
     kind: _transfer_pb2.TransferKind
     side: EntrySide
@@ -63,7 +65,9 @@ class Entry(_message.Message):
     description: str
     reference_inherited: bool
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., reference_inherited: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    request_id: bytes
+    payment_id: bytes
+    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., reference_inherited: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., request_id: _Optional[bytes] = ..., payment_id: _Optional[bytes] = ...) -> None: ...
 
 class PostedBalance(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "balance", "debits_reserved", "credits_reserved")

@@ -177,7 +177,7 @@ class TransferBalances(_message.Message):
     def __init__(self, debit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., credit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class StoredTransfer(_message.Message):
-    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere", "adjusted_amount", "adjusted_deadline", "annotations", "annotations_version", "redacted", "asked_by")
+    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere", "adjusted_amount", "adjusted_deadline", "annotations", "annotations_version", "redacted", "asked_by", "request_id", "payment_id")
     class AnnotationsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -206,6 +206,8 @@ class StoredTransfer(_message.Message):
     ANNOTATIONS_VERSION_FIELD_NUMBER: _ClassVar[int]
     REDACTED_FIELD_NUMBER: _ClassVar[int]
     ASKED_BY_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    PAYMENT_ID_FIELD_NUMBER: _ClassVar[int]
     transfer: Transfer
     moved: _types_pb2.Uint128
     outcome: _outcome_pb2.Outcome
@@ -227,4 +229,6 @@ class StoredTransfer(_message.Message):
     annotations_version: int
     redacted: bool
     asked_by: str
-    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., expired_everywhere: _Optional[bool] = ..., adjusted_amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., adjusted_deadline: _Optional[int] = ..., annotations: _Optional[_Mapping[str, str]] = ..., annotations_version: _Optional[int] = ..., redacted: _Optional[bool] = ..., asked_by: _Optional[str] = ...) -> None: ...
+    request_id: bytes
+    payment_id: bytes
+    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., expired_everywhere: _Optional[bool] = ..., adjusted_amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., adjusted_deadline: _Optional[int] = ..., annotations: _Optional[_Mapping[str, str]] = ..., annotations_version: _Optional[int] = ..., redacted: _Optional[bool] = ..., asked_by: _Optional[str] = ..., request_id: _Optional[bytes] = ..., payment_id: _Optional[bytes] = ...) -> None: ...

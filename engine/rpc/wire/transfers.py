@@ -349,7 +349,7 @@ def encode_records(records: TransferColumns, item_count: int, group: int, read_t
 
 def extend_record(message: bytes, fields: bytes) -> bytes:
     """Return a result of `encode_records` with further serialized fields of its StoredTransfer."""
-    body = message[3:] + fields  # Each result starts with its tag and a length that is padded to two bytes.
+    body = message[2 if message[1] < _CONTINUATION_BIT else 3 :] + fields  # The length has one or two bytes.
     return encode_field_header(1, len(body)) + body
 
 

@@ -40,6 +40,7 @@ from engine.service.api.post_requests import (
     serve_post,
 )
 from engine.service.api.reads import build_read_queues
+from engine.service.api.text_ids import find_text_id_faults
 from engine.service.callers import (
     bind_to_placement,
     caller_identity,
@@ -263,6 +264,7 @@ class PostingServicer:
         zones = await resolve_zone_numbers(self._replica, request.accounts, caller_identity(context), deadline)
         commands = encode_accounts(request.accounts, zones)
         commands = commands.with_faults(find_inactive_ledger_faults(self._replica.settings(), commands.rows))
+        commands = commands.with_faults(await find_text_id_faults(self._replica, request.accounts, deadline))
         results, indexes = await self._post_accounts(post_with_implied_limits, commands, request.attempt, context)
         return CreateAccountsResponse(results=results, log_indexes=indexes)
 

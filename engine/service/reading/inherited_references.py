@@ -6,38 +6,31 @@ sent, and transfers from earlier releases inherit too.
 """
 
 from functools import partial
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.kernel.open_transactions import PLAN
 from engine.core.formats.records import (
-    AMOUNT,
-    DEBIT,
     FOLLOWED,
     ID,
     LAST_WORD,
-    LEDGER,
     REFERENCE,
     Kind,
     Words,
-    copy_word_pairs,
     extract_kinds,
 )
 from engine.core.formats.texts import may_have_text
-from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
+from engine.core.formats.words import LOW_16_MASK
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cross_group.open_transactions import OpenReferences
+from engine.storage.reading.payment_ids import ORIGINALS_MAX, read_originals
 from engine.storage.views.index.search_index import concatenate_ranges
 from engine.storage.views.queries.dependents import is_dependent, lacks_reference
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse
-
-ORIGINALS_MAX: Final = 2
-"""The longest path to a reference: from a reversal to its commit, and from there to the reservation."""
 
 
 async def read_inherited_references(
@@ -103,26 +96,9 @@ def _find_references(replica: Replica, rows: Words, positions: npt.NDArray[np.ui
     for _ in range(ORIGINALS_MAX):
         if not len(indexes):
             break
-        found_indexes, rows, positions = _read_originals(machine, rows, positions)
-        indexes = indexes[found_indexes]
+        found_indexes, rows, positions = read_originals(machine, rows, positions)
+        indexes, rows = indexes[found_indexes], machine.store.texts.restore_references(rows)
         references[indexes] = rows[:, REFERENCE : REFERENCE + 2]
         continues = lacks_reference(rows) & (extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT)
         indexes, rows, positions = indexes[continues], rows[continues], positions[continues]
     return references
-
-
-def _read_originals(
-    machine: StateMachine, rows: Words, positions: npt.NDArray[np.uint64]
-) -> tuple[npt.NDArray[np.int64], Words, npt.NDArray[np.uint64]]:
-    """Return the indexes of the dependent transfers that have an original, and those originals' rows and positions.
-
-    A refused transfer can name any id. It has an original only if that transfer came first and has the same accounts
-    and ledger, because the result would otherwise depend on how the accounts are spread over groups.
-    """
-    found_positions = machine.loader.find_positions(copy_word_pairs(rows, FOLLOWED))
-    indexes = np.flatnonzero((found_positions >= 0) & (found_positions < positions.astype(np.int64)))
-    original_positions = found_positions[indexes].astype(np.uint64)
-    originals = machine.store.texts.restore_references(machine.store.journal.rows_at(original_positions))
-    fits = (originals[:, DEBIT:AMOUNT] == rows[indexes, DEBIT:AMOUNT]).all(axis=1)
-    fits &= (originals[:, LEDGER] ^ rows[indexes, LEDGER]) & LOW_32_MASK == 0
-    return indexes[fits], originals[fits], original_positions[fits]

@@ -9,10 +9,12 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import LAST_WORD, TIMESTAMP, Kind, Words, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.rpc.wire.transfers import extend_record
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier
 from engine.service.reading.finality import Attempt
 from engine.service.reading.inherited_references import read_inherited_references
+from engine.service.reading.payment_ids import read_payment_ids
 from engine.service.reading.snapshot_reads import transfers_at
 from engine.service.reading.transfers import EncodedTransfers, encode_current_transfers, encode_transfers_at
 from engine.service.replica import Replica
@@ -96,6 +98,15 @@ async def encode_listed(
                 if positions.item(index) not in found.inheriting:
                     messages[first + index] = b""
     return messages
+
+
+async def add_payment_ids(
+    replica: Replica, found: TransferPages, messages: list[bytes], deadline_s: float
+) -> list[bytes]:
+    """Return the messages of `encode_listed` with the ids of their requests and payments. Raises `CallFailed`."""
+    ids = await read_payment_ids(replica, found.rows, found.positions, deadline_s)
+    fields = (StoredTransfer(request_id=request, payment_id=payment).SerializeToString() for request, payment in ids)
+    return [message and extend_record(message, more) for message, more in zip(messages, fields, strict=True)]
 
 
 def _encode_part(replica: Replica, found: TransferPages, part: slice) -> EncodedTransfers:

@@ -21,6 +21,7 @@ from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.past_balances import compute_short_totals
+from engine.service.reading.payment_ids import read_payment_ids
 from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
 from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
 from engine.service.replica import Replica
@@ -53,6 +54,7 @@ class _StatementQuery(HistoryQuery, kw_only=True):
     cursor: StatementCursor | None
     newest_first: bool
     is_packed: bool
+    with_payments: bool
     token_arguments: tuple[object, ...]
 
     def clip(self, final_ns: int) -> tuple[int, int, int, int]:
@@ -93,6 +95,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
             cursor=cursor,
             newest_first=request.newest_first,
             is_packed=request.packed and not (request.newest_first or is_by_value),
+            with_payments=request.with_payments,
             token_arguments=arguments,
         )
 
@@ -104,7 +107,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
             page = await self._statements.run_on_thread(find, accounts, attempt)
             return await self._build_responses(queries, accounts, page, attempt)
         totals, remaining = await self._read_starting_totals(queries, accounts)
-        responses, kinds = {}, [(query.newest_first, query.is_packed) for query in queries]
+        responses, kinds = {}, [(query.newest_first, query.is_packed, query.with_payments) for query in queries]
         depths = dict.fromkeys(remaining, 0)
         for factor, depth_max in _DEPTH_STEPS:
             wanted_depths = {item: min(factor * (queries[item].limit + 1), depth_max) for item in remaining}
@@ -127,6 +130,10 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
             (with_texts,) = may_have_texts(lines.rows[:, REFERENCE : REFERENCE + 2]).nonzero()
             await fill_in_texts(replica, [encoded.entries[line] for line in with_texts.tolist()], attempt.deadline_s)
             await fill_in_inherited_references(replica, encoded, lines.rows, lines.positions, attempt.deadline_s)
+            if queries[0].with_payments:
+                ids = await read_payment_ids(replica, lines.rows, lines.positions, attempt.deadline_s)
+                for entry, (request_id, payment_id) in zip(encoded.entries[:], ids, strict=True):
+                    entry.request_id, entry.payment_id = request_id, payment_id
         read_at = self._statements.build_read_point(lines.covered, attempt.consistency)
         is_split = accounts.mask_split().tolist()
         for item, (page, cursor) in pages.items():

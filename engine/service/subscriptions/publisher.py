@@ -31,6 +31,7 @@ from engine.rpc.wire.journal import encode_events
 from engine.service.callers import build_router_fault
 from engine.service.reading.annotations import build_revision
 from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.payment_ids import read_follow_up_ids
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import RESERVATION_LOOKUP_TIMEOUT_S, JournalFeed
 from engine.service.subscriptions.redactions import EventRedactions
@@ -53,6 +54,7 @@ from postingengine.v1.event_pb2 import (
     EventLimits,
     EventOrigin,
     EventOwner,
+    EventPayment,
     EventTexts,
     GroupPosition,
     RequestedAmount,
@@ -231,10 +233,15 @@ class EventPublisher:
             await context.write(first_response.SerializeToString())
             reader_type = EntryReader if request.entries else EventReader
             reader = reader_type(self._replica.identity.group, subscription.event_filter)
-            await self._stream_events(reader, cursor, context, share, request.response_bytes_max or SHARE_BYTES_MAX)
+            await self._stream_events(reader, cursor, context, share, request)
 
     async def _stream_events(
-        self, reader: EventReader, cursor: JournalEventCursor, context: Context, share: StreamShare, bytes_max: int
+        self,
+        reader: EventReader,
+        cursor: JournalEventCursor,
+        context: Context,
+        share: StreamShare,
+        request: SubscribeRequest,
     ) -> None:
         loop, as_of_ns = asyncio.get_running_loop(), 0
         sent_s, start_position = loop.time(), cursor.position
@@ -246,7 +253,9 @@ class EventPublisher:
         """
         while True:
             applied_count, read_s = self._feed.applied.count, loop.time()
-            events = await self._feed.read(reader, cursor, min(bytes_max, share.bytes_max))
+            events = await self._feed.read(
+                reader, cursor, min(request.response_bytes_max or SHARE_BYTES_MAX, share.bytes_max)
+            )
             if (events.texts or events.annotations) and not knows_redactions:
                 self._require_fresh()
                 await self._catch_up()
@@ -258,7 +267,7 @@ class EventPublisher:
             is_at_end |= is_end
             if events.packed or reached_end or loop.time() - sent_s >= PROGRESS_MARK_INTERVAL_S:
                 self._require_fresh()
-                response = await self._encode_page(reader, events, as_of_ns)
+                response = await self._encode_page(reader, events, as_of_ns, request.with_payments)
                 del events  # A stalled subscriber must hold only the bytes that the budget counts.
                 with share.hold(len(response)):
                     await context.write(response)
@@ -271,10 +280,16 @@ class EventPublisher:
                 )
                 await asyncio.sleep(max(0.0, read_s + READ_INTERVAL_S_MIN - loop.time()))
 
-    async def _encode_page(self, reader: EventReader, events: JournalEvents, as_of_ns: int) -> bytes:
+    async def _encode_page(
+        self, reader: EventReader, events: JournalEvents, as_of_ns: int, with_payments: bool
+    ) -> bytes:
         sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
         origins = await self._feed.read_origins() if events.packed else []
         response = self._build_response(events, as_of_ns, sides, origins)
+        if with_payments:
+            deadline_s = asyncio.get_running_loop().time() + RESERVATION_LOOKUP_TIMEOUT_S
+            ids = await read_follow_up_ids(self._replica, as_words(events.packed), events.positions, deadline_s)
+            response.payments.extend(EventPayment(event=index, **found._asdict()) for index, found in ids.items())
         _hide_account_events(response, events, await self._redactions.find_account_events(events))
         return _serialize_response(response, events)
 

@@ -48,7 +48,7 @@ JAVAC: Final = ("javac", *(f"-J{option}" for option in JVM_OPTIONS))
 
 @cache
 def build_go() -> Path:
-    """Return the folder with the programs `driver`, `surface` and `checkout`. Skip the test without a toolchain."""
+    """Return the folder with the programs `driver`, `surface` and the examples. Skip the test without a toolchain."""
     toolchain = require_packages(GO_PACKAGES)
     return build_once("go", toolchain, [GO_CLIENT, GO_SURFACE, *sorted(DRIVERS.glob("go/*.go"))], compile_go)
 
@@ -57,7 +57,7 @@ def compile_go(folder: Path) -> None:
     shutil.copytree(GO_CLIENT, folder / "src/postingengine")
     shutil.copytree(DRIVERS / "go", folder / "src/driver")
     shutil.copytree(GO_SURFACE, folder / "src/surface")
-    run_go(folder, "build", "-o", f"{folder}/", "driver", "surface", "postingengine/examples/checkout")
+    run_go(folder, "build", "-o", f"{folder}/", "driver", "surface", "postingengine/examples/...")
 
 
 def run_go(folder: Path, *arguments: str, also_in: Path | None = None) -> str:
