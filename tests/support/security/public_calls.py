@@ -5,7 +5,15 @@ from typing import Any
 from engine.core.roles import Role
 from postingengine.common.spelling import format_id
 from postingengine.v1 import admin_service_pb2 as admin
-from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
+from postingengine.v1 import (
+    day_report_pb2,
+    entry_sums_pb2,
+    event_pb2,
+    finding_pb2,
+    history_pb2,
+    payment_pb2,
+    totals_pb2,
+)
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
@@ -63,6 +71,20 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
         event_pb2.KeepPlaceRequest(subscription="books", instance=identity(5), action=1, ledgers=[HERE]),  # type: ignore[arg-type]
         {Role.READ},
     ),
+    "PaymentService/CreateAccount": (
+        payment_pb2.CreateAccountRequest(id=format_id(NEW), ledger="EUR"),
+        {Role.ACCOUNTS},
+    ),
+    "PaymentService/UpdateAccount": (
+        payment_pb2.UpdateAccountRequest(id=format_id(identity(9)), account=format_id(ALICE), ledger="EUR"),
+        {Role.ACCOUNTS},
+    ),
+    "PaymentService/GetAccount": (payment_pb2.GetAccountRequest(id=format_id(ALICE)), {Role.READ}),
+    "PaymentService/PostPayments": (PostPaymentsRequest(payments=[WHOLE_PAYMENT]), {Role.POST}),
+    "PaymentService/GetPayment": (GetPaymentRequest(id=format_id(identity(99))), {Role.READ}),
+    "PaymentService/ListPayments": (payment_pb2.ListPaymentsRequest(), {Role.READ}),
+    "PaymentService/ListStatementLines": (payment_pb2.ListStatementLinesRequest(account=format_id(ALICE)), {Role.READ}),
+    "PaymentService/FollowEvents": (payment_pb2.FollowEventsRequest(ledgers=["EUR"]), {Role.READ}),
     "AdminService/DescribeCluster": (admin.DescribeClusterRequest(), set(Role)),
     "AdminService/ListOpen": (admin.ListOpenRequest(), {Role.AUDIT, Role.OPERATE}),
     "AdminService/Audit": (admin.AuditRequest(), {Role.AUDIT}),
@@ -104,6 +126,7 @@ ROUTERS_ONLY = {
     "AdminService/SplitAccount",
     "AdminService/MergeAccount",
     "PostingService/GetTransferBalances",
+    *(call for call in CALLS if call.startswith("PaymentService/")),
     *OF_PROPOSALS,
 }
 FOR_ANYBODY = {
@@ -112,7 +135,7 @@ FOR_ANYBODY = {
     *("AdminService/DescribeCluster", "AdminService/ReadDays", "AdminService/ReadBookSettings"),
 }
 """With any role in any ledger."""
-IN_PARTS = {"AdminService/ListOpen", "AdminService/Audit"}
+IN_PARTS = {"AdminService/ListOpen", "AdminService/Audit", "PaymentService/ListPayments"}
 """Whoever has the role in a ledger is told of that one."""
 OF_THE_CLUSTER = {
     f"AdminService/{name}"

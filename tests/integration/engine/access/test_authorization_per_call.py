@@ -23,7 +23,7 @@ from engine.rpc.tls.certificates import client_name, router_name, spiffe_uri
 from operations.common.connection import status_of
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
 from postingengine.v1 import admin_service_pb2 as admin
-from postingengine.v1 import event_pb2
+from postingengine.v1 import event_pb2, payment_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -67,7 +67,7 @@ def elsewhere(role: Role) -> str:
 def rpcs() -> set[str]:
     return {
         f"{service.name}/{method.name}"
-        for file in (posting, admin)
+        for file in (posting, admin, payment_pb2)
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
     }
@@ -116,7 +116,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
                     await stream.write(data)
                 fault = fault_from_status(posting.StreamTransfersResponse.FromString(await stream.read()).fault)
                 return "" if fault is None else fault.reason
-            if call.endswith("Subscribe"):
+            if call.endswith(("Subscribe", "FollowEvents")):
                 following = channel.unary_stream(path)(data, timeout=WAIT_S)
                 await following.read()
                 following.cancel()
@@ -155,6 +155,8 @@ async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Runnin
     proposing = [NEEDING_APPROVAL[role] for role in CALLS[call][1] & NEEDING_APPROVAL.keys()]
     # A post is denied before its batch is parsed, so the denial cannot depend on its ledgers.
     proposers = {*map(str, proposing), *map(here, proposing), *map(elsewhere, set(proposing) & {Role.PROPOSE_POST})}
+    if call.startswith("PaymentService/"):  # The same holds for a request that names its ledger by a code.
+        proposers |= set(map(elsewhere, proposing))
     before = await cluster.journal_rows()
     for who in everybody - served:
         # The ledger of a chain or a history is known only from the response, which a node of several groups withholds.

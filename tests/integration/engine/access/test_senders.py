@@ -111,6 +111,7 @@ class Method(NamedTuple):
 def describe_public_method(name: str) -> Method:
     request, roles = CALLS[name]
     is_for_routers = name in ("AdminService/SplitAccount", "AdminService/MergeAccount", *OF_PROPOSALS)
+    is_for_routers |= name.startswith("PaymentService/")
     servers = ("node",) if name in NODES_ONLY else ("router",) if is_for_routers else ("node", "router")
     senders = ROLE_HOLDERS_OF_ANY_LEDGER if name in FOR_ANYBODY | IN_PARTS else ROLE_HOLDERS
     return Method(senders, servers, request.SerializeToString(), roles)
