@@ -383,16 +383,18 @@ class PaymentResult(_message.Message):
     def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., id: _Optional[str] = ..., replayed: _Optional[bool] = ..., amount: _Optional[str] = ..., ledger: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., condition_legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., status: _Optional[_Union[ResultStatus, str]] = ..., name: _Optional[str] = ...) -> None: ...
 
 class PostPaymentsRequest(_message.Message):
-    __slots__ = ("payments", "dry_run", "with_balances", "attempt")
+    __slots__ = ("payments", "dry_run", "with_balances", "attempt", "shared")
     PAYMENTS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     WITH_BALANCES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    SHARED_FIELD_NUMBER: _ClassVar[int]
     payments: _containers.RepeatedCompositeFieldContainer[Payment]
     dry_run: bool
     with_balances: bool
     attempt: int
-    def __init__(self, payments: _Optional[_Iterable[_Union[Payment, _Mapping]]] = ..., dry_run: _Optional[bool] = ..., with_balances: _Optional[bool] = ..., attempt: _Optional[int] = ...) -> None: ...
+    shared: bool
+    def __init__(self, payments: _Optional[_Iterable[_Union[Payment, _Mapping]]] = ..., dry_run: _Optional[bool] = ..., with_balances: _Optional[bool] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ...) -> None: ...
 
 class PostPaymentsResponse(_message.Message):
     __slots__ = ("results", "log_indexes")
