@@ -75,7 +75,7 @@ class PaymentCall:
         self.is_dry_run, self.with_balances, self._attempt = options.dry_run, options.with_balances, options.attempt
         self.log_indexes, self._legs_left = dict[int, int](), REQUEST_LEGS_MAX
         """For each group, a log index that includes the outcomes of the call."""
-        self._unpaused_legs = 0
+        self._unpaused_legs, self.is_shared = 0, options.shared
 
     @cached_property
     def session(self) -> CallerSession:
@@ -131,7 +131,8 @@ class PaymentCall:
 
     async def check(self, rows: Rows) -> Batch:
         """Fail unless the rows are valid and the caller may post them, and return them as a batch."""
-        if faults := await self.groups.cluster.find_faults(batch := rows.to_batch(), self.context, self.deadline_s):
+        batch = rows.to_batch(is_shared=self.is_shared)
+        if faults := await self.groups.cluster.find_faults(batch, self.context, self.deadline_s):
             raise CallFailed(min(faults, key=lambda fault: fault.reason == "CHAIN_INVALID")._replace(item=None))
         return batch
 

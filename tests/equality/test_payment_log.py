@@ -192,6 +192,20 @@ def test_a_release_does_not_overtake_the_commit_of_its_request_while_a_group_sta
     run_on(3, scenario)
 
 
+def test_a_stalled_payment_of_a_shared_request_leaves_the_others_and_posts_once_after_its_retry() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        await post(player, HOLD)
+        await asyncio.sleep(1)
+        cluster.before(lambda call: call.is_method("LogPayments"), lambda: asyncio.sleep(2))
+        payments = follow("commit", "c", "h", "30"), pay("p", "5", "bank", "fees")
+        assert await send(player, *payments, shared=True) == ["FATE_UNKNOWN", "POSTED 5.00 = 5.00"]
+        results = await send(player, *payments, shared=True, router=OTHER_ROUTER)
+        assert [result.replace("*", "") for result in results] == ["POSTED 30.00 = 30.00 60.00", "POSTED 5.00 = 5.00"]
+        assert await read_balances(player, "shop fees") == [3000, 500]
+
+    run_on(3, scenario)
+
+
 def test_concurrent_refunds_of_overlapping_payments_all_end(on_cluster: Any) -> None:
     async def scenario(_: SplitCluster, player: Player) -> None:
         await send(player, pay("p", "20", "gift", "shop"), pay("q", "20", "wallet", "fees"))

@@ -24,6 +24,7 @@ from engine.process.process import ProcessLifetime
 from engine.replication.transport.frames import encode_frame
 from engine.rpc.faults import Reason, fault_from_status
 from engine.rpc.groups.group_client import CALLER_KEY
+from engine.rpc.grpc.listener import GrpcListener
 from engine.rpc.read_batches.queue import ReadQueue
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport import frames
@@ -138,7 +139,6 @@ GRPC_METHODS = {
     # Each read of this stream is checked again, as `FRAME_METHODS` lists. A node ends the stream at once.
     STREAM_READS: Method(ROLE_HOLDERS_OF_ANY_LEDGER, request=encode_requests(255, 1, [1], [b""]), roles=(Role.READ,)),
     "/grpc.health.v1.Health/Check": Method(EVERYONE),
-    "/grpc.health.v1.Health/List": Method(EVERYONE, servers=()),  # The library registers it without implementing it.
     "/grpc.health.v1.Health/Watch": Method(EVERYONE),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Method(
         EVERYONE, request=ServerReflectionRequest(list_services="").SerializeToString()
@@ -250,14 +250,14 @@ async def servers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ser
     config, grants = secured(config, folder), list_grants()
     issue_certificates(folder / "certificates", CLUSTER_ID, build_client_specs(grants), DAYS)
     write_keys(folder / "certificates")
-    paths, earlier_ports, register = set[str](), list_listening_ports(), grpc.method_handlers_generic_handler
+    paths, earlier_ports = set[str](), list_listening_ports()
 
-    def record_methods(service: str, handlers: dict[str, Any]) -> Any:
-        paths.update(f"/{service}/{name}" for name in handlers)
-        return register(service, handlers)
+    def record_methods(handlers: dict[str, Any], options: Any) -> GrpcListener:
+        paths.update(handlers)
+        return GrpcListener(handlers, options)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(grpc, "method_handlers_generic_handler", record_methods)
+        patch.setattr("engine.rpc.grpc.server.GrpcListener", record_methods)
         async with running(config, shown_by(config, router_name(0)).credentials) as cluster:
             patch.undo()
             await cluster.node.make_accounts(ALICE, BOB, HOT)
