@@ -14,12 +14,18 @@ from typing import Final, TypeAlias
 from engine.commit_driver.items import Origin, StepItem
 from engine.commit_driver.lanes import Lane, Lanes
 from engine.core.cross_group.driver import ROUTER_CONTEXT, build_reserve_step, record_response
-from engine.core.cross_group.plan import PlannedTransaction, build_transaction, contains_original
+from engine.core.cross_group.plan import (
+    PlannedTransaction,
+    build_transaction,
+    contains_original,
+    original_ids,
+    originals_within_chain,
+)
 from engine.core.cross_group.prepare_order import is_ordered
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, StepReply
-from engine.core.cross_group.withdrawal import find_bound_coordinator, ignores_fence
+from engine.core.cross_group.withdrawal import find_bound_coordinator
 from engine.core.outcomes import Outcome
 from engine.pacing.waits import STALL_ROUNDS
 from engine.rpc.faults import (
@@ -65,7 +71,7 @@ _RESERVE, _ABORT, _WITHDRAWN = Step.RESERVE, Step.ABORT, State.WITHDRAWN
 
 
 class PlanWithdrawn(Exception):
-    """Raised if a chain must be planned again, because a group has doubted its amounts. No group has it prepared."""
+    """Raised if a chain that no group has prepared needs a new plan, because of its amounts or an earlier attempt."""
 
 
 class OriginalElsewhere(Exception):
@@ -110,6 +116,8 @@ class TransactionDriver:
     """Whether a group may have logged a step whose response was lost."""
     doubts_route = False
     """Whether to stop with `RouteDoubted` once, instead of having the transfer refused for a missing original."""
+    knows_attempts = False
+    """Whether the plan allows for earlier attempts, because its groups were queried before it was made."""
     mismatched_leg: int | None = None
     """The index of a leg whose accounts differ from those of its original transfer, in whose groups it runs.
 
@@ -126,7 +134,7 @@ class TransactionDriver:
     _down_group: int | None = None
     """The group whose outage blocks a step of the latest round, through another open transaction."""
     _deferred_fault: Fault | None = None
-    """The fault of a group that is full or cannot pass a fence. It is reported after all prepares are withdrawn."""
+    """The fault of a group that is full. It is reported after all prepares are withdrawn."""
     _sent_s, _pending_steps = 0.0, 0
     _has_news = _has_made_way = _is_reported = _has_queried = _has_other_plan = _has_changed_coordinator = False
 
@@ -261,6 +269,9 @@ class TransactionDriver:
         if self._has_changed_coordinator or (coordinator := find_bound_coordinator(self.own, self.states)) is None:
             return False
         groups, self.states, self._fences, self.replayed = list(self.states), {}, None, None
+        if not (self.knows_attempts or self.own.plan.resolved) and _depends_on_other_chain(self.own):
+            self._stop(PlanWithdrawn())  # Only a resolved plan can have another coordinator than its originals.
+            return True
         self.own = build_transaction(self.own.rows, self.own.plan._replace(coordinator=coordinator))
         self._has_changed_coordinator = True
         self._send_round([StepCommand(Step.ASK, group, self.own) for group in groups])
@@ -414,8 +425,6 @@ class TransactionDriver:
             self._on_fault(command, reply)
         elif not (reply.reason or reply.flags > ON_RECORD) or self._examine(command, reply):
             self.record_reply(command.group, reply, log_index)
-            if command.attempt_ns and ignores_fence(command, reply):
-                self._withdraw_before(_build_fence_fault(command.group))
 
     def _withdraw_before(self, fault: Fault) -> None:
         """Have all prepares withdrawn, and then report the fault of a group that cannot take the transaction now."""
@@ -502,12 +511,8 @@ def mark_in_progress(fault: Fault, leg_count: int = 1) -> Fault:
     return outcome_unknown(message)._replace(group=fault.group)
 
 
-def _build_fence_fault(group: int) -> Fault:
-    message = (
-        f"the time of group {group} is far behind that of another group of this transaction, which needs a newer log "
-        "format to run again: finish `posting-engine upgrade`, and retry with the same ids"
-    )
-    return unavailable(Reason.NOT_READY, message)._replace(group=group)
+def _depends_on_other_chain(chain: PlannedTransaction) -> bool:
+    return chain.leg_count > 1 and len(original_ids(chain.rows)) > len(originals_within_chain(chain.rows))
 
 
 def _name_transaction(leg_count: int) -> tuple[str, str]:

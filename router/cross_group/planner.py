@@ -79,7 +79,6 @@ class TransactionPlanner:
         """For each leg that commits, releases or reverses a transfer, the two account ids of that original transfer."""
         self._remaining_amounts: dict[bytes, int] = {}
         """How much was left of each original transfer at the latest `read_remaining_amounts`, by id."""
-        """Whether the chain may get a resolved plan. It is cleared after a group has rejected one."""
         self.doubted_digest = b""
         """The digest of the plan that was withdrawn last. If the next plan is the same, its amounts were current."""
 
@@ -197,15 +196,21 @@ class TransactionPlanner:
             for leg, original in self._originals.items()
         ):
             return None
+        return await self.resolve_under(plan.coordinator, read_remaining, deadline_s)
+
+    async def resolve_under(
+        self, coordinator: int, read_remaining: ReadRemainingAmounts, deadline_s: float
+    ) -> PlannedTransaction | None:
+        """Return a resolved plan with a given coordinator, or None if there is none. Raises `CallFailed`."""
         await self.read_remaining_amounts(read_remaining, deadline_s)
         chain = plan_resolved(self.rows, self._place_legs(), self._originals, self._remaining_amounts)
         if isinstance(chain, PlanFault):
             return None
         resolved_legs = tuple(
-            resolved if resolved.leg in self._originals else resolved._replace(coordinator=plan.coordinator)
+            resolved if resolved.leg in self._originals else resolved._replace(coordinator=coordinator)
             for resolved in chain.plan.resolved
         )
-        resolved_plan = TransactionPlan(chain.plan.sides, plan.coordinator, resolved_legs)
+        resolved_plan = TransactionPlan(chain.plan.sides, coordinator, resolved_legs)
         return None if check_plan(self.rows, resolved_plan) else build_transaction(self.rows, resolved_plan)
 
     def _can_lock_first(self) -> bool:
@@ -350,7 +355,7 @@ class TransactionPlanner:
             )
 
     async def _probe_originals(self, context: BatchContext, lookups: list[tuple[int, int]]) -> None:
-        """Find the originals of some legs with queries, which every release answers for any transfer.
+        """Find the originals of some legs with queries, which a group answers for any transfer.
 
         A long chain first requests the whole transaction of its first original, because it usually commits or reverses
         one other chain. It then asks one home per original, and the other groups only if that fails.

@@ -9,7 +9,7 @@ import numpy as np
 
 from engine.commit_driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
-from engine.core.cross_group.move_legs import list_caller_legs
+from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import (
     LEG_SUMMARY,
     LegGroups,
@@ -18,7 +18,7 @@ from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
 )
-from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
@@ -147,7 +147,7 @@ class PlanningSession:
                 await self._splits.fetch_map(list_accounts(context.transfers[self._rows]), self._deadline_s)
                 raise CallFailed(ROUTE_OUTDATED) from None
             except PlanWithdrawn:
-                planner.doubted_digest = driver.own.digest
+                planner.doubted_digest, context.posting.has_retried_chain = driver.own.digest, True
             except CallFailed as error:
                 raise CallFailed(driver.mark_in_doubt(error).fault) from error
             finally:
@@ -207,6 +207,7 @@ class PlanningSession:
         driver.mismatched_leg = planner.mismatched_leg
         if self._must_query_first(transaction):
             await query_groups(driver)
+            driver = await self._keep_first_coordinator(driver)
         if planner.missing_leg is not None and (
             transaction.is_cross_group or (is_redirected and planner.local_group is None)
         ):
@@ -216,6 +217,30 @@ class PlanningSession:
                 driver = build_driver(self._context, resolved)
                 await query_groups(driver)
             await refuse_missing_original(driver, planner.missing_leg)
+        return driver
+
+    async def _keep_first_coordinator(self, driver: TransactionDriver) -> TransactionDriver:
+        """Return the driver to use after `driver` has queried its groups. Raises `CallFailed`.
+
+        An earlier attempt may have been prepared before its original arrived, and so under another coordinator. Its
+        ids stay bound to that coordinator, under which only a resolved plan can run
+        (`tests/checker/interleavings/regressions/original-arrives-after-its-commit-was-prepared.txt`).
+        """
+        planner, own, driver.knows_attempts = self._planner, driver.own, True
+        coordinators = {
+            logged.transaction.coordinator
+            for logged in driver.states.values()
+            if logged.state in (State.RESERVED, State.RELEASED) and has_same_transfers(logged.transaction, own)
+        }
+        is_bound_elsewhere = len(coordinators) == 1 and own.coordinator not in coordinators
+        if not (is_bound_elsewhere and own.leg_count > 1 and planner.original_ids and planner.has_all_originals):
+            return driver
+        chain = await planner.resolve_under(coordinators.pop(), self._splits.read_remaining, self._deadline_s)
+        if chain is None or not planner.has_all_originals:
+            return driver
+        driver = build_driver(self._context, chain)
+        driver.mismatched_leg = planner.mismatched_leg
+        await query_groups(driver)
         return driver
 
     async def _create_resolved_driver(self) -> TransactionDriver | None:
@@ -234,11 +259,15 @@ class PlanningSession:
     def _must_query_first(self, transaction: PlannedTransaction) -> bool:
         """Return whether a group might have a retry's earlier coordinator on record.
 
-        The coordinator of variable legs depends on the accounts' limits, which can change between attempts.
+        The coordinator of variable legs depends on the accounts' limits, which can change between attempts. The
+        coordinator of a chain with originals depends on whether those had arrived.
         """
         if may_have_earlier_route(self._context, transaction, misses_original=self._planner.missing_leg is not None):
             return True
-        return transaction.is_cross_group and self._context.expects_replays and _has_variable_leg(transaction.rows)
+        context, has_originals = self._context, bool(self._planner.original_ids) and transaction.leg_count > 1
+        if has_originals and (context.expects_replays or context.posting.has_retried_chain):
+            return transaction.is_cross_group
+        return transaction.is_cross_group and context.expects_replays and _has_variable_leg(transaction.rows)
 
     async def _read_flags(self, accounts: Set[bytes]) -> dict[bytes, int]:
         homes = self._planner.sides.tolist()

@@ -171,6 +171,7 @@ class TransactionPoster:
             if len(self._doubted) == 1:
                 self._spawn(transaction, self._check_routes())
         elif isinstance(error, OriginalElsewhere | PlanWithdrawn | BucketUnderfunded):
+            self._posting.has_retried_chain |= isinstance(error, PlanWithdrawn)
             original = error.transaction if isinstance(error, OriginalElsewhere) else None
             self._spawn(transaction, self._plan_and_drive(transaction, driver.replayed, original))
         elif isinstance(error, CallFailed):

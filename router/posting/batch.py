@@ -66,8 +66,10 @@ class Posting:
     """How many rows had finished at the latest partial response from a round."""
     has_events = False
     """Whether a row has ever had to wait for an earlier stage."""
-    is_claimed = has_retried_chain = False
-    """Whether the claim stage has claimed the open rows' ids, and has found that the id of a chain was used before."""
+    is_claimed = False
+    """Whether the claim stage has claimed the ids of all open rows."""
+    has_retried_chain = False
+    """Whether a claim or a driver has found that the id of a chain was used before."""
     reroute_limit: tuple[float, Fault] | None = None
     """The time until which stale rows wait for a newer placement, and their fault after that time."""
     sent: Batch | None = None

@@ -150,7 +150,7 @@ const (
 	Outcome_OUTCOME_TOTAL_DIFFERS Outcome = 112
 	// Another leg of the chain was refused, and that leg's outcome gives the reason.
 	Outcome_OUTCOME_CHAIN_FAILED Outcome = 130
-	// The cross-group transaction was aborted, because one of its accounts was split between two attempts.
+	// The cross-group transaction was aborted, because two attempts blocked each other or a restore lost its outcome.
 	Outcome_OUTCOME_CHAIN_ABORTED Outcome = 131
 	// The account does not exist.
 	Outcome_OUTCOME_ACCOUNT_UNKNOWN Outcome = 150

@@ -128,7 +128,7 @@ class Outcome(IntEnum):
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131
-    """The cross-group transaction was aborted, because one of its accounts was split between two attempts."""
+    """The cross-group transaction was aborted, because two attempts blocked each other or a restore lost its outcome."""
     ACCOUNT_UNKNOWN = 150
     """The account does not exist."""
     ACCOUNT_VERSION_DIFFERS = 151

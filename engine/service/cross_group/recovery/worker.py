@@ -17,11 +17,11 @@ import numpy as np
 
 from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps, list_open_reservation_ids
 from engine.core.cross_group.driver import DriverContext, next_steps, record_response
-from engine.core.cross_group.plan import contains_original
+from engine.core.cross_group.plan import PlannedTransaction, contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, StepReply
-from engine.core.cross_group.withdrawal import ignores_fence, omit_fences
+from engine.core.cross_group.withdrawal import omit_fences
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
@@ -354,11 +354,9 @@ class RecoveryWorker:
         may_stay_blocked = is_blocked and (reply.flags & SHORT or self._is_missing_cutover())
         is_stuck = may_stay_blocked and self._record_shortfall(command.transaction.transaction_id, attempt)
         doubts_plan = reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED  # Only a router can check it.
-        if has_plan_mismatch and attempt.facts.is_overdue:
-            attempt.facts = attempt.facts._replace(must_abort=True)
-        if is_below_fence := ignores_fence(command, reply):
-            attempt.sent.clear()  # The new prepare needs the same RELEASE as the previous one.
-        if is_stuck or doubts_plan or is_below_fence:
+        if logged is not None and has_plan_mismatch:
+            attempt.facts = _end_mismatched_plan(attempt.facts, command.transaction, logged.transaction)
+        if is_stuck or doubts_plan:
             attempt.facts = attempt.facts._replace(must_withdraw=True)
         elif is_blocked and (report := read_blocker_report(reply)) is not None:
             self._prevent_deadlock(attempt, report)
@@ -423,6 +421,21 @@ class RecoveryWorker:
         if opened.logged.state is State.HELD and (reported := attempt.states.get(coordinator)) is not None:
             self._record_open(coordinator, list_open_reservation_ids(reported), opened.deadline_ns, attempt.begun_ns)
         self._attempt_ended.set()
+
+
+def _end_mismatched_plan(facts: DriverContext, own: PlannedTransaction, original: PlannedTransaction) -> DriverContext:
+    """Return the context in which a worker ends a plan that a group rejects, because its original ran elsewhere.
+
+    The plan is withdrawn, so that a retry can run under the same id. If both plans have the same coordinator, the
+    worker first waits for the deadline, because a cutover that is still in progress can explain the difference.
+
+    A single transfer is refused if its groups disagree on the original's coordinator, which takes two transfers with
+    the original's id. No plan would be accepted by both groups.
+    """
+    has_same_coordinator = own.coordinator == original.coordinator
+    if own.leg_count == 1 and not has_same_coordinator:
+        return facts._replace(must_abort=facts.is_overdue)
+    return facts._replace(must_withdraw=facts.must_withdraw or facts.is_overdue or not has_same_coordinator)
 
 
 # The grace period: how long the recovery worker leaves an open transaction to its router.

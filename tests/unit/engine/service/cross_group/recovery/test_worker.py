@@ -252,10 +252,7 @@ def test_recovery_does_not_mistake_a_referenced_transfers_state_for_its_own_tran
         chain = cluster.chain(legs, sides=((0, 2), (1, 1)), decider=2)
         cluster.groups.run(0, StepCommand(Step.RESERVE, 0, chain))
         await cluster.scan(0)
-        assert cluster.sent == [(1, [Step.RESERVE])]
-        assert cluster.states(chain)[0] is State.RESERVED
-        cluster.deadline_ns = 2
-        await cluster.scan(0)
+        assert cluster.sent[:2] == [(1, [Step.RESERVE]), (2, [Step.ABORT])]
         assert cluster.states(chain)[0] is State.RELEASED
         assert "recovery of cross-group transaction" not in caplog.text
 
@@ -530,7 +527,7 @@ def test_underfunded_chain_is_retried_not_aborted_after_a_coordinator_outage() -
     virtually(story())
 
 
-def test_recovery_aborts_a_chain_at_its_deadline_if_the_coordinator_cannot_decide_it() -> None:
+def test_recovery_withdraws_a_chain_before_its_deadline_if_the_coordinator_cannot_decide_it() -> None:
     """What a leg follows has come since, and another group has decided that."""
 
     async def story() -> None:
@@ -541,10 +538,7 @@ def test_recovery_aborts_a_chain_at_its_deadline_if_the_coordinator_cannot_decid
         legs = linked(row("o1", debit=B, credit=B2), row("o2", debit=B, credit=C))
         cluster.route(cluster.chain(legs, sides=((1, 1), (1, 2)), decider=2), Step.RESERVE, Step.DECIDE, Step.COMMIT)
         await cluster.scan(0)
-        assert cluster.states(chain) == [State.RESERVED, State.NONE]
-        cluster.deadline_ns = 2
-        await cluster.scan(0)
-        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE]
+        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE]  # These groups treat a fence as a refusal.
 
     virtually(story())
 
