@@ -51,9 +51,7 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest, SubscriptionAction
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
-    ListAccountsResponse,
     ListTransfersRequest,
-    ListTransfersResponse,
 )
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, ListAccountChangesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
@@ -615,7 +613,9 @@ def _make_filter[M: Message](
     return filter_response
 
 
-def _make_search_requirement(request_type: type[_LedgerSearch], filter_response: ResponseFilter) -> RoleRequirement:
+def _make_search_requirement(
+    request_type: type[_LedgerSearch], filter_response: ResponseFilter | None = None
+) -> RoleRequirement:
     def extract_ledger(request: bytes) -> Iterable[int]:
         search: Any = _parse_or_empty(request_type, request)
         return (search.ledger,) if search.ledger else ()
@@ -675,12 +675,8 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     POSTING_PREFIX + "GetTotals": _make_search_requirement(
         GetTotalsRequest, _make_filter(GetTotalsResponse, ledger_filters.filter_totals)
     ),
-    POSTING_PREFIX + "ListTransfers": _make_search_requirement(
-        ListTransfersRequest, _make_filter(ListTransfersResponse, ledger_filters.filter_transfer_page)
-    ),
-    POSTING_PREFIX + "ListAccounts": _make_search_requirement(
-        ListAccountsRequest, _make_filter(ListAccountsResponse, ledger_filters.filter_account_page)
-    ),
+    POSTING_PREFIX + "ListTransfers": _make_search_requirement(ListTransfersRequest),
+    POSTING_PREFIX + "ListAccounts": _make_search_requirement(ListAccountsRequest),
     POSTING_PREFIX + "ListAccountChanges": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(ListAccountChangesRequest)
     ),

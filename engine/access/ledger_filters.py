@@ -1,7 +1,7 @@
 """Removes the data of other ledgers from the responses to a caller whose role covers only some ledgers.
 
-Each filter changes a response in place. Replicas already leave other ledgers out of a search, before they divide it
-into pages (`visible_ledgers`). Pages are filtered here too, so that isolation does not depend on that field alone.
+Each filter changes a response in place. Pages of accounts and transfers need none, because replicas leave other
+ledgers out of a search before they divide it into pages (`visible_ledgers`).
 
 State hashes are removed, because a caller could use them to test guesses about the transfers of other ledgers.
 """
@@ -12,20 +12,9 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from google.protobuf.message import Message
 
 from postingengine.v1.admin_service_pb2 import AuditResponse, ListOpenResponse
-from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersResponse
 from postingengine.v1.totals_pb2 import GetTotalsResponse
-
-
-def filter_account_page(page: ListAccountsResponse, ledgers: Collection[int]) -> None:
-    """Keep the accounts of `ledgers`, and the faults of accounts that could not be read."""
-    retain(page.accounts, lambda result: result.HasField("fault") or result.state.account.ledger in ledgers)
-
-
-def filter_transfer_page(page: ListTransfersResponse, ledgers: Collection[int]) -> None:
-    """Keep the transfers of `ledgers`."""
-    retain(page.transfers, lambda stored: stored.transfer.ledger in ledgers)
 
 
 def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
@@ -46,11 +35,8 @@ def filter_duplicates(response: GetTransfersResponse, ledgers: Collection[int]) 
 
 
 def filter_history(history: GetTransferHistoryResponse, ledgers: Collection[int]) -> None:
-    """Keep the steps of `ledgers`. A refused transfer of any ledger can name this transfer as its original.
-
-    Steps from a replica of an earlier release have no ledger, and are kept.
-    """
-    retain(history.events, lambda event: not event.ledger or event.ledger in ledgers)
+    """Keep the steps of `ledgers`. A refused transfer of any ledger can name this transfer as its original."""
+    retain(history.events, lambda event: event.ledger in ledgers)
     for event in history.events:
         event.ClearField("block_hash")
 

@@ -37,7 +37,7 @@ from engine.service.replica import Replica
 from postingengine.common.read_frames import READ_PATHS
 
 ROUTER_OUTDATED: Final = stale_placement(
-    "this cluster has chain routing, so transfers must come through a router of this release: upgrade the router"
+    "this cluster has turned on chain routing, and the router has not learned that yet; retry with the same ids"
 )
 ROUTERS_NAMED_MAX: Final = 5
 METADATA_CACHE_SIZE: Final = 256

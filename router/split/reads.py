@@ -327,7 +327,6 @@ class SplitAccountReader:
             cursors = {SNAPSHOT_KEY: _END_CURSOR._replace(skipped=snapshot_ns)}
             if request.page_token:
                 cursors |= await self._resume_unsplit_statement(request, snapshot_ns, call_group)
-        # The snapshot time is 0 if an older router issued the page token.
         until_ns = cursors.get(SNAPSHOT_KEY, _END_CURSOR).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)

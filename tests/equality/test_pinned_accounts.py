@@ -97,7 +97,7 @@ def test_account_that_is_split_after_the_plan_is_pinned_by_the_next_attempt() ->
 
 
 @pytest.mark.long
-def test_router_that_ignores_pins_never_gets_an_epoch_that_groups_accept() -> None:
+def test_only_a_router_with_an_outdated_epoch_receives_the_pinned_accounts() -> None:
     async def describe(one: Cluster, **fields: int) -> tuple[int, bytes]:
         request = DescribeClusterRequest(**fields).SerializeToString()
         method = "/postingengine.v1.AdminService/DescribeCluster"
@@ -109,7 +109,7 @@ def test_router_that_ignores_pins_never_gets_an_epoch_that_groups_accept() -> No
     async def test(one: Cluster) -> None:
         await one.grow()
         await one.grow()
-        assert await describe(one) == (1, b"")
+        assert await describe(one) == (3, b"")
         assert await describe(one, known_placement_epoch=0) == (3, id_of(SHOP))
         assert await describe(one, known_placement_epoch=3) == (3, b"")
 

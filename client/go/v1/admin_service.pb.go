@@ -1393,8 +1393,7 @@ type DescribeClusterRequest struct {
 	// How long a router waits for unresponsive replicas of a group without a known leader, milliseconds. With 0 it waits
 	// one second, or twice their round-trip time if they are known to be slow. Range 0 to 2^32 - 1.
 	PatienceMs uint32 `protobuf:"varint,2,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
-	// For routers only: the placement epoch whose pinned accounts the router has. Range 0 to 2^64 - 1. If it is omitted,
-	// a node reports the last epoch without pinned accounts, so that it rejects the requests of a router that ignores them.
+	// For routers only: the placement epoch whose pinned accounts the router has. Range 0 to 2^64 - 1.
 	KnownPlacementEpoch *uint64 `protobuf:"varint,3,opt,name=known_placement_epoch,json=knownPlacementEpoch,proto3,oneof" json:"known_placement_epoch,omitempty"`
 	// For routers only: the version of the roles that the router has, or -1 for none. A node omits roles that are not
 	// newer. If this field is omitted, the node reports the roles in any case.

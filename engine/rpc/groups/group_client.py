@@ -1010,7 +1010,11 @@ IDS_CLAIMED: Final = ("ids-claimed", "yes")
 LIMITED_CALLER: Final = ("limited-caller", "yes")
 """Marks an event stream that a router opens for a caller who may not read all accounts."""
 SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
-"""The metadata entry by which a router states that it knows of chain routing (`router.cross_group.original_search`)."""
+"""The metadata entry by which a router states that it has learned that chain routing is on.
+
+Leaders of every release reject a router without it, which would refuse a refund without searching for its original
+(`router.cross_group.original_search`).
+"""
 ROW_CALLERS_KEY: Final = "postingengine-row-callers"
 """The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces."""
 ROW_CALLERS_MAX: Final = 128

@@ -38,7 +38,7 @@ def describe_claims(write: Claims) -> ClaimIdsResponse:
     results = cast(ClaimResults, write.results)
     conflicts, is_first = bytearray(results.conflicts), results.is_first.tobytes()
     stored_indexes = [index for index in dict.fromkeys(results.stored_indexes.tolist()) if not conflicts[index]]
-    for index in stored_indexes:  # A router of an earlier release then compares the transfers too.
+    for index in stored_indexes:  # A conflict takes the transfer out of its round, to be compared.
         conflicts[index] = Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
     return ClaimIdsResponse(
         conflicts=bytes(conflicts), stored_indexes=stored_indexes, is_first=is_first if 0 in is_first else b""

@@ -294,7 +294,7 @@ async def resolve_step_flags(
         has_reason = (recalled_outcomes.answers.entries["flags"] & SHORT == 0) | (
             recalled_outcomes.answers.entries["reason"] != 0
         )
-        is_underfunded[is_underfunded] = has_reason  # A router of an earlier release needs the original reason.
+        is_underfunded[is_underfunded] = has_reason  # Without a reason, the router would not check the account.
         if has_reason.any():
             answers = take_responses(recalled_outcomes.answers, np.flatnonzero(has_reason))
             outcomes = _replace_outcomes(outcomes, is_underfunded, recalled_outcomes._replace(answers=answers))

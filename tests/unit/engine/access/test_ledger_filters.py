@@ -1,4 +1,4 @@
-"""Tests the responses that mix ledgers: those for reused ids, and those from replicas that ignore `visible_ledgers`."""
+"""Tests the responses that mix ledgers, such as those for reused ids."""
 
 import pytest
 
@@ -6,7 +6,6 @@ from engine.access.authorization import ROLE_REQUIREMENTS, AccessControl
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.rpc.faults import CallFailed
 from postingengine.v1.admin_service_pb2 import AuditResponse, ListOpenResponse
-from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetChainResponse, GetTransfersResponse
 from postingengine.v1.totals_pb2 import GetTotalsResponse
 
@@ -25,11 +24,6 @@ MIXED_AND_FILTERED = [
         ListOpenResponse(reservations=[USD, EUR], chains=[{"legs": [EUR, USD]}, {"legs": [EUR]}]),
         ListOpenResponse(reservations=[EUR], chains=[{"legs": [EUR]}]),
     ),
-    (
-        ListAccountsResponse(accounts=[{"state": {"account": USD}}, {"state": {"account": EUR}}]),
-        ListAccountsResponse(accounts=[{"state": {"account": EUR}}]),
-    ),
-    (ListTransfersResponse(transfers=[HIDDEN, HIDDEN, VISIBLE]), ListTransfersResponse(transfers=[VISIBLE])),
     (
         GetTotalsResponse(ledgers=[{"ledger": EUR}, {"ledger": USD}], accounts=[EUR, USD]),
         GetTotalsResponse(ledgers=[{"ledger": EUR}], accounts=[EUR]),
