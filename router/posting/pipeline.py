@@ -240,7 +240,11 @@ class Pipeline:
         invalid = find_item_faults(batch.words, batch.faults)
         if invalid or may_post_anything(caller):
             return invalid
-        return await self._add_denials(batch, invalid, caller, get_payment_scope(caller, deadline_s))
+        # The independent payments of a shared batch must not add up against a threshold.
+        owners = (
+            get_owner_scope(caller, Role.POST, deadline_s) if batch.is_shared else get_payment_scope(caller, deadline_s)
+        )
+        return await self._add_denials(batch, invalid, caller, owners)
 
     async def _add_denials(
         self, batch: Batch, invalid: list[Fault], caller: ServerContext, owners: OwnerScope | None
