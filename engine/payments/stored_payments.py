@@ -15,7 +15,7 @@ from postingengine.common.ids import as_id
 from postingengine.common.ledger_codes import FindLedger
 from postingengine.common.ledgers import Ledger
 from postingengine.common.rows import Kind
-from postingengine.common.spelling import format_amount, format_id, spell_reference
+from postingengine.common.spelling import format_amount, format_id, format_time, spell_reference
 from postingengine.common.transfers import Transfer
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
@@ -70,7 +70,8 @@ async def read_payment(
     changes = [] if state.history is None else state.history.changes
     for change in changes[:changes_max]:
         amount = format_amount(change.amount, ledger.scale)
-        payment.changes.add(id=format_id(change.id), kind=change.kind, amount=amount, timestamp=change.timestamp)
+        added = payment.changes.add(id=format_id(change.id), kind=change.kind, amount=amount)
+        added.timestamp, added.booked_at = change.timestamp, format_time(change.timestamp)
     payment.has_more_changes = len(changes) > changes_max
     return payment
 
@@ -79,7 +80,11 @@ def _describe_stored_leg(stored: StoredTransfer, leg: Leg, ledger: Ledger, *, is
     described = describe_leg(leg.id, leg.kind, leg.debit, leg.credit, leg.followed, ledger)
     described.amount = format_amount(0 if is_pending else leg.moved, ledger.scale)
     if not is_pending:
-        described.outcome, described.timestamp = stored.outcome, leg.timestamp
+        described.outcome, described.timestamp, described.booked_at = (
+            stored.outcome,
+            leg.timestamp,
+            format_time(leg.timestamp),
+        )
         described.group, described.position = stored.group, stored.position
     return described
 

@@ -18,6 +18,7 @@ from postingengine.common.spelling import MisspelledField, format_amount, format
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.event_pb2 import EventOrigin, EventPayment, EventTexts, SubscribeRequest, SubscribeResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_RELEASE
+from router.services.payments import add_names
 from router.services.service_call import ServiceCall, spell_stored_reference
 
 EVENTS_PER_RESPONSE: Final = 200
@@ -73,7 +74,7 @@ class _EventStream(NestedCall):
                 await _add_subject(call, event, row, texts.get(index, _NO_TEXTS), ids.get(index))
             events = [event for _, (event, _) in chunk]
             if not self._omit_names:
-                await _add_names(call, events)
+                await _add_event_names(call, events)
             response.events.extend(events)
         self._places |= {place.group: (place.position, place.time) for place in page.next}
         response.cursor = format_cursor(self._places)
@@ -132,12 +133,9 @@ async def _add_subject(
     event.payment.CopyFrom(subject)
 
 
-async def _add_names(call: ServiceCall, events: list[api.LedgerEvent]) -> None:
+async def _add_event_names(call: ServiceCall, events: list[api.LedgerEvent]) -> None:
     accounts = [event.account for event in events if event.HasField("account")]
     legs = [event.payment.leg for event in events if event.HasField("payment")]
-    ids = [account.id for account in accounts] + [id for leg in legs for id in (leg.debit, leg.credit)]
-    names = await call.read_names(ids)
+    names = await add_names(call, legs, [account.id for account in accounts])
     for account in accounts:
         account.name = names.get(account.id, "")
-    for leg in legs:
-        leg.debit_name, leg.credit_name = names.get(leg.debit, ""), names.get(leg.credit, "")

@@ -23,7 +23,6 @@ _UNARY_METHODS: Final[Mapping[str, tuple[type[Message], _Serve]]] = {
     "CreateAccount": (api.CreateAccountRequest, accounts.create_account),
     "UpdateAccount": (api.UpdateAccountRequest, accounts.update_account),
     "GetAccount": (api.GetAccountRequest, accounts.get_account),
-    "PostPayments": (api.PostPaymentsRequest, payments.post_payments),
     "GetPayment": (api.GetPaymentRequest, payments.get_payment),
     "ListPayments": (api.ListPaymentsRequest, payment_lists.list_payments),
     "ListStatementLines": (api.ListStatementLinesRequest, statements.list_statement_lines),
@@ -39,7 +38,11 @@ class ServiceHandlers:
 
     def handlers(self) -> dict[str, UnaryHandler]:
         """Return the handlers of the unary RPCs by name. They take and return serialized messages."""
-        return {name: partial(self._serve, *method) for name, method in _UNARY_METHODS.items()}
+        post = partial(payments.post_payments, self._backend.handlers["PostPayments"])
+        return {
+            "PostPayments": post,
+            **{name: partial(self._serve, *method) for name, method in _UNARY_METHODS.items()},
+        }
 
     def connect(self, secured_handlers: Handlers) -> None:
         """Take the handlers of PostingService with their checks of the caller, before the server starts."""

@@ -18,7 +18,7 @@ from postingengine.common.spelling import MisspelledField, format_id, parse_id
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, TRANSFER_KIND_RESERVE, StoredTransfer
-from router.services.payments import complete_payments, read_payment
+from router.services.payments import add_names, read_payment
 from router.services.service_call import ServiceCall, choose_page_size, parse_period, parse_reference_fields
 
 PAGE_SIZE_DEFAULT: Final = 20
@@ -53,7 +53,8 @@ async def list_payments(call: ServiceCall, request: api.ListPaymentsRequest) -> 
     if search.page_token:
         remembered = seen_ids[-REMEMBERED_PAYMENTS:] if search.account else []
         response.next_page_token = make_token(arguments, (search.page_token, *remembered))
-    await complete_payments(call, response.payments[:], omit_names=request.omit_names)
+    if not request.omit_names:
+        await add_names(call, [leg for payment in response.payments for leg in payment.legs])
     return response
 
 
