@@ -93,7 +93,7 @@ def _may_match(leg: StoredTransfer, status: int) -> bool:
     if leg.chain_state:
         return True
     if status == api.PAYMENT_STATUS_REFUNDED:
-        return bool(leg.reservation_state or leg.reversed.ByteSize())
+        return not leg.HasField("reversed") or bool(leg.reversed.ByteSize())
     return status != api.PAYMENT_STATUS_RESERVED or bool(leg.remaining.ByteSize())
 
 

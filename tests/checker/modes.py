@@ -49,6 +49,8 @@ from tests.checker.routes import planted_faults as route_faults
 from tests.checker.routes import retries
 from tests.checker.routes import schedules as routes
 from tests.checker.scenario import Scenario
+from tests.checker.services import planted_faults as service_faults
+from tests.checker.services.runner import run_services
 from tests.checker.shared import schedules as shared
 from tests.checker.strays.client import run_with_strays
 from tests.support.load import run_loaded
@@ -130,6 +132,7 @@ MODES.update(
 MODES["busy"] = Mode(busy.generate_scenario, runner.sweep)
 MODES["array-busy"] = Mode(busy.generate_scenario, partial(run_with_arrays, runner.sweep))
 MODES["payments"] = Mode(payments.generate_scenario, run_payments)
+MODES["services"] = Mode(payments.generate_scenario, run_services)
 MODES["array-payments"] = Mode(payments.generate_scenario, partial(run_with_arrays, run_payments))
 MODES["payments-contention"] = Mode(partial(payments.add_payments, contention.generate_scenario), run_payments)
 MODES["payments-disasters"] = Mode(
@@ -175,6 +178,7 @@ PLANTED_FAULTS: Final = {
     **payment_faults.PLANTED_FAULTS,
     **pin_faults.PLANTED_FAULTS,
     **route_faults.PLANTED_FAULTS,
+    **service_faults.PLANTED_FAULTS,
 }
 
 

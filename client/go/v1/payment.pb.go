@@ -2043,7 +2043,8 @@ type ListPaymentsRequest struct {
 
 	// Only payments in which this account pays or receives.
 	Account string `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
-	// Only payments with this current status, which cannot be PENDING.
+	// Only payments with this current status, which cannot be PENDING. With `account`, RESERVED lists a payment only
+	// while one of that account's own legs is reserved.
 	Status PaymentStatus `protobuf:"varint,2,opt,name=status,proto3,enum=postingengine.v1.PaymentStatus" json:"status,omitempty"`
 	// Only payments with this reference.
 	Reference string `protobuf:"bytes,3,opt,name=reference,proto3" json:"reference,omitempty"`

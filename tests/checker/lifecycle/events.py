@@ -75,7 +75,7 @@ async def read_events(
     A stream by owner pauses while the groups reject its lookups, so it needs `until`: another stream's last batch.
     """
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
-    handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits, router.owners)
+    handler = SubscribeHandler(router.posting.buckets._directory, router.config.limits, router.owners)
 
     def open_stream(_client, address, _method, request, _metadata):
         return _ReplicaStream(cluster, address, request)

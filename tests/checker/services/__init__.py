@@ -1,0 +1,1 @@
+"""The RPCs of PaymentService, under roles and owners."""
