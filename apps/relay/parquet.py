@@ -62,7 +62,10 @@ ID_FORMATS: Final = ("uuid", "text")
 """The formats for id columns: Parquet's UUID type, which Spark cannot read, or text."""
 EVENT_ID_COLUMN: Final = "event_id"
 """The last column of every table, in folders with `ParquetState.has_event_ids`."""
+PAYMENT_COLUMNS: Final = ("request_id", "payment_id")
+"""The columns of transfers and refusals that only folders with `ParquetState.has_payment_ids` have."""
 COLUMN_TYPES: Final = {
+    **dict.fromkeys(PAYMENT_COLUMNS, pa.uuid()),
     **dict.fromkeys(("id", "account", "debit_account", "credit_account", "reference", "followed"), pa.uuid()),
     **dict.fromkeys(("amount", "requested", "overdraft_limit"), AMOUNT_TYPE),
     **dict.fromkeys(("timestamp", "effective_at"), pa.timestamp("us", "UTC")),
@@ -94,7 +97,7 @@ class ParquetTable(NamedTuple):
 def _build_transfer_row(event: Event) -> tuple[Any, ...]:
     row = list(build_transfer_row(event))
     del row[TRANSFER_COLUMNS.index(LEDGER_COLUMN)]
-    return tuple(row)
+    return (*row, event.request_id, event.payment_id)
 
 
 def _build_refusal_row(event: Event) -> tuple[Any, ...]:
@@ -106,7 +109,7 @@ def _build_refusal_row(event: Event) -> tuple[Any, ...]:
     if row[REQUESTED_INDEX] is not None:
         row[REQUESTED_INDEX] = min(row[REQUESTED_INDEX], AMOUNT_MAX)
     del row[REFUSAL_COLUMNS.index(LEDGER_COLUMN)]
-    return tuple(row)
+    return (*row, event.request_id, event.payment_id)
 
 
 def _build_account_row(event: Event) -> tuple[Any, ...]:
@@ -128,9 +131,13 @@ def _build_redaction_row(event: Event) -> tuple[Any, ...]:
     )
 
 
+def _list_transfer_columns(columns: tuple[str, ...]) -> tuple[str, ...]:
+    return (*(name for name in columns if name != LEDGER_COLUMN), *PAYMENT_COLUMNS)
+
+
 TABLES: Final = {
-    "transfers": ParquetTable(tuple(one for one in TRANSFER_COLUMNS if one != LEDGER_COLUMN), _build_transfer_row),
-    "refusals": ParquetTable(tuple(one for one in REFUSAL_COLUMNS if one != LEDGER_COLUMN), _build_refusal_row),
+    "transfers": ParquetTable(_list_transfer_columns(TRANSFER_COLUMNS), _build_transfer_row),
+    "refusals": ParquetTable(_list_transfer_columns(REFUSAL_COLUMNS), _build_refusal_row),
     "accounts": ParquetTable(
         (
             *("account", "kind", "code", "flags", "overdraft_limit", "reference"),
@@ -169,6 +176,8 @@ class ParquetState(msgspec.Struct):
     """Whether the files have the `metadata` column, and account files have `new_description`."""
     has_event_ids: bool = False
     """Whether the files have the `event_id` column."""
+    has_payment_ids: bool = False
+    """Whether the files of transfers and refusals have the `PAYMENT_COLUMNS`."""
     has_owners: bool = False
     """Whether account files have the `owner` column."""
     binding: str = ""
@@ -219,6 +228,7 @@ class ParquetSink(Sink):
                     has_limits=has_client,
                     has_metadata=True,
                     has_event_ids=True,
+                    has_payment_ids=True,
                     has_owners=has_client,
                 )
             )
@@ -347,8 +357,10 @@ def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: 
     arrays: dict[str, pa.Array] = {}
     for name, values in columns.items():
         arrow_type = COLUMN_TYPES[name]
-        if (name in METADATA_COLUMNS and not state.has_metadata) or (
-            name == EVENT_ID_COLUMN and not state.has_event_ids
+        if (
+            (name in METADATA_COLUMNS and not state.has_metadata)
+            or (name == EVENT_ID_COLUMN and not state.has_event_ids)
+            or (name in PAYMENT_COLUMNS and not state.has_payment_ids)
         ):
             continue
         if arrow_type == pa.uuid() and state.ids != ID_FORMATS[0]:

@@ -243,7 +243,8 @@ class TableChanges:
         """
         kind = event.kind
         if is_refusal(event):
-            self.refusals += [(*build_refusal_row(event), event.event_id)] if kind in TRANSFER_KINDS else []
+            ids = event.event_id, event.request_id, event.payment_id
+            self.refusals += [(*build_refusal_row(event), *ids)] if kind in TRANSFER_KINDS else []
         elif kind is EventKind.CREATE_ACCOUNT:
             self._apply_account_creation(event)
         elif kind is EventKind.UPDATE_ACCOUNT:
@@ -298,7 +299,7 @@ class TableChanges:
                 debited_account, credited_account = credited_account, debited_account
             self._add_entry(event, debited_account, credited_account, "DEBIT", row[TIME_COLUMNS_SLICE])
             self._add_entry(event, credited_account, debited_account, "CREDIT", row[TIME_COLUMNS_SLICE])
-        self.transfers.append([*row, event.event_id, None])
+        self.transfers.append([*row, event.event_id, event.request_id, event.payment_id, None])
 
     def add_missing(self, loaded: TableChanges) -> None:
         """Add the accounts and reservations from `loaded` that are not in memory yet."""

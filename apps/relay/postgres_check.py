@@ -32,7 +32,7 @@ from apps.relay.postgres import (
     to_id_parameters,
 )
 from apps.relay.postgres_tables import LOOKED_UP_COLUMNS, TRANSFER_COLUMN_TYPES
-from apps.relay.rows import TRANSFER_KINDS, build_transfer_row, get_name_and_limits, to_datetime
+from apps.relay.rows import TRANSFER_COLUMNS, TRANSFER_KINDS, build_transfer_row, get_name_and_limits, to_datetime
 from apps.relay.runner import SinkUnavailable, fetch_end_positions, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.event_stream import read_batches_until
@@ -47,7 +47,8 @@ from postingengine.events import Place, cursor_of, places_of
 REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
 PRESENT: Final = "there"
-COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name not in ("event_id", "remaining"))
+COMPARED_COLUMNS: Final = tuple(TRANSFER_COLUMN_TYPES)[: len(TRANSFER_COLUMNS)]
+"""The columns of `build_transfer_row`. The later columns can be null in the rows of earlier releases."""
 """The columns of the PostgreSQL `transfers` table that are compared with the engine's events, row by row.
 
 The remaining amounts of reservations are compared as totals per account.

@@ -277,6 +277,13 @@ MIGRATIONS: Final = (
     UPDATE accounts SET entries = -entries - 1 WHERE entries < 0;
     DELETE FROM refusals WHERE flags @> '{BALANCING_DEBIT,KEEP_REST}';
     """,
+    """
+    ALTER TABLE transfers ADD IF NOT EXISTS request_id uuid, ADD IF NOT EXISTS payment_id uuid;
+    ALTER TABLE refusals ADD IF NOT EXISTS request_id uuid, ADD IF NOT EXISTS payment_id uuid;
+    COMMENT ON COLUMN transfers.request_id IS 'the payment, commit or refund of this leg; null in earlier releases';
+    COMMENT ON COLUMN transfers.payment_id IS 'the payment that this leg belongs to or changes, like request_id';
+    CREATE INDEX IF NOT EXISTS transfers_payment_id ON transfers (payment_id) WHERE payment_id IS NOT NULL;
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -326,6 +333,8 @@ TRANSFER_COLUMN_TYPES: Final = {
     "description": "text",
     "metadata": "jsonb",
     "event_id": "text",
+    "request_id": "uuid",
+    "payment_id": "uuid",
     "remaining": "numeric",
 }
 REFUSAL_COLUMN_TYPES: Final = {

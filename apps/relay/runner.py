@@ -235,6 +235,7 @@ class Relay:
         end = {group: place.position for group, place in end_places.items()}
         last_write_s = -math.inf if cursor is None else monotonic()
         options = self._event_options | binding.subscription_options
+        options["payments"] = True
         if once:
             options["wait_s"] = max(self._timeout_s, SUBSCRIPTION_RELEASE_S)
         if self._adds_redactions:

@@ -24,7 +24,7 @@ from postingengine.metadata import decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.statements import Side
-from postingengine.v1.event_pb2 import SubscribeResponse
+from postingengine.v1.event_pb2 import EventPayment, SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 
 
@@ -206,6 +206,7 @@ class Event(Extended, _Event):
     owner: str = ""
     """For an account event that gives the account its owner, that owner."""
 
+    _payment: EventPayment | None = None
     _journal_time: int = 0
     _origin: _Origin = _UNKNOWN_ORIGIN
     _resumes_at: Place | None = None
@@ -221,6 +222,24 @@ class Event(Extended, _Event):
         """
         number = self.position if self.entry is None else f"entry:{self.entry.sequence}"
         return format_event_id(self.group, number, *self._origin)
+
+    @property
+    def request_id(self) -> IdBytes | None:
+        """The id of the payment, commit, release, adjustment or refund that this transfer is a leg of.
+
+        It is None for an expiry and for an event without a transfer. It can be None unless `payments` was requested.
+        """
+        return self._choose_payment_id(self._payment and self._payment.request_id)
+
+    @property
+    def payment_id(self) -> IdBytes | None:
+        """The id of the payment that this transfer or expiry belongs to or changes. See `request_id` for None."""
+        return self._choose_payment_id(self._payment and self._payment.payment_id)
+
+    def _choose_payment_id(self, reported: bytes | None) -> IdBytes | None:
+        if reported:
+            return IdBytes(reported)
+        return self.id if self.kind <= EventKind.RESERVE and not self.leg else None
 
     @property
     def cluster_id(self) -> str:
@@ -324,7 +343,7 @@ class EventBatch:
             yield self
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked", "annotations", "owners"):
+        for name in _DETAIL_FIELDS:
             for extra_item in getattr(self._answer, name):
                 extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
@@ -365,7 +384,7 @@ class EventBatch:
             yield from _list_entries(event, event_sides, place or Place(event.position, 0))
             place = Place(event.position + 1, event.journal_time)
 
-    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912 - a call per event would be slow.
+    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912, PLR0915 - a call per event would be slow.
         names = ("", *self._answer.callers)
         requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
@@ -377,6 +396,7 @@ class EventBatch:
         booking_times = {item.event: item.time for item in self._answer.booked}
         annotations = {item.event: decode_annotation_revision(item.change) for item in self._answer.annotations}
         owners = {item.event: item.owner for item in self._answer.owners}
+        payments = {item.event: item for item in self._answer.payments}
         group, places_before, origin = self.group, self.before, _UNKNOWN_ORIGIN
         later_origins = [_Origin(item.position, item.cluster_id) for item in reversed(self._answer.origins)]
         for index, (fields, position, caller_number) in enumerate(records):
@@ -439,6 +459,8 @@ class EventBatch:
                 event.annotation = annotations[index]
             if owners and index in owners:
                 event.owner = owners[index]
+            if payments and index in payments:
+                event._payment = payments[index]
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))
@@ -458,6 +480,17 @@ def _list_entries(event: Event, sides: int, place_before: Place) -> Iterator[Eve
             yield copy
 
 
+_DETAIL_FIELDS: Final = (
+    "requested",
+    "texts",
+    "limits",
+    "controls",
+    "adjusted",
+    "booked",
+    "annotations",
+    "owners",
+    "payments",
+)
 _MOVING_KINDS: Final = (EventKind.POST, EventKind.COMMIT, EventKind.REVERSE)
 _EXPIRING_KINDS: Final = (int(EventKind.RESERVE), int(EventKind.ADJUST))
 _KINDS: Final = {member.value: member for member in EventKind}

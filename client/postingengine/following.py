@@ -99,6 +99,8 @@ class Wanted(TypedDict, total=False):
     Each balance is a separate read, so this suits hundreds of events per second but not bulk load. A stream by owner
     has only the balances of those owners' accounts.
     """
+    payments: bool
+    """Whether each transfer and expiry must have its `request_id` and `payment_id`, which costs the server lookups."""
     subscription: str
     """A name under which the engine stores the cursor, so that the next subscriber with this name resumes there."""
     binding: str
@@ -402,6 +404,7 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
         codes=_integer_filter(wanted, "codes", CODE_MAX),
         with_refusals=wanted.get("refusals", False),
         entries=wanted.get("entries", False),
+        with_payments=wanted.get("payments", False),
         owners=check_owners(wanted.get("owners", ())),
     )
     if request.entries and (request.with_refusals or not TRANSFER_EVENT_KINDS.issuperset(request.kinds)):

@@ -146,6 +146,8 @@ def build_event_data(event: Event) -> dict[str, object]:
                 "amount": str(event.amount),
                 "requested": None if event.requested == AMOUNT_ALL else str(event.requested),
                 "followed": _format_optional_id(event.followed),
+                "request_id": _format_optional_id(event.request_id or NO_ID),
+                "payment_id": _format_optional_id(event.payment_id or NO_ID),
                 "leg": event.leg,
                 "effective_at": format_timestamp(event.effective_at),
             }

@@ -1,7 +1,7 @@
 """Tests PaymentService at a real router in front of two groups."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -10,9 +10,10 @@ import grpc
 import pytest
 
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_from_rpc_error, fault_from_status, unavailable
-from postingengine import AsyncClient, id_of_name
+from postingengine import AsyncClient, EventKind, id_of_name
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1 import posting_service_pb2 as posting
+from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2_grpc import PaymentServiceStub
 from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
@@ -241,6 +242,23 @@ async def test_lists_statements_and_events_show_the_payment(tmp_path: Path, grou
             ):
                 found = await service.read_pages("ListPayments", "payments", page_size=1, **fields)
                 assert [payment.id for payment in found] == [payment.id for payment in payments], fields
+
+
+async def test_a_search_for_transfers_and_the_events_of_the_client_have_both_ids(tmp_path: Path) -> None:
+    async with open_market(tmp_path) as service, AsyncClient(service.cluster.node.address) as client:
+        await service.post("order", "100", pay=BASKET, reference="r")
+        await service.post("refund", "10", refund={"payment": "name:order"})
+        expected = [(id_of_name(name).bytes, id_of_name("order").bytes) for name in ("order", "refund")]
+        searches = [{"account": id_of_name(name).bytes} for name in ("buyer", "fees", "ann", "ben")]
+        searches += [search | {"reference_text": "r"} for search in searches]
+        for search in (*searches, *(search | {"consistency": {"stale": {}}} for search in searches)):
+            request = ListTransfersRequest(with_payments=True, **search)
+            legs = (await service.cluster.node.posting.ListTransfers(request, timeout=CALL_S)).transfers
+            assert [*dict.fromkeys((leg.request_id, leg.payment_id) for leg in legs)] == expected, search
+        kinds = [EventKind.POST, EventKind.REVERSE]
+        async with aclosing(client.events(0, accounts=[id_of_name("ben")], kinds=kinds, payments=True)) as stream:
+            events = [await anext(stream), await anext(stream)]
+        assert [(event.request_id, event.payment_id) for event in events] == expected
 
 
 async def test_a_failed_read_of_the_ledgers_is_a_retryable_fault(tmp_path: Path) -> None:
