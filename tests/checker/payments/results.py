@@ -78,7 +78,7 @@ def sum_by_account(legs: Iterable[Leg]) -> Counter[str]:
 def _may_reject(payment: Payment, fault: Fault) -> bool:
     """Return whether the manual has this fault for a well-formed payment."""
     if payment.of:
-        return fault.reason == "TRANSFER_NOT_FOUND" or fault.field in _STATE_FIELDS
+        return fault.reason == "TRANSFER_NOT_FOUND" or fault.field.removeprefix(f"{payment.action}.") in _STATE_FIELDS
     if fault.reason == "BALANCING_IN_CHAIN":
         return len(parse_parts(payment.to)) > 1 or bool(payment.via)
     return "would receive more than its debt" in fault.message
