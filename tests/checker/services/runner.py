@@ -200,9 +200,12 @@ class _ServiceAudit:
         return items
 
     async def _name_accounts(self) -> None:
-        for listed in await read_pages(self._cluster, ROUTER, ListAccountsRequest(), "accounts", 0):
+        accounts = await read_pages(self._cluster, ROUTER, ListAccountsRequest(), "accounts", 0)
+        # In a seed with owners, `tests.checker.owners` must not find further accounts of its intruder.
+        draws = (FOREIGN,) if any(listed.state.account.owner for listed in accounts) else (OWN, OWN, FOREIGN)
+        for listed in accounts:
             name, state = name_of(listed.state.account.id), listed.state
-            owner = self._owners[name] = state.account.owner or self._rng.choice((OWN, OWN, FOREIGN))
+            owner = self._owners[name] = state.account.owner or self._rng.choice(draws)
             fields = {"account": _spell(name), "expected_version": state.version}
             result = await self._call(
                 BANK, "UpdateAccount", id=f"name:{name}", settings={"name": name, "owner": owner}, **fields
