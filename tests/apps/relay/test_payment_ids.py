@@ -19,7 +19,7 @@ def test_each_leg_of_a_refund_names_the_refund_and_its_payment(tmp_path: Path) -
         with Client(cluster.router, timeout_s=START_S_MAX) as client:
             client.create_accounts([Account(account, 1) for account in (buyer, seller, fees)]).results()
             client.post_payment(Payment(Pay([buyer], [Part(fees, share=1), Part(seller, share=9)]), 100, 1, id=order))
-            client.post_payment(Payment(Refund(order), 50, id=refund))
+            client.post_payment(Payment(Refund(order), 50, 1, id=refund))
         for relay in (targets.postgres, targets.parquet, targets.webhook):
             rows = [record.get("data", record) for record in relay(cluster.router, relay.__name__)]
             ids = sorted((row["kind"], row["request_id"], row["payment_id"]) for row in rows if "payment_id" in row)
