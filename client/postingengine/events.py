@@ -229,14 +229,14 @@ class Event(Extended, _Event):
 
         It is None for an expiry and for an event without a transfer. It can be None unless `payments` was requested.
         """
-        return self._choose_payment_id(self._payment and self._payment.request_id)
+        return self._choose_payment_id(self._payment.request_id if self._payment else b"")
 
     @property
     def payment_id(self) -> IdBytes | None:
         """The id of the payment that this transfer or expiry belongs to or changes. See `request_id` for None."""
-        return self._choose_payment_id(self._payment and self._payment.payment_id)
+        return self._choose_payment_id(self._payment.payment_id if self._payment else b"")
 
-    def _choose_payment_id(self, reported: bytes | None) -> IdBytes | None:
+    def _choose_payment_id(self, reported: bytes) -> IdBytes | None:
         if reported:
             return IdBytes(reported)
         return self.id if self.kind <= EventKind.RESERVE and not self.leg else None
