@@ -44,7 +44,18 @@ from postingengine.common.ledger_codes import LedgerCodes
 from postingengine.common.ledgers import Ledger
 from postingengine.common.leg_ids import id_for, leg_id
 from postingengine.common.metadata import Metadata
-from postingengine.common.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.common.payments import (
+    Adjust,
+    BasketItem,
+    Commit,
+    DestinationAmount,
+    Fee,
+    Part,
+    Pay,
+    Payment,
+    Refund,
+    Release,
+)
 from postingengine.common.periods import parse_period
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.shares import key_legs, split_by_percentages, split_by_shares
@@ -58,7 +69,14 @@ from postingengine.faults import DeadlineExceeded, NotAdmitted, NotAllowed, NotF
 from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import new_id
-from postingengine.payments import PaymentChange, PaymentLeg, PaymentResult, PaymentStatus, StoredPayment
+from postingengine.payments import (
+    DestinationState,
+    PaymentChange,
+    PaymentLeg,
+    PaymentResult,
+    PaymentStatus,
+    StoredPayment,
+)
 from postingengine.proposals import Proposal, ProposalState, Unlock
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_backwards, refund_in_proportion
@@ -103,6 +121,7 @@ __all__ = [
     "AsyncClient",
     "Balance",
     "Basis",
+    "BasketItem",
     "BatchResults",
     "BookSettings",
     "BusinessDay",
@@ -117,12 +136,15 @@ __all__ = [
     "DayReport",
     "DeadlineExceeded",
     "Destination",
+    "DestinationAmount",
+    "DestinationState",
     "Entry",
     "Event",
     "EventBatch",
     "EventEntry",
     "EventKind",
     "Fault",
+    "Fee",
     "FinancialLine",
     "FinancialStatements",
     "Flag",

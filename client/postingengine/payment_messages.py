@@ -13,14 +13,32 @@ from postingengine.common.ids import Id, as_id
 from postingengine.common.ledger_codes import FindLedger
 from postingengine.common.ledgers import Ledger
 from postingengine.common.metadata import check_metadata
-from postingengine.common.payments import Adjust, Commit, Part, Pay, Payment, Refund, Release
+from postingengine.common.payments import (
+    Adjust,
+    BasketItem,
+    Commit,
+    DestinationAmount,
+    Fee,
+    Part,
+    Pay,
+    Payment,
+    Refund,
+    Release,
+)
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.spelling import ALL, format_amount, format_id, format_time, spell_reference
 from postingengine.common.texts import reference_fields
 from postingengine.common.transfers import time_ns
 from postingengine.faults import decode_status, fault_of
 from postingengine.metadata import decode_metadata
-from postingengine.payments import PaymentChange, PaymentLeg, PaymentResult, PaymentStatus, StoredPayment
+from postingengine.payments import (
+    DestinationState,
+    PaymentChange,
+    PaymentLeg,
+    PaymentResult,
+    PaymentStatus,
+    StoredPayment,
+)
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.outcomes import Outcome
 
@@ -78,6 +96,12 @@ def _encode_action(action: Pay | Commit | Release | Adjust | Refund, ledger: Led
     if not isinstance(action, Commit | Release | Adjust | Refund):
         raise wrong_type(f"action must be a Pay, Commit, Release, Adjust or Refund; got {action!r:.100}", "action")
     fields: dict[str, Any] = action._asdict() | {"payment": _spell_id(action.payment, "payment")}
+    if named := fields.pop("destinations", None):
+        fields["destinations"] = [_encode_named_destination(item, ledger) for item in named]
+        if isinstance(action, Release):
+            if fields.pop("or_prevent") is not None:
+                raise invalid("or_prevent cannot be used with destinations, because it ends a whole hold", "or_prevent")
+            return {"partial_release": fields}
     if isinstance(action, Refund):
         fields["others"] = [_spell_id(other, "others") for other in action.others]
         fields["refunded_before"] = _spell_amount(action.refunded_before or None, ledger, "refunded_before")
@@ -89,9 +113,30 @@ def _encode_action(action: Pay | Commit | Release | Adjust | Refund, ledger: Led
     return {type(action).__name__.lower(): fields}
 
 
+def _encode_named_destination(item: DestinationAmount, ledger: Ledger | None) -> api.Payment.DestinationAmount:
+    if not isinstance(item, DestinationAmount):
+        raise wrong_type(f"each destination must be a DestinationAmount; got {item!r:.100}", "destinations")
+    amount = ALL if item.amount == AMOUNT_ALL else _spell_amount(item.amount, ledger, "destinations")
+    account = _spell_id(item.account, "destinations")
+    return api.Payment.DestinationAmount(account=account, amount=amount, keep_fees=item.keep_fees)
+
+
+def _encode_fee(fee: Fee, ledger: Ledger | None) -> api.Payment.Fee:
+    if not isinstance(fee, Fee) or isinstance(fee.percent, float):
+        raise wrong_type(f"each fee must be a Fee whose percent is an int or a Decimal; got {fee!r:.100}", "fees")
+    percent, fixed = f"{Decimal(fee.percent):f}", _spell_amount(fee.fixed or None, ledger, "fees")
+    return api.Payment.Fee(account=_spell_id(fee.account, "fees"), percent=percent, fixed=fixed)
+
+
 def _encode_destination(
-    item: Id | Destination | Part, ledger: Ledger | None, *, is_last: bool
+    item: Id | Destination | Part | BasketItem, ledger: Ledger | None, *, is_last: bool
 ) -> api.Payment.Destination:
+    if isinstance(item, BasketItem):
+        return api.Payment.Destination(
+            account=_spell_id(item.account, "destinations"),
+            amount=_spell_amount(item.amount, ledger, "destinations"),
+            fees=[_encode_fee(fee, ledger) for fee in item.fees],
+        )
     if isinstance(item, Part):
         if (item.share is None) == (item.percent is None) or isinstance(item.share or item.percent, float):
             raise invalid("a Part must have either a share or a percent, as an int or a Decimal", "destinations")
@@ -183,7 +228,13 @@ def decode_stored_payment(payment: api.GetPaymentResponse) -> StoredPayment:
         description=payment.description,
         metadata=decode_metadata(payment.metadata),
         requested_amount=_decode_amount(payment.requested_amount),
+        destinations=tuple(map(_decode_destination, payment.destinations)),
     )
+
+
+def _decode_destination(state: api.DestinationState) -> DestinationState:
+    amounts = state.amount, state.reserved, state.posted, state.released, state.refunded, state.refundable
+    return DestinationState(_decode_id(state.account), *map(Decimal, amounts))
 
 
 def _decode_leg(leg: api.PaymentLeg) -> PaymentLeg:

@@ -107,6 +107,26 @@ class PaymentChange:
 
 
 @dataclass(frozen=True, slots=True)
+class DestinationState:
+    """The state of one destination of a basket. Every amount is in major units, and includes the destination's fees."""
+
+    account: IdBytes
+    """Id of the account."""
+    amount: Decimal
+    """The amount that the basket has paid or reserved."""
+    reserved: Decimal
+    """The amount that is still reserved."""
+    posted: Decimal
+    """The amount that has moved, at once or through commits."""
+    released: Decimal
+    """The reserved amount that was released or has expired."""
+    refunded: Decimal
+    """The part of `posted` that has been refunded."""
+    refundable: Decimal
+    """The part of `posted` that can still be refunded."""
+
+
+@dataclass(frozen=True, slots=True)
 class StoredPayment:
     """A payment with its current state. Its amounts are in major units of the first leg's ledger."""
 
@@ -150,3 +170,5 @@ class StoredPayment:
     """The metadata of the first leg."""
     requested_amount: Decimal | None = None
     """The amount that a refused payment stated. A release, and a commit or refund of everything, state none."""
+    destinations: tuple[DestinationState, ...] = ()
+    """For a basket that has taken effect, each destination in order. It is empty if the basket pays one account."""

@@ -191,7 +191,8 @@ def _describe_roles(request: admin.ChangeRolesRequest, ledgers: Mapping[int, Led
 def _describe_payment(message: Payment) -> dict[str, str]:
     """Return a payment's fields. A commit or a refund without an amount takes everything that is left."""
     fields = dict(_describe_fields(message, {}))
-    if message.WhichOneof("action") in ("commit", "refund") and not message.amount:
+    is_named = message.commit.destinations or message.refund.destinations
+    if message.WhichOneof("action") in ("commit", "refund") and not (message.amount or is_named):
         fields["amount"] = ALL
     effects = [effect for flag, effect in _EFFECTS_BY_FLAG.items() if flag.value in list[int](message.flags)]
     return {"effect": "; ".join(effects)} | fields if effects else fields

@@ -19,7 +19,7 @@ from postingengine.common.faults import invalid
 from postingengine.common.ids import Id, as_id, has_placement_key
 from postingengine.common.leg_ids import id_for, leg_id
 from postingengine.common.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
-from postingengine.common.payments import Part, Pay
+from postingengine.common.payments import BasketItem, Part, Pay
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.weights import weigh_percentages
 
@@ -89,12 +89,12 @@ def parse_terms(pay: Pay, amount: int, scale: int) -> Terms:
     return Terms(str(amount), tuple(map(as_id, pay.sources)), tuple(payees), b"" if pay.via is None else as_id(pay.via))
 
 
-def get_account(destination: Id | Destination | Part) -> bytes:
+def get_account(destination: Id | Destination | Part | BasketItem) -> bytes:
     """Return the account of a destination."""
     return as_id(destination.account if isinstance(destination, tuple) else destination, "destinations")
 
 
-def _weigh_parts(destinations: Sequence[Id | Destination | Part], accounts: Sequence[bytes]) -> list[int]:
+def _weigh_parts(destinations: Sequence[Id | Destination | Part | BasketItem], accounts: Sequence[bytes]) -> list[int]:
     """Return the smallest whole numbers that are in the proportion of the shares or percentages."""
     parts = {index: part for index, part in enumerate(destinations) if isinstance(part, Part)}
     shares = {index: Fraction(part.share) for index, part in parts.items() if part.share is not None}

@@ -5,7 +5,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from decimal import Decimal
 from typing import NamedTuple
 
-from postingengine.common.amounts import Amount, LedgerName
+from postingengine.common.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.common.conditions import Condition
 from postingengine.common.destinations import Destination
 from postingengine.common.ids import Id
@@ -27,13 +27,47 @@ class Part(NamedTuple):
     """A percentage. If the percentages add up to less than 100, a plain id at the end receives the rest."""
 
 
+class Fee(NamedTuple):
+    """A fee of one destination of a basket, such as 2.9% + 0.25."""
+
+    account: Id
+    """Id of the account that receives the fee."""
+    percent: int | Decimal = 0
+    """The percentage of the destination's amount. The result is rounded half up."""
+    fixed: Amount = 0
+    """The amount that is added."""
+
+
+class BasketItem(NamedTuple):
+    """A destination with an exact amount. All destinations of the payment then need one, and the payment has none."""
+
+    account: Id
+    """Id of the account."""
+    amount: Amount
+    """The amount, including the fees."""
+    fees: Sequence[Fee] = ()
+    """The fees, which come out of the amount."""
+
+
+class DestinationAmount(NamedTuple):
+    """The amount that a commit, a release or a refund takes from one destination of a basket."""
+
+    account: Id
+    """Id of the destination."""
+    amount: Amount = AMOUNT_ALL
+    """The amount including the fees, or by default everything that is left. A release must take everything."""
+    keep_fees: bool = False
+    """Whether the fees stay whole instead of following in proportion. A commit then charges the full fees, a release
+    leaves them reserved, and a refund takes its whole amount from the destination."""
+
+
 class Pay(NamedTuple):
     """The action that takes an amount from its sources in order, and gives it to its destinations."""
 
     sources: Sequence[Id]
     """The accounts that pay. Each pays what it has available, and the last one pays the rest."""
-    destinations: Sequence[Id | Destination | Part]
-    """The accounts that receive: either parts, or debts and caps in order as for `post_to`."""
+    destinations: Sequence[Id | Destination | Part | BasketItem]
+    """The accounts that receive: parts, or the items of a basket, or debts and caps in order as for `post_to`."""
     via: Id | None = None
     """An account that all the money passes through. Without it, each source has a leg to each destination."""
     reserve: bool = False
@@ -49,6 +83,8 @@ class Commit(NamedTuple):
     """Id of the reserved payment."""
     keep_rest: bool = False
     """Whether the remaining amount stays reserved for further commits, instead of being released."""
+    destinations: Sequence[DestinationAmount] = ()
+    """The destinations of a basket to commit, in place of `Payment.amount`. The others stay reserved."""
 
 
 class Release(NamedTuple):
@@ -59,6 +95,8 @@ class Release(NamedTuple):
     or_prevent: tuple[Id, Id] | None = None
     """The first source and the first destination of a hold that may not have arrived. It needs `Payment.ledger`.
     If the reservation is missing, the outcome is RESERVATION_PREVENTED, and it is refused when it arrives."""
+    destinations: Sequence[DestinationAmount] = ()
+    """The destinations of a basket to release, instead of all. They exclude `or_prevent`."""
 
 
 class Adjust(NamedTuple):
@@ -85,6 +123,8 @@ class Refund(NamedTuple):
     """Ignored, because the server reads the sum of the earlier refunds from the ledger."""
     up_to_available: bool = False
     """For a recall of a payment with one leg: whether to return only as much as its destination still has."""
+    destinations: Sequence[DestinationAmount] = ()
+    """The destinations of a basket to refund, in place of `Payment.amount`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +134,8 @@ class Payment:
     action: Pay | Commit | Release | Adjust | Refund
     """What the request does."""
     amount: Amount | None = None
-    """The amount. `AMOUNT_ALL` commits or refunds everything that is left. Minor units need `ledger`."""
+    """The amount. `AMOUNT_ALL` commits or refunds everything that is left. Minor units need `ledger`. It must be None
+    if the action's destinations have their own amounts."""
     ledger: LedgerName | None = None
     """The ledger. `Pay` requires it. For other actions, it must be that of the earlier payment if it is given."""
     _: KW_ONLY

@@ -196,7 +196,7 @@ class GetAccountResponse(_message.Message):
     def __init__(self, id: _Optional[str] = ..., ledger: _Optional[str] = ..., balance: _Optional[str] = ..., available: _Optional[str] = ..., debits_reserved: _Optional[str] = ..., credits_reserved: _Optional[str] = ..., settings: _Optional[_Union[AccountSettings, _Mapping]] = ..., version: _Optional[int] = ..., closed: _Optional[bool] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., created_at: _Optional[str] = ...) -> None: ...
 
 class Payment(_message.Message):
-    __slots__ = ("id", "ledger", "amount", "pay", "commit", "release", "adjust", "refund", "conditions", "flags", "code", "reference", "description", "metadata", "effective_at", "keyed_legs")
+    __slots__ = ("id", "ledger", "amount", "pay", "commit", "release", "adjust", "refund", "partial_release", "conditions", "flags", "code", "reference", "description", "metadata", "effective_at", "keyed_legs")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -218,25 +218,49 @@ class Payment(_message.Message):
         expires_after_s: int
         def __init__(self, sources: _Optional[_Iterable[str]] = ..., destinations: _Optional[_Iterable[_Union[Payment.Destination, _Mapping]]] = ..., via: _Optional[str] = ..., reserve: _Optional[bool] = ..., expires_after_s: _Optional[int] = ...) -> None: ...
     class Destination(_message.Message):
-        __slots__ = ("account", "share", "percent", "cap", "debt")
+        __slots__ = ("account", "share", "percent", "cap", "debt", "amount", "fees")
         ACCOUNT_FIELD_NUMBER: _ClassVar[int]
         SHARE_FIELD_NUMBER: _ClassVar[int]
         PERCENT_FIELD_NUMBER: _ClassVar[int]
         CAP_FIELD_NUMBER: _ClassVar[int]
         DEBT_FIELD_NUMBER: _ClassVar[int]
+        AMOUNT_FIELD_NUMBER: _ClassVar[int]
+        FEES_FIELD_NUMBER: _ClassVar[int]
         account: str
         share: str
         percent: str
         cap: str
         debt: bool
-        def __init__(self, account: _Optional[str] = ..., share: _Optional[str] = ..., percent: _Optional[str] = ..., cap: _Optional[str] = ..., debt: _Optional[bool] = ...) -> None: ...
+        amount: str
+        fees: _containers.RepeatedCompositeFieldContainer[Payment.Fee]
+        def __init__(self, account: _Optional[str] = ..., share: _Optional[str] = ..., percent: _Optional[str] = ..., cap: _Optional[str] = ..., debt: _Optional[bool] = ..., amount: _Optional[str] = ..., fees: _Optional[_Iterable[_Union[Payment.Fee, _Mapping]]] = ...) -> None: ...
+    class Fee(_message.Message):
+        __slots__ = ("account", "percent", "fixed")
+        ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+        PERCENT_FIELD_NUMBER: _ClassVar[int]
+        FIXED_FIELD_NUMBER: _ClassVar[int]
+        account: str
+        percent: str
+        fixed: str
+        def __init__(self, account: _Optional[str] = ..., percent: _Optional[str] = ..., fixed: _Optional[str] = ...) -> None: ...
+    class DestinationAmount(_message.Message):
+        __slots__ = ("account", "amount", "keep_fees")
+        ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+        AMOUNT_FIELD_NUMBER: _ClassVar[int]
+        KEEP_FEES_FIELD_NUMBER: _ClassVar[int]
+        account: str
+        amount: str
+        keep_fees: bool
+        def __init__(self, account: _Optional[str] = ..., amount: _Optional[str] = ..., keep_fees: _Optional[bool] = ...) -> None: ...
     class Commit(_message.Message):
-        __slots__ = ("payment", "keep_rest")
+        __slots__ = ("payment", "keep_rest", "destinations")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
         KEEP_REST_FIELD_NUMBER: _ClassVar[int]
+        DESTINATIONS_FIELD_NUMBER: _ClassVar[int]
         payment: str
         keep_rest: bool
-        def __init__(self, payment: _Optional[str] = ..., keep_rest: _Optional[bool] = ...) -> None: ...
+        destinations: _containers.RepeatedCompositeFieldContainer[Payment.DestinationAmount]
+        def __init__(self, payment: _Optional[str] = ..., keep_rest: _Optional[bool] = ..., destinations: _Optional[_Iterable[_Union[Payment.DestinationAmount, _Mapping]]] = ...) -> None: ...
     class Release(_message.Message):
         __slots__ = ("payment", "or_prevent")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +268,13 @@ class Payment(_message.Message):
         payment: str
         or_prevent: Payment.Prevention
         def __init__(self, payment: _Optional[str] = ..., or_prevent: _Optional[_Union[Payment.Prevention, _Mapping]] = ...) -> None: ...
+    class PartialRelease(_message.Message):
+        __slots__ = ("payment", "destinations")
+        PAYMENT_FIELD_NUMBER: _ClassVar[int]
+        DESTINATIONS_FIELD_NUMBER: _ClassVar[int]
+        payment: str
+        destinations: _containers.RepeatedCompositeFieldContainer[Payment.DestinationAmount]
+        def __init__(self, payment: _Optional[str] = ..., destinations: _Optional[_Iterable[_Union[Payment.DestinationAmount, _Mapping]]] = ...) -> None: ...
     class Prevention(_message.Message):
         __slots__ = ("source", "destination")
         SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -261,18 +292,20 @@ class Payment(_message.Message):
         expected_total: str
         def __init__(self, payment: _Optional[str] = ..., expires_after_s: _Optional[int] = ..., expected_total: _Optional[str] = ...) -> None: ...
     class Refund(_message.Message):
-        __slots__ = ("payment", "backwards", "others", "refunded_before", "up_to_available")
+        __slots__ = ("payment", "backwards", "others", "refunded_before", "up_to_available", "destinations")
         PAYMENT_FIELD_NUMBER: _ClassVar[int]
         BACKWARDS_FIELD_NUMBER: _ClassVar[int]
         OTHERS_FIELD_NUMBER: _ClassVar[int]
         REFUNDED_BEFORE_FIELD_NUMBER: _ClassVar[int]
         UP_TO_AVAILABLE_FIELD_NUMBER: _ClassVar[int]
+        DESTINATIONS_FIELD_NUMBER: _ClassVar[int]
         payment: str
         backwards: bool
         others: _containers.RepeatedScalarFieldContainer[str]
         refunded_before: str
         up_to_available: bool
-        def __init__(self, payment: _Optional[str] = ..., backwards: _Optional[bool] = ..., others: _Optional[_Iterable[str]] = ..., refunded_before: _Optional[str] = ..., up_to_available: _Optional[bool] = ...) -> None: ...
+        destinations: _containers.RepeatedCompositeFieldContainer[Payment.DestinationAmount]
+        def __init__(self, payment: _Optional[str] = ..., backwards: _Optional[bool] = ..., others: _Optional[_Iterable[str]] = ..., refunded_before: _Optional[str] = ..., up_to_available: _Optional[bool] = ..., destinations: _Optional[_Iterable[_Union[Payment.DestinationAmount, _Mapping]]] = ...) -> None: ...
     class Condition(_message.Message):
         __slots__ = ("account", "at_least", "at_most", "available")
         ACCOUNT_FIELD_NUMBER: _ClassVar[int]
@@ -292,6 +325,7 @@ class Payment(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     ADJUST_FIELD_NUMBER: _ClassVar[int]
     REFUND_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_RELEASE_FIELD_NUMBER: _ClassVar[int]
     CONDITIONS_FIELD_NUMBER: _ClassVar[int]
     FLAGS_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
@@ -308,6 +342,7 @@ class Payment(_message.Message):
     release: Payment.Release
     adjust: Payment.Adjust
     refund: Payment.Refund
+    partial_release: Payment.PartialRelease
     conditions: _containers.RepeatedCompositeFieldContainer[Payment.Condition]
     flags: _containers.RepeatedScalarFieldContainer[_transfer_pb2.TransferFlag]
     code: int
@@ -316,7 +351,7 @@ class Payment(_message.Message):
     metadata: _containers.ScalarMap[str, str]
     effective_at: str
     keyed_legs: bool
-    def __init__(self, id: _Optional[str] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., pay: _Optional[_Union[Payment.Pay, _Mapping]] = ..., commit: _Optional[_Union[Payment.Commit, _Mapping]] = ..., release: _Optional[_Union[Payment.Release, _Mapping]] = ..., adjust: _Optional[_Union[Payment.Adjust, _Mapping]] = ..., refund: _Optional[_Union[Payment.Refund, _Mapping]] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., effective_at: _Optional[str] = ..., keyed_legs: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., pay: _Optional[_Union[Payment.Pay, _Mapping]] = ..., commit: _Optional[_Union[Payment.Commit, _Mapping]] = ..., release: _Optional[_Union[Payment.Release, _Mapping]] = ..., adjust: _Optional[_Union[Payment.Adjust, _Mapping]] = ..., refund: _Optional[_Union[Payment.Refund, _Mapping]] = ..., partial_release: _Optional[_Union[Payment.PartialRelease, _Mapping]] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., effective_at: _Optional[str] = ..., keyed_legs: _Optional[bool] = ...) -> None: ...
 
 class PaymentLeg(_message.Message):
     __slots__ = ("id", "kind", "debit", "credit", "amount", "ledger", "original", "debit_balance", "credit_balance", "outcome", "timestamp", "group", "position", "balances_fault", "booked_at", "debit_name", "credit_name")
@@ -418,6 +453,26 @@ class PaymentChange(_message.Message):
     booked_at: str
     def __init__(self, id: _Optional[str] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., amount: _Optional[str] = ..., timestamp: _Optional[int] = ..., booked_at: _Optional[str] = ...) -> None: ...
 
+class DestinationState(_message.Message):
+    __slots__ = ("account", "name", "amount", "reserved", "posted", "released", "refunded", "refundable")
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    AMOUNT_FIELD_NUMBER: _ClassVar[int]
+    RESERVED_FIELD_NUMBER: _ClassVar[int]
+    POSTED_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
+    REFUNDED_FIELD_NUMBER: _ClassVar[int]
+    REFUNDABLE_FIELD_NUMBER: _ClassVar[int]
+    account: str
+    name: str
+    amount: str
+    reserved: str
+    posted: str
+    released: str
+    refunded: str
+    refundable: str
+    def __init__(self, account: _Optional[str] = ..., name: _Optional[str] = ..., amount: _Optional[str] = ..., reserved: _Optional[str] = ..., posted: _Optional[str] = ..., released: _Optional[str] = ..., refunded: _Optional[str] = ..., refundable: _Optional[str] = ...) -> None: ...
+
 class GetPaymentRequest(_message.Message):
     __slots__ = ("id", "omit_names")
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -427,7 +482,7 @@ class GetPaymentRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., omit_names: _Optional[bool] = ...) -> None: ...
 
 class GetPaymentResponse(_message.Message):
-    __slots__ = ("id", "status", "outcome", "ledger", "amount", "reserved", "posted", "released", "refunded", "refundable", "legs", "changes", "has_more_changes", "conditions", "failed_condition", "code", "reference", "description", "metadata", "requested_amount", "name")
+    __slots__ = ("id", "status", "outcome", "ledger", "amount", "reserved", "posted", "released", "refunded", "refundable", "legs", "changes", "has_more_changes", "conditions", "failed_condition", "code", "reference", "description", "metadata", "requested_amount", "name", "destinations")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -456,6 +511,7 @@ class GetPaymentResponse(_message.Message):
     METADATA_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_AMOUNT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    DESTINATIONS_FIELD_NUMBER: _ClassVar[int]
     id: str
     status: PaymentStatus
     outcome: _outcome_pb2.Outcome
@@ -477,7 +533,8 @@ class GetPaymentResponse(_message.Message):
     metadata: _containers.ScalarMap[str, str]
     requested_amount: str
     name: str
-    def __init__(self, id: _Optional[str] = ..., status: _Optional[_Union[PaymentStatus, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., reserved: _Optional[str] = ..., posted: _Optional[str] = ..., released: _Optional[str] = ..., refunded: _Optional[str] = ..., refundable: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., changes: _Optional[_Iterable[_Union[PaymentChange, _Mapping]]] = ..., has_more_changes: _Optional[bool] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., requested_amount: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
+    destinations: _containers.RepeatedCompositeFieldContainer[DestinationState]
+    def __init__(self, id: _Optional[str] = ..., status: _Optional[_Union[PaymentStatus, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., ledger: _Optional[str] = ..., amount: _Optional[str] = ..., reserved: _Optional[str] = ..., posted: _Optional[str] = ..., released: _Optional[str] = ..., refunded: _Optional[str] = ..., refundable: _Optional[str] = ..., legs: _Optional[_Iterable[_Union[PaymentLeg, _Mapping]]] = ..., changes: _Optional[_Iterable[_Union[PaymentChange, _Mapping]]] = ..., has_more_changes: _Optional[bool] = ..., conditions: _Optional[_Iterable[_Union[Payment.Condition, _Mapping]]] = ..., failed_condition: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., requested_amount: _Optional[str] = ..., name: _Optional[str] = ..., destinations: _Optional[_Iterable[_Union[DestinationState, _Mapping]]] = ...) -> None: ...
 
 class ListPaymentsRequest(_message.Message):
     __slots__ = ("account", "status", "reference", "metadata", "start_time", "end_time", "page_size", "page_token", "omit_names")
