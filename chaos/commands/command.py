@@ -39,7 +39,7 @@ from operations.common.connection import Server
 from operations.common.output import print_json, print_line
 from operations.common.settings_changes import build_add_ledger_request, require_in_use
 from operations.common.target import ClusterTarget
-from operations.options.common import server_options
+from operations.options.common import PORT_MAX, server_options
 from postingengine import AsyncClient, Fault
 from postingengine.certificates import Shown
 from postingengine.sending.endpoints import parse_addresses
@@ -123,6 +123,12 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
     help=f"Number of groups of three replicas that --start creates. [default: {SHAPE.groups}]",
 )
 @click.option(
+    "--port",
+    type=click.IntRange(1, PORT_MAX),
+    help="Port of the first router that --start creates. The other servers take the next free ports. "
+    "[default: free ports]",
+)
+@click.option(
     "--faults",
     "fault_names",
     metavar="NAMES",
@@ -171,6 +177,7 @@ def chaos(
     breaks: bool,
     own: Path | None,
     groups: int | None,
+    port: int | None,
     fault_names: tuple[str, ...],
     fault_for: float | None,
     seed: int | None,
@@ -203,6 +210,8 @@ def chaos(
     seed = random.getrandbits(SEED_BITS) if seed is None else seed
     if groups and not own:
         raise EngineStopped(ExitCode.USAGE, f"--groups {groups} sets the size of a new cluster: add --start FOLDER")
+    if port and not own:
+        raise EngineStopped(ExitCode.USAGE, f"--port {port} is for a new cluster: add --start FOLDER, or use --server")
     if (fault_names or fault_for) and not (own or breaks):
         message = "--faults and --fault-for need a cluster on this machine: add --start FOLDER or --break"
         raise EngineStopped(ExitCode.USAGE, message)
@@ -211,7 +220,7 @@ def chaos(
     if own is not None:
         target = ClusterTarget(None, own, target.deadline, *(None,) * 4)
     with _handle_interrupt(path), ExitStack() as stack:
-        sandbox = stack.enter_context(run_sandbox_cluster(own, groups, kinds)) if own else None
+        sandbox = stack.enter_context(run_sandbox_cluster(own, groups, kinds, port)) if own else None
         injector = build_injector(target.folder if breaks or own else None, sandbox, faults)
         server = stack.enter_context(target.connect(AllGroupsServer))
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run

@@ -13,10 +13,17 @@ from chaos.fault_injection.delays import DelayTable, delay_faults
 from chaos.fault_injection.folders import ReplaceNode
 from chaos.fault_injection.injector import InjectableFault
 from chaos.fault_injection.kinds import FAULT_KINDS, Requirement
-from engine.config import ClusterConfig, load_config
+from engine.config import ClusterConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import folder_contents
-from operations.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, LOOPBACK, ClusterShape, load_or_create_config
+from operations.common.cluster_file import (
+    DEFAULT_LEDGERS,
+    FILE_NAME,
+    LOOPBACK,
+    ClusterShape,
+    is_port_free,
+    load_or_create_config,
+)
 from operations.common.output import print_line
 from operations.local_cluster.up_process import UpProcess
 from operations.local_cluster.up_state import LOGS_FOLDER, write_atomically
@@ -47,7 +54,9 @@ class SandboxCluster(NamedTuple):
 
 
 @contextmanager
-def run_sandbox_cluster(folder: Path, groups: int | None, kinds: Sequence[str]) -> Iterator[SandboxCluster]:
+def run_sandbox_cluster(
+    folder: Path, groups: int | None, kinds: Sequence[str], port: int | None = None
+) -> Iterator[SandboxCluster]:
     """Run a cluster on simulated hosts, and print which of the `kinds` of fault this machine cannot simulate.
 
     `folder` must be new or come from an earlier `chaos --start`. Raises `EngineStopped`.
@@ -57,17 +66,22 @@ def run_sandbox_cluster(folder: Path, groups: int | None, kinds: Sequence[str]) 
         raise EngineStopped(
             ExitCode.USAGE, f"{folder} is not empty, and faults would damage its contents: name a new folder"
         )
+    if port is not None and not is_port_free(port):
+        raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"port {port} is in use: choose another --port, or omit it")
     logs.mkdir(parents=True, exist_ok=True)
-    config = _prepare_config(folder, groups)
+    config = _prepare_config(folder, groups, port)
     machines = _create_faulty_machines(logs, config, kinds)
     environments = {name: machine.environment for name, machine in machines.items()}
     with simulate_hosts(config, logs, environments) as hosts, UpProcess(folder, *hosts.up_options):
         yield SandboxCluster(hosts.delays, machines)
 
 
-def _prepare_config(folder: Path, groups: int | None) -> ClusterConfig:
+def _prepare_config(folder: Path, groups: int | None, port: int | None) -> ClusterConfig:
     """Load or create the sandbox's cluster.yml, with loopback addresses and automatic splitting of accounts."""
-    config = load_or_create_config(folder, DEFAULT_LEDGERS, SHAPE._replace(groups=groups or SHAPE.groups))
+    config = load_or_create_config(folder, DEFAULT_LEDGERS, SHAPE._replace(groups=groups or SHAPE.groups, port=port))
+    if port not in (None, split_address(address := config.routers[0].grpc)[1]):
+        message = f"the cluster in {folder} serves at {address}: name a new folder for --port {port}"
+        raise EngineStopped(ExitCode.USAGE, message)
     if groups not in (None, len(config.groups)):
         message = f"the cluster in {folder} has {len(config.groups)} groups: name a new folder for --groups {groups}"
         raise EngineStopped(ExitCode.USAGE, message)

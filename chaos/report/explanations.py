@@ -43,6 +43,9 @@ REFUSAL_EXPLANATIONS: Final = {
     "CREDITS_BLOCKED": "The account's credits were blocked. The workload blocks a wallet briefly.",
     "CREDIT_LIMIT_EXCEEDED": "The credit would have exceeded a maximum balance, which the workload sets briefly.",
     "CREDIT_ACCOUNT_CLOSED": "The credit account was closed. The workload closes and redacts a few accounts.",
+    "CONDITION_FAILED": "A condition on a balance was not met. The workload tests balances while they change.",
+    "CONDITION_ON_SPLIT_ACCOUNT": "A condition tested an account that the cluster had split during the run.",
+    "PERIOD_LOCKED": "The payment's value date was in a locked day. The workload pays into days while it locks them.",
     "CHAIN_ABORTED": "A cross-group transaction was aborted because its route changed between two attempts.",
 }
 """The explanation of each refusal that the workload can provoke, apart from reused ids."""

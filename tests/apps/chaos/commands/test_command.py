@@ -302,6 +302,7 @@ def test_chaos_report_labels_each_fault_with_its_duration_recovery_time_and_long
         ("--break --faults disk", "slow-disk needs simulated hosts"),
         ("--faults kill", "add --start FOLDER or --break"),
         ("--break --groups 3", "add --start FOLDER"),
+        ("--port 21000", "add --start FOLDER"),
         ("--start new --fault hung-disk", "use --faults hung-disk"),
     ],
 )
