@@ -1,4 +1,4 @@
-"""Predicts from recent payments what a new group would change, for `groups add --check`.
+"""Predicts from recent payments what splits and a new group would change, for the `groups` commands.
 
 A payment is a transfer or a whole chain. It runs in one group if its unsplit accounts share that group. The forecast
 divides each payment among its groups, and takes the cost of a payment from the measured curve in `scaling_curve`.
@@ -10,10 +10,9 @@ from fractions import Fraction
 from typing import Final, NamedTuple
 
 from cli.admin.scaling_curve import estimate_cost
-from operations.common.values import id_text
 from postingengine import AccountFlag, AccountState, Event
 
-COUNTERPARTIES_MIN: Final = 20
+COUNTERPARTIES_MIN: Final = 100
 """An account with this many counterparties in the sample is a merchant or a fee account rather than a customer's."""
 PAYMENTS_MIN: Final = 100
 """A smaller sample gives no verdict."""
@@ -34,59 +33,86 @@ class Traffic(NamedTuple):
     """The payments of each group. A crossing payment is divided equally among its groups."""
     group_count: int
 
+    def estimate_work(self, payments: int, groups: Iterable[int]) -> float:
+        """Return the work of the busiest of some groups, given the number of all payments."""
+        if not (load := max((self.load.get(group, 0.0) for group in groups), default=0.0)):
+            return 0.0
+        # A group with a quarter of the payments gets batches as small as those of four equal groups.
+        return load * estimate_cost(max(self.group_count, payments / load), self.crossing / payments)
+
+
+class Splits(NamedTuple):
+    """The accounts whose payments cross groups under one placement, and the effect of splitting them."""
+
+    accounts: dict[bytes, int]
+    """The accounts to split with their numbers of payments, busiest first."""
+    payments: int
+    before: Traffic
+    after: Traffic
+
+    @property
+    def gain(self) -> float:
+        """How many times more payments the busiest group would allow."""
+        return _divide(*(stage.estimate_work(self.payments, stage.load) for stage in (self.before, self.after)))
+
+    def describe(self) -> str:
+        """Return the effect of the splits as a sentence."""
+        before, after = (f"{stage.crossing / self.payments:.0%}" for stage in (self.before, self.after))
+        return (
+            f"splitting needs no new group: it lowers the payments that cross groups from {before} to {after}, "
+            f"for an estimated gain of {self.gain:.2f}"
+        )
+
 
 class Forecast(NamedTuple):
     """The payments of a sample before and after a group is added."""
 
-    payments: int
     source: int
     new_group: int
     share: Fraction
-    now: Traffic
-    added: Traffic
-    added_and_split: Traffic
-    to_split: list[tuple[bytes, int]]
-    """The accounts to split with their numbers of payments, busiest first."""
+    now: Splits
+    """The splits that help without the new group."""
+    added: Splits
+    """Those splits, and the further splits that the new group would need."""
+    split_without_group: Traffic
+    """The existing groups after all splits of `added`."""
 
-    def estimate_gain(self, traffic: Traffic) -> float:
-        """Return how many times more payments the source group and the new group could serve."""
-        work = self._estimate_work(traffic)
-        return round(self._estimate_work(self.now) / work, 2) if work else 1.0
-
-    def _estimate_work(self, traffic: Traffic) -> float:
-        """Return the work of the source group or the new group, whichever is busier."""
-        if not (load := max(traffic.load.get(group, 0.0) for group in (self.source, self.new_group))):
-            return 0.0
-        # A group with a quarter of the payments gets batches as small as those of four equal groups.
-        group_count = max(traffic.group_count, self.payments / load)
-        return load * estimate_cost(group_count, traffic.crossing / self.payments)
+    def estimate_gain(self, *, after_splits: bool) -> float:
+        """Return how many times more payments the source's accounts could make because of the new group alone."""
+        stages = (self.split_without_group, self.added.after) if after_splits else (self.now.before, self.added.before)
+        return _divide(*(stage.estimate_work(self.now.payments, (self.source, self.new_group)) for stage in stages))
 
     @property
     def verdict(self) -> str:
         """Whether the new group is likely to help: `yes`, `after_splits`, `no` or `unknown`."""
-        if self.now.load.get(self.source, 0.0) < PAYMENTS_MIN:
+        if self.now.before.load.get(self.source, 0.0) < PAYMENTS_MIN:
             return "unknown"
         gain_min = 1 / (1 - RELIEF_SHARE_MIN * min(self.share, 1 - self.share))
-        if self.estimate_gain(self.added) >= gain_min:
+        if not self.now.accounts and self.estimate_gain(after_splits=False) >= gain_min:
             return "yes"
-        return "after_splits" if self.estimate_gain(self.added_and_split) >= gain_min else "no"
+        return "after_splits" if self.estimate_gain(after_splits=True) >= gain_min else "no"
 
     def to_json(self) -> dict[str, object]:
-        """Return the forecast for `--json`."""
-        stages = {"now": self.now, "added": self.added, "added_and_split": self.added_and_split}
+        """Return the forecast for `--json`, without the accounts."""
         return {
-            "payments": self.payments,
+            "payments": self.now.payments,
             "source": self.source,
+            "now": {"crossing": self.now.before.crossing, "gain_max": 1.0},
+            "split_now": {"crossing": self.now.after.crossing, "gain_max": self.now.gain},
             **{
-                name: {"crossing": traffic.crossing, "gain_max": self.estimate_gain(traffic)}
-                for name, traffic in stages.items()
+                name: {"crossing": traffic.crossing, "gain_max": self.estimate_gain(after_splits=name != "added")}
+                for name, traffic in (("added", self.added.before), ("added_and_split", self.added.after))
             },
-            "split": [{"account": id_text(account), "payments": count} for account, count in self.to_split],
             "helps": self.verdict,
         }
 
     def describe_verdict(self) -> str:
         """Return the verdict as a sentence."""
+        if self.now.accounts:
+            return (
+                "split the accounts marked `now` first, and repeat this check if the cluster is still at its limit, "
+                "because a group cannot be removed"
+            )
         return {
             "unknown": f"no forecast, because group {self.source} had too few payments: pass an earlier --from",
             "yes": f"the new group is likely to help, if group {self.source} is at its limit",
@@ -95,6 +121,10 @@ class Forecast(NamedTuple):
             "no": "the new group is unlikely to help payments, and may slow them, because the cost of working "
             "across groups outweighs the load that it would take over; only reads of one account would gain",
         }[self.verdict]
+
+
+def _divide(work_before: float, work_after: float) -> float:
+    return round(work_before / work_after, 2) if work_after else 1.0
 
 
 def collect_payments(events: Iterable[Event]) -> list[Payment]:
@@ -126,6 +156,17 @@ def can_split(state: AccountState) -> bool:
     return not (has_limits or has_controls or state.flags & (AccountFlag.BUCKET | AccountFlag.CLOSED))
 
 
+def propose_splits(
+    payments: Sequence[Payment], split: Set[bytes], candidates: Set[bytes], group_of: GroupOf, group_count: int
+) -> Splits:
+    """Propose those `candidates` whose payments cross groups. `split` holds the accounts that are split already."""
+    crossing = (payment for payment in payments if len(set(_locate(payment, split, group_of))) > 1)
+    proposed = {account for payment in crossing for account in payment if account in candidates}
+    counts = Counter(account for payment in payments for account in payment if account in proposed)
+    before, after = (_route(payments, accounts, group_of, group_count) for accounts in (split, split | proposed))
+    return Splits(dict(counts.most_common()), len(payments), before, after)
+
+
 def forecast(
     payments: Sequence[Payment],
     split: Set[bytes],
@@ -136,20 +177,11 @@ def forecast(
     """Compare the placements before and after a change, which is a source group, a new group and a share.
 
     Groups are numbered from zero, so the new group's number is also the number of groups before the change.
-    `split` holds the accounts that are split already. Those `candidates` whose payments would cross are proposed.
     """
     (group_now, group_after), (_, group_count, _) = placements, change
-    crossing = (payment for payment in payments if len(set(_locate(payment, split, group_after))) > 1)
-    proposed = {account for payment in crossing for account in payment if account in candidates}
-    counts = Counter(account for payment in payments for account in payment if account in proposed)
-    return Forecast(
-        len(payments),
-        *change,
-        _route(payments, split, group_now, group_count),
-        _route(payments, split, group_after, group_count + 1),
-        _route(payments, split | proposed, group_after, group_count + 1),
-        counts.most_common(),
-    )
+    now = propose_splits(payments, split, candidates, group_now, group_count)
+    added = propose_splits(payments, split, candidates, group_after, group_count + 1)
+    return Forecast(*change, now, added, _route(payments, split | added.accounts.keys(), group_now, group_count))
 
 
 def _locate(payment: Payment, split: Set[bytes], group_of: GroupOf) -> Iterator[int]:

@@ -11,7 +11,15 @@ import click
 
 from cli.admin.describe import require_no_balance_error
 from cli.admin.event_sample import EventSample, sample_events
-from cli.admin.group_forecast import Forecast, can_split, collect_payments, forecast, list_shared_accounts
+from cli.admin.group_forecast import (
+    Payment,
+    Splits,
+    can_split,
+    collect_payments,
+    forecast,
+    list_shared_accounts,
+    propose_splits,
+)
 from cli.cluster.up import reload_cluster
 from cli.security.certs import certify_new_groups
 from engine.config import DEFAULT_SHARE, ClusterConfig, count_share, group_config, parse_share
@@ -45,13 +53,6 @@ from postingengine.v1.admin_service_pb2 import (
 
 # Analysis of which accounts cause cross-group transfers.
 
-PARTNERS_MAX: Final = 100
-"""Threshold for the advice on reducing an account's cross-group transfers.
-
-Up to this many counterparties can be placed in the account's own group. An account with more should be split across
-groups, because its counterparties would overload one group.
-"""
-
 
 class AccountCrossingStats(NamedTuple):
     """Counts of one account's transfers that cross groups. The field names are keys of the JSON output."""
@@ -66,13 +67,6 @@ class AccountCrossingStats(NamedTuple):
     partners: int
     """Number of accounts in other groups that are counterparties in this account's cross-group transfers."""
 
-    @property
-    def is_split_better(self) -> bool:
-        """Whether splitting the account across groups would reduce cross-group traffic more than placing new
-        counterparties in its group.
-        """
-        return self.partners > PARTNERS_MAX
-
 
 class CrossingSummary(NamedTuple):
     """Totals for a sample of transfers, with the accounts that cause the most cross-group traffic."""
@@ -81,6 +75,18 @@ class CrossingSummary(NamedTuple):
     crossing: int
     accounts: list[AccountCrossingStats]
     """The accounts with the most cross-group transfers, in descending order."""
+
+
+class SampledPayments(NamedTuple):
+    """The recent payments from which `groups add --check` and `groups advise` derive their advice."""
+
+    sample: EventSample
+    payments: list[Payment]
+    split: set[bytes]
+    """The accounts that are split already."""
+    candidates: set[bytes]
+    """The accounts that can be split, and have too many counterparties to share a group with them."""
+    names: dict[bytes, str]
 
 
 def count_crossings(
@@ -131,6 +137,7 @@ PAYMENT_KINDS: Final = (
 IDS_MAX: Final = 8190
 POLL_INTERVAL_S: Final = 0.5
 STALL_S_MAX: Final = 3600
+ADVICE_TEXTS: Final = {"split": "split it", "near": "give its new counterparties its placement key"}
 NUMERIC_COLUMNS: Final = ("transfers", "crossing", "with accounts")
 
 
@@ -242,7 +249,7 @@ def add(
         if misses_keys:
             print_note("this forecast ignores placement keys: run `posting-engine route-chains` to use them")
         with target.connect() as server:
-            _print_forecast(*_forecast_group(server, begin, (source, len(config.groups), share)), as_json=as_json)
+            _print_forecast(server, begin, (source, len(config.groups), share), as_json=as_json)
         return
     if misses_keys and wait:
         problem = "this cluster would never use placement keys, so no group was added"
@@ -267,42 +274,54 @@ def add(
     print_line(f"`posting-engine groups list --folder {target.folder}` shows the progress and the time left")
 
 
-def _forecast_group(
-    server: Server, begin: int | None, change: tuple[int, int, Fraction]
-) -> tuple[Forecast, EventSample]:
+def _print_forecast(server: Server, begin: int | None, change: tuple[int, int, Fraction], *, as_json: bool) -> None:
     """Forecast a change, which is a source group, a new group and a share. Raises `EngineStopped`."""
-    with translate_stream_faults(server), server.build_client() as client:
-        sample = _sample_period(server, client, begin, PAYMENT_KINDS, SAMPLE_ROWS)
-        require_complete(sample.unavailable)
-        payments = collect_payments(sample.events)
-        busiest = Counter(account for payment in payments for account in payment).most_common(IDS_MAX)
-        states = _read_accounts(client, [account for account, _ in busiest])
-    split_ids = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
-    candidates = {bytes(state.id) for state in states if can_split(state)}.intersection(list_shared_accounts(payments))
+    sample, payments, split, candidates, names = _sample_payments(server, begin, SAMPLE_ROWS)
+    require_complete(sample.unavailable)
     placements = _build_group_lookup(server), _build_group_lookup(server, change)
-    return forecast(payments, split_ids, candidates, placements, change), sample
-
-
-def _print_forecast(result: Forecast, sample: EventSample, *, as_json: bool) -> None:
+    result = forecast(payments, split, candidates, placements, change)
     if as_json:
-        print_json({**result.to_json(), "sample": sample.to_json()})
+        print_json(
+            {**result.to_json(), "split": _list_splits(result.now, result.added, names), "sample": sample.to_json()}
+        )
         return
     print_line(sample.describe())
-    stages = {"now": result.now, "with the new group": result.added}
-    if result.to_split:
-        stages[f"and {len(result.to_split)} more split accounts"] = result.added_and_split
+    stages = [("as the accounts are", result.now.before, result.added.before)]
+    if result.added.accounts:
+        stages.append(("after the splits below", result.split_without_group, result.added.after))
     rows = [
-        (name, f"{traffic.crossing / max(1, result.payments):.0%}", f"{result.estimate_gain(traffic):.2f}")
-        for name, traffic in stages.items()
+        (
+            name,
+            *(f"{stage.crossing / max(1, len(payments)):.0%}" for stage in traffic),
+            f"{result.estimate_gain(after_splits=index > 0):.2f}",
+        )
+        for index, (name, *traffic) in enumerate(stages)
     ]
-    columns = [f"of {result.payments} payments", "cross groups", f"estimated gain for group {result.source}"]
+    columns = [f"of {len(payments)} payments", "cross groups", "with the new group", f"its gain for group {change[0]}"]
     print_table(columns, rows, numbers=columns[1:])
-    if result.to_split:
-        rows_to_split = [(id_text(account), str(count)) for account, count in result.to_split[:ACCOUNTS_MAX]]
-        print_table(["account to split", "payments"], rows_to_split, numbers=["payments"])
-    if len(result.to_split) > ACCOUNTS_MAX:
-        print_line(f"--json lists all {len(result.to_split)} accounts to split")
+    _print_splits(result.now, result.added)
     print_line(result.describe_verdict())
+
+
+def _list_splits(now: Splits, added: Splits, names: Mapping[bytes, str]) -> list[dict[str, object]]:
+    """Describe the accounts to split, starting with those that need no new group."""
+    return [
+        {"account": id_text(account), "name": names.get(account, ""), "payments": count, "now": account in now.accounts}
+        for account, count in (now.accounts | added.accounts).items()
+    ]
+
+
+def _print_splits(now: Splits, added: Splits) -> None:
+    rows = [
+        (str(entry["account"]), str(entry["payments"]), "now" if entry["now"] else "after adding the group")
+        for entry in _list_splits(now, added, {})
+    ]
+    if rows:
+        print_table(["account", "payments", "split it"], rows[:ACCOUNTS_MAX], numbers=["payments"])
+    if len(rows) > ACCOUNTS_MAX:
+        print_line(f"--json lists all {len(rows)} accounts to split")
+    if now.accounts:
+        print_line(now.describe())
 
 
 def _reload_and_wait(target: ClusterTarget, group: int) -> None:
@@ -361,30 +380,44 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     A cross-group transfer costs more than a local one. Existing accounts cannot move, but new accounts share a group if
     their ids have the same placement key. An account with many counterparties should be split instead.
     """
-    with translate_stream_faults(server), server.build_client() as client:
-        sample = _sample_period(server, client, begin, (EventKind.POST, EventKind.RESERVE), most)
-        pairs = [(bytes(event.debit), bytes(event.credit)) for event in sample.events]
-        summary = _count_unsplit_crossings(client, pairs, _build_group_lookup(server))
+    sample, payments, split, candidates, names = _sample_payments(server, begin, most)
+    group_of, group_count = _build_group_lookup(server), len(build_cluster_reader(server).description.groups)
+    splits = propose_splits(payments, split, candidates, group_of, group_count)
+    pairs = [(bytes(event.debit), bytes(event.credit)) for event in sample.events]
+    # The transfers of a split account stay within one group.
+    summary = count_crossings(filter(split.isdisjoint, pairs), group_of, ACCOUNTS_MAX)._replace(transfers=len(pairs))
+    advice = {stats: "split" if stats.account in splits.accounts else "near" for stats in summary.accounts}
     if as_json:
-        accounts = [_crossing_to_json(stats) for stats in summary.accounts]
-        print_json({**summary._asdict(), "accounts": accounts, "sample": sample.to_json()})
+        accounts = [
+            {**stats._asdict(), "account": id_text(stats.account), "name": names.get(stats.account, ""), "advice": kind}
+            for stats, kind in advice.items()
+        ]
+        to_split = {"split": _list_splits(splits, splits, names), "split_gain_max": splits.gain}
+        print_json({**summary._asdict(), "accounts": accounts, **to_split, "sample": sample.to_json()})
     else:
         print_line(sample.describe())
-        rows = [(id_text(stats.account), *map(str, stats[1:]), _format_advice(stats)) for stats in summary.accounts]
+        rows = [(id_text(stats.account), *map(str, stats[1:]), ADVICE_TEXTS[kind]) for stats, kind in advice.items()]
         print_table(["account", "transfers", "crossing", "with accounts", "advice"], rows, numbers=NUMERIC_COLUMNS)
         print_line(
             f"of {summary.transfers} transfers since {format_timestamp(sample.begin_ns)}, {summary.crossing} "
             "were between accounts that live in different groups now"
         )
+        _print_splits(splits, splits)
     require_complete(sample.unavailable)
 
 
-def _sample_period(
-    server: Server, client: Client, begin_ns: int | None, kinds: Sequence[EventKind], rows_max: int
-) -> EventSample:
-    """Sample the events since `begin_ns`, which defaults to an hour ago."""
+def _sample_payments(server: Server, begin_ns: int | None, rows_max: int) -> SampledPayments:
+    """Sample the payments since `begin_ns`, which defaults to an hour ago. Raises `EngineStopped`."""
     begin_ns = time.time_ns() - HOUR_NS if begin_ns is None else begin_ns
-    return sample_events(client, build_cluster_reader(server).wait_for_slow_groups(), begin_ns, kinds, rows_max)
+    with translate_stream_faults(server), server.build_client() as client:
+        cluster = build_cluster_reader(server).wait_for_slow_groups()
+        sample = sample_events(client, cluster, begin_ns, PAYMENT_KINDS, rows_max)
+        payments = collect_payments(sample.events)
+        counts = Counter(account for payment in payments for account in payment)
+        states = _read_accounts(client, [account for account, _ in counts.most_common(IDS_MAX)])
+    split = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
+    candidates = {bytes(state.id) for state in states if can_split(state)}.intersection(list_shared_accounts(payments))
+    return SampledPayments(sample, payments, split, candidates, {bytes(state.id): state.name for state in states})
 
 
 def _read_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:
@@ -397,21 +430,6 @@ def _read_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:
             f"cannot determine which accounts are split: {fault}; check the cluster with `posting-engine describe`, "
             "and run this again",
         ) from fault
-
-
-def _count_unsplit_crossings(
-    client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]
-) -> CrossingSummary:
-    """Count the cross-group transfers among (debit account, credit account) pairs.
-
-    Transfers of an account that is split into buckets are not counted as cross-group, because they stay within one
-    group.
-    """
-    busiest = Counter(account for pair in pairs if group_of(pair[0]) != group_of(pair[1]) for account in pair)
-    states = _read_accounts(client, [account for account, _ in busiest.most_common(IDS_MAX)])
-    split_ids = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
-    summary = count_crossings([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
-    return summary._replace(transfers=len(pairs))
 
 
 def _build_group_lookup(server: Server, change: tuple[int, int, Fraction] | None = None) -> Callable[[bytes], int]:
@@ -434,18 +452,6 @@ def _build_group_lookup(server: Server, change: tuple[int, int, Fraction] | None
         slots = sorted((slot for slot, group in owners.items() if group == source), reverse=True)
         owners |= dict.fromkeys(slots[: count_share(len(slots), share)], new_group)
     return cache(lambda account: owners.get(compute_account_slot(account, seed, placement_hash), -1))
-
-
-def _format_advice(stats: AccountCrossingStats) -> str:
-    return "split it" if stats.is_split_better else "give its new counterparties its placement key"
-
-
-def _crossing_to_json(stats: AccountCrossingStats) -> dict[str, object]:
-    return {
-        **stats._asdict(),
-        "account": id_text(stats.account),
-        "advice": "split" if stats.is_split_better else "near",
-    }
 
 
 def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requested_group: int | None) -> int:

@@ -7,8 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
+from cli.admin.groups import AccountCrossingStats, count_crossings
 from operations.common.values import format_timestamp, id_text
+from postingengine import Account, AsyncClient, id_of_name
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from tests.support.clusters.running_cluster import running, two_groups
 
@@ -22,11 +23,24 @@ def test_cross_group_transfer_is_attributed_to_its_busier_account() -> None:
     assert counted.accounts == [AccountCrossingStats(SHOP, 5, 5, 2)]
 
 
-def test_split_is_recommended_for_an_account_with_many_counterparties() -> None:
-    pairs = [(FEES, bytes([number])) for number in range(PARTNERS_MAX + 1)]
-    (found,) = count_crossings(pairs, lambda account: int(account == FEES), 1).accounts
-    assert found.is_split_better
-    assert not count_crossings(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
+@pytest.mark.long
+async def test_both_commands_advise_the_same_splits_by_name(tmp_path: Path) -> None:
+    (tmp_path / "cluster.yml").write_bytes(msgspec.yaml.encode(config := two_groups(tmp_path)))
+    async with running(config) as cluster, AsyncClient(config.routers[0].grpc) as client:
+        fees, limited, customers = id_of_name("fees"), id_of_name("limited"), cluster.accounts(0, 150)
+        customers += cluster.accounts(1, 150)
+        accounts = [Account(fees, 1, name="fees"), Account(limited, 1, balance_max=10**9)]
+        (await client.create_accounts([*accounts, *(Account(customer, 1) for customer in customers)])).results()
+        await cluster.post(*(cluster.pay(payer, payee.bytes) for payer in customers for payee in (fees, limited)))
+        commands = ("groups", "advise"), ("groups", "add", "--check", "--split", "0", "--folder", str(tmp_path))
+        advice, check = [json.loads(await cluster.command(*words, "--json")) for words in commands]
+        expected = [{"account": id_text(fees.bytes), "name": "fees", "payments": 300, "now": True}]
+        assert advice["split"] == check["split"] == expected
+        assert advice["split_gain_max"] == check["split_now"]["gain_max"] > 1
+        assert sorted(account["advice"] for account in advice["accounts"]) == ["near", "split"]
+        for words in commands:
+            lines = (await cluster.command(*words)).splitlines()
+            assert ["name:fees", "300", "now"] in map(str.split, lines)
 
 
 @pytest.mark.long
@@ -66,7 +80,7 @@ async def test_groups_add_with_check_forecasts_the_cutover_and_changes_nothing(t
         assert (result["payments"], result["helps"]) == (150, "after_splits")
         assert 45 < result["added"]["crossing"] < 105
         assert result["now"]["crossing"] == result["added_and_split"]["crossing"] == 0
-        assert result["split"] == [{"account": id_text(shop), "payments": 150}]
+        assert result["split"] == [{"account": id_text(shop), "name": "", "payments": 150, "now": False}]
         assert (result["sample"]["transfers"], result["sample"]["read_rows"]) == (300, result["sample"]["period_rows"])
         assert "only after these accounts are split" in await cluster.command(*arguments)
     assert path.read_bytes() == text

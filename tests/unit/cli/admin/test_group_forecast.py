@@ -26,23 +26,34 @@ def predict(payments, split=frozenset()):
 def test_purchases_gain_from_a_new_group_only_after_their_shared_accounts_are_split() -> None:
     purchases = [(customer, SHOP, FEES) for customer in CUSTOMERS] + [(CUSTOMERS[0], SHOP)]
     result = predict(purchases)
-    assert (result.now.crossing, result.added.crossing, result.added_and_split.crossing) == (0, 100, 0)
-    assert (result.verdict, result.to_split) == ("after_splits", [(SHOP, 201), (FEES, 200)])
-    assert (result.estimate_gain(result.added), result.estimate_gain(result.added_and_split)) == (0.4, 1.79)
+    assert (result.now.before.crossing, result.added.before.crossing, result.added.after.crossing) == (0, 100, 0)
+    assert (result.verdict, result.now.accounts, result.added.accounts) == ("after_splits", {}, {SHOP: 201, FEES: 200})
+    assert (result.estimate_gain(after_splits=False), result.estimate_gain(after_splits=True)) == (0.4, 1.79)
     already_split = predict(purchases, {SHOP, FEES})
-    assert (already_split.verdict, already_split.to_split) == ("yes", [])
+    assert (already_split.verdict, already_split.added.accounts) == ("yes", {})
+
+
+@pytest.mark.parametrize("source", [0, 1])
+def test_new_group_is_not_credited_with_a_split_that_is_possible_already(source: int) -> None:
+    payments = [(customer, FEES) for customer in CUSTOMERS] * 3
+    placements = (lambda account: account[0] % 2, lambda account: 2 if account[0] % 4 == source + 2 else account[0] % 2)
+    result = forecast(payments, set(), {FEES}, placements, (source, 2, Fraction(1, 2)))
+    after_the_split = forecast(payments, {FEES}, set(), placements, (source, 2, Fraction(1, 2)))
+    assert result.estimate_gain(after_splits=True) == after_the_split.estimate_gain(after_splits=False) <= 2
+    assert (result.now.accounts, result.now.gain) == ({FEES: 600}, 4.5)
+    assert result.describe_verdict().startswith("split the accounts marked `now` first")
 
 
 def test_payments_between_random_customers_do_not_gain_and_propose_no_split() -> None:
     result = predict([(CUSTOMERS[number], CUSTOMERS[number - step]) for number in range(200) for step in (1, 2)])
-    assert (result.verdict, result.added.crossing, result.to_split) == ("no", 200, [])
+    assert (result.verdict, result.added.before.crossing, result.added.accounts) == ("no", 200, {})
 
 
 def test_third_group_does_not_help_payments_that_four_groups_serve_no_faster_than_two() -> None:
     payments = [(payer, payee) for payer in CUSTOMERS[:40] for payee in CUSTOMERS[40:80]]
     placements = (lambda account: account[0] % 2, lambda account: (0, 1, 2, 1)[account[0] % 4])
     result = forecast(payments, set(), set(), placements, (0, 2, Fraction(1, 2)))
-    assert (result.estimate_gain(result.added), result.verdict) == (1.0, "no")
+    assert (result.estimate_gain(after_splits=False), result.verdict) == (1.0, "no")
 
 
 def test_small_sample_gives_no_verdict() -> None:
