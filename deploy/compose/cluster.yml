@@ -14,4 +14,4 @@ groups:
       - {id: c, peer: "127.0.0.1:7103", grpc: "127.0.0.1:7203", link: "127.0.0.1:7303", folder: c}
 # Clients outside the container can reach only this port, so the router has no `link` and the replicas no `callers`.
 routers:
-  - {grpc: "0.0.0.0:7000"}
+  - {grpc: "0.0.0.0:7000", processes: 1} # Each process uses up to one core, and all share the port.

@@ -5,7 +5,7 @@ metadata:
   name: routers
   namespace: posting-engine
 spec:
-  replicas: 3
+  replicas: 3 # Each pod uses up to one core. Run enough that each stays below 70% after the loss of a zone.
   selector:
     matchLabels: {app: posting-engine-router}
   template:
