@@ -1,12 +1,14 @@
-"""`posting-engine bench`: the group of workloads, and the command that merges the results of several generators."""
+"""`posting-engine bench`: the group of workloads, and the commands that merge and compare their results."""
 
 from pathlib import Path
 
 import click
 
+from bench.commands.compare import compare
 from bench.commands.flows import contention, flows
 from bench.commands.load import hot_account, payroll, uniform
 from bench.commands.output import Outputs, output_options
+from bench.commands.replay import replay
 from bench.commands.scale_out import scale_out
 from bench.harness.report import build_load_report
 from bench.harness.results import merge_results
@@ -59,7 +61,9 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
         )
 
 
-@click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, contention, scale_out, merge])
+@click.group(
+    cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, contention, replay, scale_out, merge, compare]
+)
 def bench() -> None:
     """Measure throughput and latency under load.
 

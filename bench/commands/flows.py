@@ -1,7 +1,7 @@
 """`posting-engine bench flows` and `contention`: weighted mixes of reads and payments."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -173,7 +173,8 @@ def _run_workload(workload: str, load: FlowOptions, wallet: Wallet, accounts_sum
     outputs = Outputs(load.as_json, load.output, load.report)
     outputs.require_distinct()
     _validate(load)
-    with interrupt_on_signals(EXIT_SIGNALS), _provide_cluster(load, wallet) as (cluster, local_cluster):
+    clusters = provide_cluster(load, partial(_describe_permanent_changes, load, wallet), has_http=load.client == "http")
+    with interrupt_on_signals(EXIT_SIGNALS), clusters as (cluster, local_cluster):
         result = _run(load, wallet, cluster, local_cluster)
     pace = "at full speed" if load.rate is None else f"{load.rate:,g} flows per second"
     description = (
@@ -208,12 +209,14 @@ def _validate(load: FlowOptions) -> None:
 
 
 @contextmanager
-def _provide_cluster(load: FlowOptions, wallet: Wallet) -> Iterator[tuple[TargetCluster, BenchCluster | None]]:
+def provide_cluster(
+    load: options.RunOptions, describe: Callable[[bool, int], Iterator[str]], *, has_http: bool = False
+) -> Iterator[tuple[TargetCluster, BenchCluster | None]]:
+    """Yield the cluster that the options select, with its processes if it is temporary."""
     if uses_running_cluster(load.target):
-        describe = partial(_describe_permanent_changes, load, wallet)
         yield confirm_running_cluster(load.target, load.also, load.ledger, describe, is_confirmed=load.yes), None
         return
-    http_port = find_free_ports(1)[0] if load.client == "http" else None
+    http_port = find_free_ports(1)[0] if has_http else None
     shape = ClusterShape(load.groups, load.replicas, load.routers, load.port, http_port=http_port)
     deadline_s = load.target.deadline
     with run_temporary_cluster(shape, load.ledger, load.temp_folder, deadline_s, secure=load.secure) as clusters:

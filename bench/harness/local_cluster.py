@@ -1,16 +1,15 @@
 """Observes the processes of a benchmark cluster on this machine."""
 
 import asyncio
+import ssl
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import grpc
 
 from bench.harness.usage import ProcessUsage, bytes_on_disk, read_trees_cpu_s, read_usage, read_written_bytes
-from engine.config import load_config
 from operations.cluster_watch.watch import scrape
-from operations.common.cluster_file import FILE_NAME
-from operations.common.credentials import load_operator_credentials
+from operations.common.credentials import select_credentials
 
 _WORK_METRICS: Final = ("requests_total", "commit_index")
 
@@ -42,6 +41,8 @@ class BenchCluster(NamedTuple):
     gateway_pids: tuple[int, ...] = ()
     router_metrics: tuple[str, ...] = ()
     """Metrics address of each router."""
+    tls: ssl.SSLContext | None = None
+    """The same credentials for the metrics."""
 
     def read_server_cpu_s(self) -> float:
         """Return the CPU seconds that the replicas, the routers and the gateway have used so far."""
@@ -49,7 +50,7 @@ class BenchCluster(NamedTuple):
 
     def read_leader_work(self) -> LeaderWork | None:
         """Return the leaders' work so far, or None if some replica does not report its metrics."""
-        replicas = scrape(self.metrics).values()
+        replicas = scrape(self.metrics, self.tls).values()
         if len(replicas) < len(self.metrics):
             return None
         leaders = [metrics for metrics in replicas if metrics.total("is_leader")]
@@ -83,13 +84,15 @@ def parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
         raise RuntimeError(
             "the benchmark's cluster reported no nodes or no routers after its start: report this as a bug"
         )
+    identity = select_credentials(None, folder, None, None, None)
     cluster = BenchCluster(
         folder,
         str(state["router"]),
         tuple(node["pid"] for node in nodes),
         tuple(router["pid"] for router in routers),
         tuple(node["metrics"] for node in nodes if "metrics" in node),
-        load_operator_credentials(load_config(folder / FILE_NAME)),
+        identity.channel if identity else None,
+        tls=identity.tls if identity else None,
         router_metrics=tuple(router["metrics"] for router in routers if "metrics" in router),
     )
     if isinstance(gateway := state.get("gateway"), dict):

@@ -193,7 +193,7 @@ def _build_load_charts(result: RunResult, summary: Summary) -> Iterator[Chart]:
     bands = [ShadedBand("warm-up", -plan.warm_up_s, 0.0)] if plan.warm_up_s else []
     bands += [ShadedBand(stream.name, stream.begin_s, stream.end_s) for stream in plan.streams if stream.begin_s > 0]
     for index, stream in enumerate(plan.streams):
-        rates, latencies = _build_timeline(result, index, summary)
+        rates, latencies = build_timeline(result, index, summary)
         own_bands = bands if stream.begin_s <= 0 else []
         yield Chart(f"Throughput: {stream.name}", rates, Axes("seconds", "transfers per second", bands=own_bands))
         yield _build_latency_chart(f"Latency: {stream.name}", latencies, "seconds", own_bands)
@@ -216,7 +216,7 @@ def _build_latency_chart(title: str, series: Sequence[PlotSeries], x_label: str,
     return Chart(title, series, Axes(x_label, "milliseconds", log_y=is_wide, bands=bands))
 
 
-def _build_timeline(result: RunResult, index: int, summary: Summary) -> tuple[list[PlotSeries], list[PlotSeries]]:
+def build_timeline(result: RunResult, index: int, summary: Summary) -> tuple[list[PlotSeries], list[PlotSeries]]:
     """Return the throughput and the latency of one stream over time."""
     plan, stream, parts = result.plan, result.plan.streams[index], list_stream_results(result, index)
     rates: dict[str, list[tuple[float, float]]] = {"target": [], "posted": [], "refused or failed": []}

@@ -61,7 +61,7 @@ class ProcessTreeUsage(NamedTuple):
 
 def read_tree_usage(pid: int) -> ProcessTreeUsage:
     """Read the usage of a process and its descendants. Raise FileNotFoundError if the process has exited."""
-    members, cpu_s = _read_trees([pid])
+    members, cpu_s = _sum_trees([pid], _stat_fields())
     return ProcessTreeUsage(
         cpu_s,
         sum(map(_proportional_mb, members)),
@@ -71,12 +71,17 @@ def read_tree_usage(pid: int) -> ProcessTreeUsage:
 
 def read_trees_cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU seconds of unrelated processes and their descendants. A process that has exited counts as 0."""
-    return _read_trees(pids)[1]
+    return _sum_trees(pids, _stat_fields())[1]
 
 
-def _read_trees(pids: Iterable[int]) -> tuple[list[int], float]:
-    """Return the given processes followed by their descendants, and the CPU seconds of them all."""
+def read_each_tree_cpu_s(pids: Iterable[int]) -> dict[int, float]:
+    """Return the CPU seconds of each process together with its descendants, by process id."""
     fields = _stat_fields()
+    return {pid: _sum_trees([pid], fields)[1] for pid in pids}
+
+
+def _sum_trees(pids: Iterable[int], fields: dict[int, list[str]]) -> tuple[list[int], float]:
+    """Return the given processes followed by their descendants, and the CPU seconds of them all."""
     members = list(pids)
     for parent in members:
         members += [child for child, child_fields in fields.items() if int(child_fields[1]) == parent]

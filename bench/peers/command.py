@@ -2,10 +2,10 @@
 
 By default it first compares a wallet's flows (see `bench.peers.flows`), and then mixes of bare transfers.
 
-The systems take turns. Each measurement starts three new replicas that sync every acknowledged write, and callers use
-the system's own Python client. Callers first run at full speed. They then run at rising fixed rates until the system
-cannot keep up, with latency measured from each call's scheduled start. After each run, every balance is compared with
-the sum of the transfers.
+For bare transfers, the systems take turns. Each measurement starts three new replicas that sync every acknowledged
+write, and callers use the system's own Python client. Callers first run at full speed. They then run at rising fixed
+rates until the system cannot keep up, with latency measured from each call's scheduled start. After each run, every
+balance is compared with the sum of the transfers.
 """
 
 import argparse
@@ -29,10 +29,8 @@ from bench.options import (
     subset_type,
 )
 from bench.peers.engine import (
-    EnginePeer,
     EngineSystem,
     RunningEngine,
-    StandardGrpcPeer,
     require_server,
 )
 from bench.peers.figures import ENGINE_NAME, Runs, build_metrics, count_wrong_balances
@@ -41,6 +39,7 @@ from bench.peers.flows import (
     FLOW_SECONDS,
     add_flow_options,
     compare_flows,
+    find_option_problem,
     format_flow_tables,
     summarize_rounds,
 )
@@ -52,14 +51,12 @@ from bench.peers.postgres import FOLDER_MODE, Postgres
 from bench.peers.single_posts import PARTS, SinglePostOptions, compare_single_posts, format_table
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 
-STANDARD_GRPC: Final = "standard-grpc"
 POSTGRESQL: Final = "postgresql"
 TIGERBEETLE: Final = "tigerbeetle"
-ENGINE_CLIENTS: Final = {ENGINE_NAME: EnginePeer, STANDARD_GRPC: StandardGrpcPeer}
-SYSTEMS: Final = (*ENGINE_CLIENTS, POSTGRESQL)
+SYSTEMS: Final = (ENGINE_NAME, POSTGRESQL)
 WRONG_BALANCES: Final = "the balances do not match the posted transfers, so the results above are invalid"
 SECURITY_MODES: Final = ("plain", "tls")
-SHARED_OPTIONS: Final = frozenset({"rounds", "seconds", "accounts", "seed", "report", "rates"})
+SHARED_OPTIONS: Final = frozenset({"rounds", "seconds", "accounts", "seed", "report", "rates", "systems"})
 SECONDS: Final = 6.0
 SINGLE_POST_SECONDS: Final = 1.5
 
@@ -83,15 +80,11 @@ def main() -> None:
     for round_index in range(options.rounds):
         for mix in options.mixes:
             for name, system in systems.items():
-                if name == STANDARD_GRPC and not MIXES[mix].blocking:
-                    continue
                 is_last = round_index == options.rounds - 1
                 run = _measure_system(system, mix, options, rung_s=options.rung_s if is_last else 0.0)
                 runs.setdefault(mix, {}).setdefault(name, []).append(run)
                 print(f"round {round_index + 1}, {mix}: {name} at {run.per_s:,.0f} transfers a second", file=sys.stderr)
                 line = _write_report(runs, machine.figures(), options)
-    if not runs:
-        sys.exit(f"nothing was measured: {STANDARD_GRPC} needs --mixes callers or alone, and --server this engine")
     print(line)
     if count_wrong_balances(runs):
         sys.exit(WRONG_BALANCES)
@@ -99,9 +92,11 @@ def main() -> None:
 
 def _compare_flows(options: argparse.Namespace, machine: MachineConditions) -> str:
     """Print the tables of the flows to standard error, save their JSON line, and return it."""
-    rows = summarize_rounds(compare_flows(options))
+    rows = summarize_rounds(compare_flows(options, with_postgres=POSTGRESQL in options.systems))
     print(format_flow_tables(rows), file=sys.stderr)
-    settings = {name: getattr(options, name) for name in ("accounts", "history", "callers", "processes", "secure")}
+    settings = {
+        name: getattr(options, name) for name in ("accounts", "history", "processes", "router_processes", "secure")
+    }
     line = json.dumps({**machine.figures(), **settings, "flows": rows})
     (Path(options.report) / "flows.json").write_text(line + "\n")
     return line
@@ -142,13 +137,11 @@ def _select_systems(options: argparse.Namespace) -> dict[str, System]:
     client_certificates = certificates if any(certificates) else None
     if options.server:
         require_server(options.server, client_certificates)
+        return {ENGINE_NAME: RunningEngine(options.server, client_certificates)}
     systems: dict[str, System] = {}
     for name in options.systems:
-        if options.server:
-            if name in ENGINE_CLIENTS:
-                systems[name] = RunningEngine(options.server, client_certificates, ENGINE_CLIENTS[name])
-        elif name in ENGINE_CLIENTS:
-            systems[name] = EngineSystem(ENGINE_CLIENTS[name])
+        if name == ENGINE_NAME:
+            systems[name] = EngineSystem()
         elif find_postgres_bin() is None:
             sys.exit(f"{NOT_INSTALLED}; or leave it out: --systems {ENGINE_NAME}")
         else:
@@ -180,10 +173,7 @@ def _parse_options() -> argparse.Namespace:
         "--mixes", type=subset_type("mix", MIXES), help=f"run only these mixes of bare transfers: {','.join(MIXES)}"
     )
     parser.add_argument(
-        "--systems",
-        type=subset_type("system", SYSTEMS),
-        default=",".join(SYSTEMS),
-        help="comma-separated systems; standard-grpc is this engine called through generated blocking gRPC stubs",
+        "--systems", type=subset_type("system", SYSTEMS), default=",".join(SYSTEMS), help="comma-separated systems"
     )
     parser.add_argument(
         "--single-posts",
@@ -231,8 +221,8 @@ def _parse_options() -> argparse.Namespace:
         parser.error(f"--{min(names).replace('_', '-')} applies only to the flows: add --flows")
     if options.flows is not None and (names := changed - FLOW_OPTIONS - SHARED_OPTIONS):
         parser.error(f"--{min(names).replace('_', '-')} does not apply to --flows: leave it out")
-    if options.secure and "http" in options.clients:
-        parser.error("the gateway of a secure cluster needs tokens: measure --secure and --clients http separately")
+    if problem := find_option_problem(options):
+        parser.error(problem)
     if options.single_posts and (options.server or options.tigerbeetle):
         parser.error("--single-posts starts its own clusters and PostgreSQL: leave --server and --tigerbeetle out")
     if options.server and options.tigerbeetle:

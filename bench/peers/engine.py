@@ -2,10 +2,9 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from functools import partial
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import grpc
 import numpy as np
@@ -23,7 +22,6 @@ from operations.common.connection import Server
 from postingengine import Account, AsyncClient, Client
 from postingengine.certificates import credentials_of
 from postingengine.results import TOOK_EFFECT_MAX, Result
-from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
 
 RESPONSE_S_MAX: Final = 10.0
 
@@ -97,70 +95,6 @@ class EnginePeer:
             return (await asyncio.to_thread(read_balances, client, ids))[:, 0]
 
 
-class StandardGrpcPeer(EnginePeer):
-    """Calls the engine through generated gRPC stubs, as a client in any other language would."""
-
-    shares_channel = True
-    """Whether the callers on one event loop share a connection."""
-
-    def prepare_call(self, words: Words) -> Call:
-        """Build the request for one transfer, shape (1, 16)."""
-        call = super().prepare_call(words)
-        transfer = transfer_pb2.Transfer(
-            id=call.id,
-            debit_account=call.debit,
-            credit_account=call.credit,
-            amount=types_pb2.Uint128(low=call.amount),
-            ledger=LEDGER,
-            kind=transfer_pb2.TRANSFER_KIND_POST,
-        )
-        return posting_service_pb2.PostTransfersRequest(transfers=[transfer])
-
-    @asynccontextmanager
-    async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
-        """Yield `count` callers that post through the generated asyncio stub."""
-        credentials, options = self._credentials(), (("grpc.use_local_subchannel_pool", 1),)
-
-        async def post(stub: Any, request: Call) -> None:
-            _require_stub_posted(await stub.PostTransfers(request, timeout=DEADLINE_S))
-
-        async with AsyncExitStack() as stack:
-            stubs = []
-            for _ in range(1 if self.shares_channel else count):
-                channel = await stack.enter_async_context(
-                    grpc.aio.insecure_channel(self._address, options)
-                    if credentials is None
-                    else grpc.aio.secure_channel(self._address, credentials, options)
-                )
-                await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
-                stubs.append(posting_service_pb2_grpc.PostingServiceStub(channel))
-            yield [partial(post, stubs[index % len(stubs)]) for index in range(count)]
-
-    @contextmanager
-    def blocking_caller(self) -> Iterator[BlockingPoster]:
-        """Open a gRPC channel, and yield a blocking caller that posts through the generated stub."""
-        credentials = self._credentials()
-        new_channel = (
-            grpc.insecure_channel(self._address)
-            if credentials is None
-            else grpc.secure_channel(self._address, credentials)
-        )
-        with new_channel as channel:
-            stub = posting_service_pb2_grpc.PostingServiceStub(channel)
-            yield lambda request: _require_stub_posted(stub.PostTransfers(request, timeout=DEADLINE_S))
-
-
-class SeparateChannelsPeer(StandardGrpcPeer):
-    """Calls the engine through generated gRPC stubs, with one connection per caller."""
-
-    shares_channel = False
-
-
-def _require_stub_posted(response: posting_service_pb2.PostTransfersResponse) -> None:
-    if not response.results or not 1 <= response.results[0].outcome <= TOOK_EFFECT_MAX:
-        raise NotPosted(str(response))
-
-
 def _require_posted(result: Result) -> None:
     if not result.posted:
         raise NotPosted(f"a transfer ended as {result.outcome.name}")
@@ -187,14 +121,11 @@ class EngineServers:
 class EngineSystem:
     """Starts this engine as one group of three replicas and a router."""
 
-    def __init__(self, callers: type[EnginePeer] = EnginePeer) -> None:
-        self._callers = callers
-
     @contextmanager
     def running(self, folder: Path) -> Iterator[EngineServers]:
         """Run the cluster with `posting-engine up` for the duration of the block."""
         with running_cluster(folder, replicas=3) as cluster:
-            yield EngineServers(cluster, self._callers(cluster.router))
+            yield EngineServers(cluster, EnginePeer(cluster.router))
 
 
 def require_server(address: str, certificates: Certificates | None) -> None:
@@ -207,8 +138,8 @@ def require_server(address: str, certificates: Certificates | None) -> None:
 class RunningEngine:
     """An existing cluster that is known only by its address, so its resource usage cannot be measured."""
 
-    def __init__(self, address: str, certificates: Certificates | None, callers: type[EnginePeer] = EnginePeer) -> None:
-        self.peer: Peer = callers(address, certificates)
+    def __init__(self, address: str, certificates: Certificates | None) -> None:
+        self.peer: Peer = EnginePeer(address, certificates)
 
     @contextmanager
     def running(self, folder: Path) -> Iterator[RunningEngine]:

@@ -49,7 +49,19 @@ def _select_page(condition: str, order: str) -> str:
     )
 
 
-_RECENT: Final = _select_page("true", "DESC")
+STATEMENTS: Final = {
+    "post": "SELECT pay($1, $2, $3, $4)",
+    "described": "SELECT pay($1, $2, $3, $4, $5, $6, $7)",
+    "chain": "SELECT pay_chain($1, $2, $3, $4, $5)",
+    "reserve": "SELECT reserve($1, $2, $3, $4)",
+    "commit": "SELECT commit_reservation($1, $2, $3, $4, $5)",
+    "pay_from": "SELECT pay_from($1, $2, $3, $4, $5, $6)",
+    "commit_from": "SELECT commit_from($1, $2, $3, $4, $5, $6)",
+    "balance": "SELECT posted, reserved, may_overdraw, id FROM account WHERE id = $1",
+    "lookup": "SELECT amount, * FROM transfer WHERE id = $1",
+    "recent": _select_page("true", "DESC"),
+}
+"""The statements that the Go program sends too."""
 _HOLDS: Final = _select_page("is_open", "ASC")
 _STATEMENT: Final = f"""
     SELECT (sum(CASE debit WHEN $1 THEN -moved ELSE moved END) OVER (ORDER BY booked_at))::bigint, *
@@ -149,40 +161,39 @@ class _PostgresLedger:
     async def post(self, leg: Leg, order: str = "") -> bool:
         if order:
             texts = (order, DESCRIPTION, json.dumps({METADATA_KEY: order}))
-            return any(await self._select("SELECT pay($1, $2, $3, $4, $5, $6, $7)", *leg, *texts))
-        return any(await self._select("SELECT pay($1, $2, $3, $4)", *leg))
+            return any(await self._select(STATEMENTS["described"], *leg, *texts))
+        return any(await self._select(STATEMENTS["post"], *leg))
 
     async def post_with_balances(self, leg: Leg) -> int | None:
-        rows = await self._select("SELECT pay($1, $2, $3, $4)", *leg)
+        rows = await self._select(STATEMENTS["post"], *leg)
         return rows[0][0] if rows else None
 
     async def post_chain(self, legs: Sequence[Leg], originals: Sequence[UUID] = ()) -> bool:
         arrays = [list(column) for column in (*zip(*legs, strict=True), originals)]
-        return any(await self._select("SELECT pay_chain($1, $2, $3, $4, $5)", *arrays))
+        return any(await self._select(STATEMENTS["chain"], *arrays))
 
     async def reserve(self, leg: Leg, expires_after_s: int) -> bool:
-        return any(await self._select("SELECT reserve($1, $2, $3, $4)", *leg))
+        return any(await self._select(STATEMENTS["reserve"], *leg))
 
     async def commit(self, reservation: UUID, leg: Leg) -> bool:
-        return any(await self._select("SELECT commit_reservation($1, $2, $3, $4, $5)", *leg, reservation))
+        return any(await self._select(STATEMENTS["commit"], *leg, reservation))
 
     async def post_from(self, first_source: UUID, leg: Leg) -> int | None:
-        parts = await self._select("SELECT pay_from($1, $2, $3, $4, $5)", *leg, first_source)
+        parts = await self._select(STATEMENTS["pay_from"], *leg, first_source, False)
         return parts[0] if parts else None
 
     async def read_balance(self, account: UUID) -> int:
-        query = "SELECT posted, reserved, may_overdraw, id FROM account WHERE id = $1"
-        return int((await self._select(query, account))[0])
+        return int((await self._select(STATEMENTS["balance"], account))[0])
 
     async def read_past_balance(self, account: UUID, time_ns: int) -> int:
         return int((await self._select(_PAST_BALANCE, account, _EPOCH + timedelta(microseconds=time_ns // 1000)))[0])
 
     async def read_amount(self, transfer: UUID) -> int | None:
-        amounts = await self._select("SELECT amount, * FROM transfer WHERE id = $1", transfer)
+        amounts = await self._select(STATEMENTS["lookup"], transfer)
         return amounts[0] if amounts else None
 
     async def list_recent(self, account: UUID) -> Sequence[int]:
-        return await self._select(_RECENT, account)
+        return await self._select(STATEMENTS["recent"], account)
 
     async def list_entries(self, account: UUID) -> Sequence[int]:
         return await self._select(_STATEMENT, account)

@@ -95,10 +95,11 @@ BEGIN
     RETURN pay(_id, _debit, _credit, _amount) IS NOT NULL;
 END $$;
 
--- Returns the part that _first_source pays.
-CREATE FUNCTION pay_from(_id uuid, _debit uuid, _credit uuid, _amount bigint, _first_source uuid)
+-- Pays or reserves from two sources, and returns the part of _first_source. The second leg's id is a hash of _id.
+CREATE FUNCTION pay_from(_id uuid, _debit uuid, _credit uuid, _amount bigint, _first_source uuid, _reserves boolean)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
+    second_id uuid := md5(uuid_send(_id));
     first_part bigint;
     balances bigint[];
 BEGIN
@@ -107,7 +108,28 @@ BEGIN
     IF NOT FOUND THEN
         SELECT least(posted - reserved, _amount) INTO first_part FROM account WHERE id = _first_source;
     END IF;
-    balances := pay(_id, _first_source, _credit, first_part);
-    balances := pay(md5(uuid_send(_id))::uuid, _debit, _credit, _amount - first_part);
+    IF _reserves THEN
+        PERFORM reserve(_id, _first_source, _credit, first_part), reserve(second_id, _debit, _credit, _amount - first_part);
+    ELSE
+        balances := pay(_id, _first_source, _credit, first_part);
+        balances := pay(second_id, _debit, _credit, _amount - first_part);
+    END IF;
     RETURN first_part;
+END $$;
+
+CREATE FUNCTION commit_from(_id uuid, _debit uuid, _credit uuid, _amount bigint, _reservation uuid, _first_source uuid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    first_part bigint;
+BEGIN
+    PERFORM id FROM account WHERE id IN (_first_source, _debit, _credit) ORDER BY id FOR NO KEY UPDATE;
+    SELECT least(amount, _amount) INTO first_part FROM transfer WHERE id = _reservation;
+    IF NOT (
+        commit_reservation(_id, _first_source, _credit, first_part, _reservation) AND commit_reservation(
+            md5(uuid_send(_id))::uuid, _debit, _credit, _amount - first_part, md5(uuid_send(_reservation))::uuid
+        )
+    ) THEN
+        RAISE check_violation USING MESSAGE = 'the reservation is not open, or is too small';
+    END IF;
+    RETURN true;
 END $$;

@@ -20,10 +20,9 @@ from bench.harness.batches import account_ids
 from bench.harness.local_cluster import BenchCluster
 from bench.harness.sending import compute_latency_ms
 from bench.peers.callers import start_blocking_callers
-from bench.peers.empty_server import running_empty_server
-from bench.peers.engine import EnginePeer, EngineServers, SeparateChannelsPeer, StandardGrpcPeer
-from bench.peers.measuring import CALLERS, Books, FullSpeedRun, PeerLoad
-from bench.peers.mixes import MIXES, PeerWorkload
+from bench.peers.engine import EnginePeer, EngineServers
+from bench.peers.measuring import Books, FullSpeedRun, PeerLoad
+from bench.peers.mixes import MIXES
 from bench.peers.peer import Certificates
 from bench.peers.postgres import FOLDER_MODE, Postgres
 from bench.uniform_load import account_groups
@@ -34,23 +33,20 @@ from operations.common.credentials import OPERATOR
 
 REPLICAS: Final = 3
 POSTGRESQL: Final = "PostgreSQL"
-EMPTY_CALL: Final = "empty call"
 _ALONE: Final = MIXES["alone"]._replace(warm_up_posts=100)
-_STUB: Final = PeerWorkload("generated stub, 64 in flight", 1, 64, 1000)
 
-PARTS: Final = {"alone": 1, "callers": 1, "stub": 1, "two-groups": 2}
+PARTS: Final = {"alone": 1, "callers": 1, "two-groups": 2}
 """The parts of the comparison, each with the number of groups in its cluster."""
 
 Figure = Callable[[FullSpeedRun], float]
 
 
 class Row(NamedTuple):
-    """One figure of the engine, and the same figure of the system that it is compared with."""
+    """One figure of the engine, and the same figure of PostgreSQL."""
 
     name: str
     unit: str
     engine: float
-    baseline_name: str
     baseline: float
 
     @property
@@ -94,7 +90,6 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
                 asyncio.run(system.servers.peer.create_accounts(ids))
             if groups == 1:
                 rows += _one_group_rows(systems[0], systems[1], options)
-                rows += _stub_rows(cluster, systems[0].books, options) if "stub" in options.parts else ()
             else:
                 rows += _two_group_rows(systems[0], systems[1], options)
             differences += sum(system.books.count_wrong_balances(system.servers.peer) for system in systems)
@@ -118,18 +113,6 @@ def _two_group_rows(engine: PeerLoad, postgres: PeerLoad, options: SinglePostOpt
     yield _row("two groups, between the groups, p50", "ms", _latency_ms(50), between, theirs)
 
 
-def _stub_rows(cluster: BenchCluster, books: Books, options: SinglePostOptions) -> Iterator[Row]:
-    caller = _certificates(cluster, client_name(OPERATOR))
-    loads = [
-        PeerLoad(EngineServers(cluster, peer_type(cluster.router, caller)), books, _STUB)
-        for peer_type in (StandardGrpcPeer, SeparateChannelsPeer)
-    ]
-    with running_empty_server(_certificates(cluster, router_name(0)), caller) as empty:
-        shared, separate, baseline = _take_turns([*loads, PeerLoad(empty, Books(books.ids, 0), _STUB)], options)
-    for name, runs in (("1 connection", shared), ("64 connections", separate)):
-        yield _row(f"plain stub, 64 in flight, {name}", "server CPU µs", _server_cpu_us, runs, baseline, EMPTY_CALL)
-
-
 def _take_turns(loads: Sequence[PeerLoad], options: SinglePostOptions) -> list[list[FullSpeedRun]]:
     """Run the loads one after another in each round, and return the runs of each load."""
     print_progress(f"{loads[0].mix.title}, {options.rounds} rounds")
@@ -148,23 +131,14 @@ def _take_turns(loads: Sequence[PeerLoad], options: SinglePostOptions) -> list[l
 
 
 def _row(
-    name: str,
-    unit: str,
-    figure: Figure,
-    runs: Sequence[FullSpeedRun],
-    baseline_runs: Sequence[FullSpeedRun],
-    baseline_name: str = POSTGRESQL,
+    name: str, unit: str, figure: Figure, runs: Sequence[FullSpeedRun], baseline_runs: Sequence[FullSpeedRun]
 ) -> Row:
     engine, baseline = (statistics.median(map(figure, series)) for series in (runs, baseline_runs))
-    return Row(name, unit, engine, baseline_name, baseline)
+    return Row(name, unit, engine, baseline)
 
 
 def _latency_ms(percent: float) -> Figure:
     return lambda run: compute_latency_ms(run.load.timings, percent)
-
-
-def _server_cpu_us(run: FullSpeedRun) -> float:
-    return sum(cpu_us for name, cpu_us in run.cpu_us.items() if name != CALLERS)
 
 
 def _certificates(cluster: BenchCluster, name: str) -> Certificates | None:
@@ -187,9 +161,9 @@ def _accounts_in_alternating_groups(cluster: BenchCluster, options: SinglePostOp
 
 def format_table(comparisons: Mapping[str, Comparison]) -> str:
     """Return the rows of each security mode as a text table."""
-    lines = [f"{'':8}{'':42}{'engine':>9}{'baseline':>10}{'ratio':>7}"]
+    lines = [f"{'':8}{'':42}{'engine':>9}{POSTGRESQL:>11}{'ratio':>7}"]
     for mode, comparison in comparisons.items():
         for row in comparison.rows:
-            figures = f"{row.engine:9.5g}{row.baseline:10.5g}{row.ratio:7.2f}"
-            lines.append(f"{mode:8}{row.name:42}{figures}  {row.unit}, against {row.baseline_name}")
+            figures = f"{row.engine:9.5g}{row.baseline:11.5g}{row.ratio:7.2f}"
+            lines.append(f"{mode:8}{row.name:42}{figures}  {row.unit}")
     return "\n".join(lines)

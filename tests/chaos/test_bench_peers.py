@@ -12,12 +12,14 @@ import psycopg
 import pytest
 
 from bench.harness.batches import account_ids, build_commits, build_reserves, uniform_batch
+from bench.peers.go_process import GO_CLIENTS, GO_FLOWS
 from bench.peers.mixes import MIXES
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 from engine.core.formats.records import Words
 from tests.support.apps.bench_run import RunBenchmark
+from tests.support.clients.builds import GO_PACKAGES, require_packages
 
 ACCOUNTS = account_ids(20, 1)
 STRANGER = np.array([7, 7], np.uint64)
@@ -131,7 +133,7 @@ def test_single_post_benchmark_measures_every_baseline_comparison_with_tls(
     figures: Any = json.loads(done.stdout)
     rows = figures["single_posts"]["tls"]
     assert figures["differences"] == 0
-    assert [row["baseline_name"] for row in rows].count("PostgreSQL") == 5 and len(rows) == 7
+    assert len(rows) == 5
     assert all(row["ratio"] > 0 for row in rows)
 
 
@@ -139,10 +141,26 @@ def test_payment_flow_benchmark_compares_with_postgres_through_every_client(
     tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bench.peers.flows.REPLICAS", 1)
-    short = "--flows all --groups 1 --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
-    clients = "asyncio,blocking,grpc,http"
-    done = bench_run("bench.peers", *short.split(), "--clients", clients, "--report", str(tmp_path))
+    short = "--flows all --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
+    done = bench_run("bench.peers", *short.split(), "--clients", "asyncio,blocking,http", "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     assert [(row["client"], row["system"], row["warnings"]) for row in json.loads(done.stdout)["flows"]] == [
-        (client, system, []) for client in clients.split(",") for system in ("PostgreSQL", "1 group")
+        *((client, system, []) for client in ("asyncio", "blocking") for system in ("PostgreSQL", "1 group")),
+        ("http", "1 group", []),
     ]
+
+
+def test_go_callers_send_every_flow_through_every_interface_and_leave_the_right_balances(
+    tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require_packages((*GO_PACKAGES, "golang-github-jackc-pgx-v4-dev"))
+    monkeypatch.setattr("bench.peers.flows.REPLICAS", 1)
+    short = f"--flows {','.join(GO_FLOWS)} --rounds 1 --seconds 0.6 --accounts 300 --history 100 --callers 8 --secure"
+    done = bench_run("bench.peers", *short.split(), "--clients", ",".join(GO_CLIENTS), "--report", str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    postgres, *engine_rows = json.loads(done.stdout)["flows"]
+    assert list(postgres["process_cpu_us"]) == ["primary", "standby one", "standby two"]
+    assert tuple(row["client"] for row in engine_rows) == GO_CLIENTS
+    for row in engine_rows:
+        assert min(row["ratio"], row["records_per_1000"], row["requests_per_1000"]) > 0
+        assert sum(row["process_cpu_us"].values()) == pytest.approx(row["server_cpu_us"], abs=0.1)

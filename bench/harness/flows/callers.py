@@ -8,6 +8,7 @@
 
 import asyncio
 import itertools
+import random
 import signal
 import time
 from bisect import bisect
@@ -65,10 +66,21 @@ class Turn(NamedTuple):
     """The due times of a fixed rate, or None for full speed."""
     arrivals: Arrivals = "even"
 
+    def draw_due_times(self, seeds: random.Random) -> Iterator[float] | None:
+        """Return the start times of the flows, or None for full speed."""
+        if self.schedule is None:
+            return None
+        if self.arrivals == "even":
+            return self.schedule.even_times()
+        # The warm-up is drawn separately, so that the measured time gets exactly the requested number of flows.
+        rng = np.random.default_rng(seeds.getrandbits(64))
+        parts = self.schedule._replace(end_s=self.begin_s), self.schedule._replace(begin_s=self.begin_s)
+        return itertools.chain.from_iterable(part.poisson_times(rng) for part in parts)
+
 
 @dataclass
 class Tally:
-    """The counts of one measurement. Only `completed` and the latencies exclude the warm-up."""
+    """The counts of one measurement. Only `completed`, `by_second` and the latencies exclude the warm-up."""
 
     completed: Counter[str] = field(default_factory=Counter)
     """The flows that succeeded during the measured time, by name."""
@@ -80,11 +92,23 @@ class Tally:
     """See `Flows.outcomes`."""
     total: int = 0
     """All flows that succeeded."""
+    by_second: Counter[int] = field(default_factory=Counter)
+    """The flows of `completed`, by the second in which they ended."""
+
+    def record(self, name: str, turn: Turn, began_s: float, *, has_succeeded: bool) -> None:
+        """Count a flow that has just ended."""
+        self.total += has_succeeded
+        if (ended_s := time.monotonic()) >= turn.begin_s:
+            self.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
+            if has_succeeded and ended_s <= turn.end_s:
+                self.completed[name] += 1
+                self.by_second[int(ended_s - turn.begin_s)] += 1
 
     def add(self, other: Tally) -> None:
         """Add the counts of another process."""
         self.total += other.total
         self.completed.update(other.completed)
+        self.by_second.update(other.by_second)
         self.failures.update(other.failures)
         self.outcomes.update(other.outcomes)
         self.wrong_responses.update(other.wrong_responses)
@@ -108,23 +132,14 @@ class Callers:
         """Run flows until the end of the turn, and wait for the flows in progress."""
         tally, self._scheduler = Tally(), Scheduler(turn.callers, turn.end_s)
         self._flows.outcomes = tally.outcomes
-        await self._scheduler.run(self._draw_flows(turn.mix), partial(self._call, turn, tally), self._draw_times(turn))
+        due_times_s = turn.draw_due_times(self._flows.random)
+        await self._scheduler.run(self._draw_flows(turn.mix), partial(self._call, turn, tally), due_times_s)
         return tally
 
     def _draw_flows(self, mix: Mix) -> Iterator[str]:
         names, thresholds = list(mix.shares), list(itertools.accumulate(mix.shares.values()))[:-1]
         while not self._is_stopped and len(self._flows.unresolved_writes) < UNRESOLVED_WRITES_MAX:
             yield names[bisect(thresholds, self._flows.random.random())]
-
-    def _draw_times(self, turn: Turn) -> Iterator[float] | None:
-        if turn.schedule is None:
-            return None
-        if turn.arrivals == "even":
-            return turn.schedule.even_times()
-        # The warm-up is drawn separately, so that the measured time gets exactly the requested number of flows.
-        rng = np.random.default_rng(self._flows.random.getrandbits(64))
-        parts = turn.schedule._replace(end_s=turn.begin_s), turn.schedule._replace(begin_s=turn.begin_s)
-        return itertools.chain.from_iterable(part.poisson_times(rng) for part in parts)
 
     async def _call(self, turn: Turn, tally: Tally, name: str, start: Start) -> None:
         # A wait for a free caller counts as latency. A timer's rounding to milliseconds, up or down, does not.
@@ -137,10 +152,7 @@ class Callers:
             tally.failures[f"{name}: {error}"] += 1
         except Fault as fault:
             tally.failures[f"{name}: {fault.reason or fault.told.code.name}"] += 1
-        tally.total += has_succeeded
-        if (ended_s := time.monotonic()) >= turn.begin_s:
-            tally.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
-            tally.completed[name] += has_succeeded and ended_s <= turn.end_s
+        tally.record(name, turn, began_s, has_succeeded=has_succeeded)
 
 
 def run_job(job: Job, benchmark: Connection) -> None:

@@ -36,13 +36,13 @@ class EngineSystem(NamedTuple):
             with report_progress("creating", len(wallet.accounts), "accounts") as advance:
                 for ids in _split_accounts(wallet):
                     accounts = [self._build_account(wallet, account_id) for account_id in ids]
-                    _require_accepted(created := client.create_accounts(accounts, timeout_s=PRELOAD_TIMEOUT_S))
+                    require_accepted(created := client.create_accounts(accounts, timeout_s=PRELOAD_TIMEOUT_S))
                     wallet.homes += (result.group for result in created.results())
                     advance(len(ids))
             with report_progress("preloading", wallet.deposit_count + wallet.history) as advance:
                 for batch in wallet.generate_preload():
                     results = client.post_batch(self._pack(batch), timeout_s=PRELOAD_TIMEOUT_S)
-                    booked_at_ns = max(booked_at_ns, _require_accepted(results))
+                    booked_at_ns = max(booked_at_ns, require_accepted(results))
                     advance(len(results))
         return booked_at_ns
 
@@ -68,7 +68,7 @@ def _split_accounts(wallet: Wallet) -> Iterator[list[UUID]]:
         yield wallet.accounts[first : first + ACCOUNTS_PER_CALL]
 
 
-def _require_accepted(batch: BatchResults) -> int:
+def require_accepted(batch: BatchResults) -> int:
     """Return the last booking time. Raises `Fault` or `EngineStopped` unless every item took effect."""
     _, timestamps, outcomes, _, _ = zip(*PACKED_RESULT.iter_unpack(batch.packed), strict=True)
     if batch.faults or max(outcomes) > TOOK_EFFECT_MAX:

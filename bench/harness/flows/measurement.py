@@ -43,6 +43,8 @@ class Measurement(Struct):
     records_per_1000: float | None = None
     """The leaders' requests and log records per 1,000 flows, or per 1,000 payments if `refused_share` is known."""
     refused_share: float | None = None
+    completed_by_second: list[int] = []
+    """The flows that succeeded in each complete second of the measured time."""
 
     @property
     def is_sustained(self) -> bool:
@@ -74,6 +76,7 @@ def summarize_tally(
         round(work.requests / thousands, 1) if work and thousands else None,
         round(work.records / thousands, 1) if work and thousands else None,
         round(tally.outcomes["refused"] / payments, 3) if payments else None,
+        [tally.by_second[second] for second in range(int(measured_s))],
     )
 
 

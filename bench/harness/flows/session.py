@@ -101,15 +101,20 @@ class Session:
         jobs = [
             Job(connector, self._wallet, next(self._process_numbers), self._preloaded_at_ns) for connector in connectors
         ]
-        with start_load_processes(run, jobs) as processes:
-            for process in processes:
-                self._receive(process)
+        with start_load_processes(run, jobs) as processes, self.use_processes(processes):
             yield processes
-            for process in processes:
-                process.send(None)
-            for completion in map(self._receive, processes):
-                self._changes.add(completion.changes)
-                self._unresolved_count += completion.unresolved_count
+
+    @contextmanager
+    def use_processes(self, processes: Sequence[LoadProcess]) -> Iterator[None]:
+        """Wait until started processes are ready. On exit, collect their balance changes."""
+        for process in processes:
+            self._receive(process)
+        yield
+        for process in processes:
+            process.send(None)
+        for completion in map(self._receive, processes):
+            self._changes.add(completion.changes)
+            self._unresolved_count += completion.unresolved_count
 
     def measure(self, loads: Sequence[Load], warm_up_s: float, duration_s: float) -> list[Measurement]:
         """Run the loads at the same time, and return one measurement per load."""

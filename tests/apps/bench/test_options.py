@@ -25,6 +25,8 @@ def test_benchmark_help_shows_the_command_and_the_default_of_every_option(bench_
         (["bench.peers", "--flows", "nonsense"], "'nonsense' is not a flow"),
         (["bench.peers", "--flows", "--payer-during", "recent"], "recent has no rate"),
         (["bench.peers", "--flows", "--mixes", "bulk"], "--mixes does not apply to --flows"),
+        (["bench.peers", "--flows", "holds"], "the client grpc does not send the flow holds"),
+        (["bench.peers", "--flows", "basket", "--clients", "http"], "the client http does not send the flow basket"),
         (["bench.peers", "--secure"], "add --flows"),
         (["bench.peers", "--seconds", "nan"], "nan is not a number of seconds"),
         (["bench.peers", "--seconds", "0"], "within 0 seconds nothing can be measured"),

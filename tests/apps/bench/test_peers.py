@@ -164,7 +164,7 @@ def test_benchmark_runs_repeated_rounds_against_an_existing_cluster(
     assert figures["differences"] == 0
     assert {mix: sorted(found) for mix, found in figures["mixes"].items()} == {
         "holds": ["posting-engine", "ratios"],
-        "alone": ["posting-engine", "ratios", "standard-grpc"],
+        "alone": ["posting-engine", "ratios"],
     }
     ramps = [
         of_one["ramp"] for found in figures["mixes"].values() for name, of_one in found.items() if name != "ratios"
@@ -172,12 +172,6 @@ def test_benchmark_runs_repeated_rounds_against_an_existing_cluster(
     assert all(ramp[0]["due_per_s"] == 40 for ramp in ramps)
     assert "memory_mb" not in figures["mixes"]["alone"]["posting-engine"]  # of servers that ran before
     assert "<td class='number'>?</td>" in (tmp_path / "peers.html").read_text()
-
-
-def test_benchmark_fails_if_its_options_select_nothing_to_measure(bench_run: RunBenchmark) -> None:
-    done = bench_run("bench.peers", "--systems", "standard-grpc", "--mixes", "bulk")
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "nothing was measured" in done.stderr
 
 
 # -- TigerBeetle: what its client offers without a server

@@ -132,7 +132,7 @@ def test_benchmark_report_lists_each_flow_and_warns_of_failures_and_a_missed_tar
 def test_random_arrivals_are_uneven_but_keep_the_number_of_measured_flows():
     begin_s = 2000
     turn = Turn(parse_mix("post"), 1, begin_s, math.inf, Schedule(0.1, begin_s - 500, begin_s + 1000), "poisson")
-    due_times_s = list(Callers(Flows(MemoryLedger(), WALLET, 1, 1))._draw_times(turn))
+    due_times_s = list(turn.draw_due_times(Flows(MemoryLedger(), WALLET, 1, 1).random))
     gaps_s = [later - earlier for earlier, later in pairwise(due_times_s)]
     assert (len(due_times_s), sum(due_s >= begin_s for due_s in due_times_s)) == (150, 100)
     assert 0 <= min(gaps_s) < 1 and max(gaps_s) > 25
