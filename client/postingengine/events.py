@@ -24,7 +24,7 @@ from postingengine.metadata import decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.statements import Side
-from postingengine.v1.event_pb2 import EventPayment, SubscribeResponse
+from postingengine.v1.event_pb2 import EventPayment, EventTexts, SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 
 
@@ -384,7 +384,7 @@ class EventBatch:
             yield from _list_entries(event, event_sides, place or Place(event.position, 0))
             place = Place(event.position + 1, event.journal_time)
 
-    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912, PLR0915 - a call per event would be slow.
+    def _decode_events(self) -> Iterator[Event]:
         names = ("", *self._answer.callers)
         requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
@@ -426,18 +426,7 @@ class EventBatch:
                 position,
             )
             if texts and index in texts:
-                event_texts = texts[index]
-                event = event._replace(
-                    reference=reference_told(reference, event_texts.reference_text), description=event_texts.description
-                )
-                if event_texts.metadata:
-                    event.metadata = decode_metadata(event_texts.metadata)
-                if event_texts.replaces_metadata:
-                    event.replaces_metadata = True
-                if event_texts.HasField("new_description"):
-                    event.new_description = event_texts.new_description
-                if event_texts.redacted:
-                    event.redacted = True
+                event = _add_texts(event, reference, texts[index])
             while later_origins and later_origins[-1].position <= position:
                 origin = later_origins.pop()
             event.before, event._origin = places_before, origin
@@ -465,6 +454,19 @@ class EventBatch:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))
             yield event
+
+
+def _add_texts(event: Event, reference: bytes, texts: EventTexts) -> Event:
+    event = event._replace(reference=reference_told(reference, texts.reference_text), description=texts.description)
+    if texts.metadata:
+        event.metadata = decode_metadata(texts.metadata)
+    if texts.replaces_metadata:
+        event.replaces_metadata = True
+    if texts.HasField("new_description"):
+        event.new_description = texts.new_description
+    if texts.redacted:
+        event.redacted = True
+    return event
 
 
 def _list_entries(event: Event, sides: int, place_before: Place) -> Iterator[Event]:

@@ -13,7 +13,7 @@ SAMPLED_CALLS_MIN: Final = 128
 """With fewer running calls, a duration says little about the load."""
 REFUSING_CALLS_MIN: Final = 2 * SAMPLED_CALLS_MIN
 """Calls are always admitted below this number, so that the estimate keeps getting samples."""
-DEADLINE_SHARE_MAX: Final = 0.4
+REMAINING_SHARE_MAX: Final = 0.4
 """The share of a call's remaining time that its predicted duration may take."""
 _RISE: Final = 1.02
 _FALL: Final = 0.94
@@ -35,7 +35,7 @@ class DurationEstimate:
         """Return whether a call that starts now would finish well before its deadline, if it has one."""
         if running_count < REFUSING_CALLS_MIN or remaining_s is None:
             return True
-        return running_count * self._s_per_running_call <= DEADLINE_SHARE_MAX * remaining_s
+        return running_count * self._s_per_running_call <= REMAINING_SHARE_MAX * remaining_s
 
 
 def build_overload_error(running_count: int) -> CallFailed:

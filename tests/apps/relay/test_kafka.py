@@ -1,8 +1,6 @@
 """Tests `posting-engine relay kafka` against the mock brokers of the Kafka client library."""
 
 import json
-import logging
-import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,7 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka import KafkaError, Producer
 
 from apps.relay import broker, kafka, runner
 from cli.main import posting_engine as command
@@ -21,11 +19,9 @@ from postingengine import Account, Client, Event, EventKind, Transfer, new_id
 from postingengine.testing import Engine
 from tests.support.apps.relay_targets import create_topic
 from tests.support.ports import free_address
+from tests.support.servers.kafka_topics import SILENT, told
 
 WAIT_S_MAX = 60.0
-SILENT = logging.getLogger("tests.kafka")
-SILENT.propagate = False
-SILENT.addHandler(logging.NullHandler())
 
 
 @pytest.fixture(scope="module")
@@ -47,22 +43,6 @@ def relay(engine: Engine, brokers: str, topic: str, *options: str, has_topic: bo
         create_topic(brokers, topic)
     asked = ["relay", "kafka", brokers, "--topic", topic, "--subscription", topic, "--server", engine.address]
     return CliRunner().invoke(command, [*asked, "--from", "2020-01-01", "--once", *options])
-
-
-def told(brokers: str, topic: str, count: int) -> list[tuple[int, bytes, dict[str, Any]]]:
-    """Return the partition, key and event of each message of a topic, of which there are so many."""
-    consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic}, logger=SILENT)
-    partitions = consumer.list_topics(topic, timeout=WAIT_S_MAX).topics[topic].partitions
-    consumer.assign([TopicPartition(topic, number, OFFSET_BEGINNING) for number in partitions])
-    found, deadline_s = [], time.monotonic() + WAIT_S_MAX
-    while len(found) < count:
-        assert time.monotonic() < deadline_s, found
-        message = consumer.poll(1)
-        if message is not None and message.error() is None:
-            found.append((message.partition(), message.key(), json.loads(message.value())))
-    assert consumer.poll(0.5) is None, "more than was posted"
-    consumer.close()
-    return found
 
 
 @pytest.mark.long

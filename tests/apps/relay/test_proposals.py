@@ -9,10 +9,10 @@ from confluent_kafka import Producer
 from apps.relay import proposals
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Transfer
-from tests.apps.relay.test_kafka import told
 from tests.support.apps.relay_targets import SILENT, create_topic
 from tests.support.security.approval_cluster import approval_cluster, name_caller
 from tests.support.security.owned_cluster import run_command
+from tests.support.servers.kafka_topics import told
 from tests.support.servers.nats_server import NatsServer
 from tests.support.servers.webhook_receiver import receiving
 

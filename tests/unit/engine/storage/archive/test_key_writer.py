@@ -10,17 +10,15 @@ import pytest
 
 from engine.exit_codes import EngineStopped
 from engine.storage.archive.bucket_paths import BucketFailed
-from engine.storage.archive.keys import read_keys
-from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.paths import parse_archive_path
 from engine.storage.archive.writer import open_archive
 from engine.storage.erasure import key_parts
 from engine.storage.erasure.key_file import RECOVERED_FILE, KeyFile
 from engine.storage.erasure.key_ring import KEYS_FILE, KeyRing
-from engine.storage.erasure.key_tree import KeyTree
 from tests.support.servers.memory_bucket import memory_bucket
 from tests.support.servers.s3_server import CREDENTIALS
 from tests.support.storage.archives import CLUSTER
+from tests.support.storage.key_archives import back_up, build_ring, erase, read, store
 
 ITEMS_MAX = 256
 
@@ -36,29 +34,6 @@ def bucket(monkeypatch):
         monkeypatch.setenv(variable, value)
     with memory_bucket() as server:
         yield server
-
-
-def erase(ring, rng, count):
-    return ring.without([rng.randbytes(16) for _ in range(count)])
-
-
-def build_ring(rng, count):
-    return erase(KeyRing([KeyTree(rng.randbytes(8), KeyTree.generate().nodes)]), rng, count)
-
-
-def store(writer, ring, *, allows_parts=True):
-    writer.add_keys(ring, allows_parts=allows_parts)
-    writer.group_writer(0)
-    writer.commit()
-
-
-def back_up(archive, ring, **options):
-    with open_archive(archive, CLUSTER) as writer:
-        store(writer, ring, **options)
-
-
-def read(archive):
-    return read_keys(archive, read_manifest(archive))
 
 
 def require_only(ring, files):

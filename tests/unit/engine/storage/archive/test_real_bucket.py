@@ -17,7 +17,7 @@ from engine.storage.erasure import key_parts
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.servers.memory_bucket import DROPPED
 from tests.support.servers.s3_server import BUCKET, CREDENTIALS, s3_server
-from tests.unit.engine.storage.archive.test_key_writer import back_up, build_ring, erase, read
+from tests.support.storage.key_archives import back_up, build_ring, erase, read
 
 pytestmark = pytest.mark.long
 
