@@ -15,6 +15,7 @@ from engine.config import ClusterConfig, GroupConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_to_status
 from engine.rpc.groups.group_client import GroupClient, create_group_client
+from engine.settings.admin_methods import SETTINGS_METHODS
 from operations.common.connection import diagnose_tls_problem
 from postingengine.certificates import Shown
 from postingengine.faults import decode_status
@@ -107,26 +108,15 @@ class DirectNodeClient:
             "ListOpen": status_reader.list_open,
             "Audit": status_reader.audit,
             "ReportHeat": status_reader.report_heat,
-            "AddLedger": settings.add_ledger,
-            "RenameLedger": settings.rename_ledger,
-            "ReadDays": settings.read_days,
             "ReportDay": status_reader.report_day,
             "SumEntries": status_reader.sum_entries,
-            "CloseDay": settings.close_day,
-            "ChangeCalendar": settings.change_calendar,
-            "ReadBookSettings": settings.read_books,
-            "SetChart": settings.set_chart,
-            "LockPeriod": settings.lock_period,
-            "UnlockPeriod": settings.unlock_period,
+            **settings.get_settings_handlers(),
             "ReadSettings": settings.read,
             "RouteChains": partial(settings.send_to_one_group, "RouteChains", RouteChainsResponse),
             "ChangeRoles": partial(settings.send_to_one_group, "ChangeRoles", ChangeRolesResponse),
         }
         if self._credentials is not None:  # Only nodes and routers may write to another group's log.
-            for rpc in (
-                *("AddLedger", "RenameLedger", "ReadDays", "CloseDay", "ChangeCalendar"),
-                *("ReadBookSettings", "SetChart", "LockPeriod", "UnlockPeriod"),
-            ):
+            for rpc in SETTINGS_METHODS:
                 response_type = getattr(admin_service_pb2, f"{rpc}Response")
                 self._handlers[rpc] = partial(settings.send_to_one_group, rpc, response_type)
 

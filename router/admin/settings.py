@@ -10,10 +10,8 @@ from engine.access.callers import CallerIdentity
 from engine.config import ClusterConfig, requires_tls
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
-from engine.settings.books import BookChanges
-from engine.settings.chain_routing import ChainRoutingChange
-from engine.settings.days import DayChanges
-from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsRequest
+from engine.settings.admin_methods import SettingsMethods
+from engine.settings.ledgers import CHANGE_LEDGERS, SendSettingsRequest
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
 from router.admin.cluster_status import ClusterStatusReader
@@ -23,7 +21,7 @@ from router.reading.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHIL
 _GROUP_JUST_ADDED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
 
 
-class ClusterSettingsHandlers:
+class ClusterSettingsHandlers(SettingsMethods[CallerContext]):
     """Applies settings requests to all groups. Routers use it, and so does the command line if no router responds."""
 
     def __init__(
@@ -35,67 +33,12 @@ class ClusterSettingsHandlers:
         """
         self._fan_out, self._config, self._placed = status_reader.fan_out, config, get_placement
 
-    async def add_ledger(self, request: messages.AddLedgerRequest, caller: CallerContext) -> messages.AddLedgerResponse:
-        """Add a ledger in every group."""
-        return await LedgerChanges(*self.build_change_arguments(caller), request.changed_by).add(request)
-
-    async def rename_ledger(
-        self, request: messages.RenameLedgerRequest, caller: CallerContext
-    ) -> messages.RenameLedgerResponse:
-        """Rename a ledger in every group."""
-        return await LedgerChanges(*self.build_change_arguments(caller), request.changed_by).rename(request)
-
-    async def route_chains(
-        self, request: messages.RouteChainsRequest, caller: CallerContext
-    ) -> messages.RouteChainsResponse:
-        """Turn on chain routing in every group."""
-        await ChainRoutingChange(*self.build_change_arguments(caller), request.changed_by).turn_on()
-        return messages.RouteChainsResponse()
-
     async def change_roles(
         self, request: messages.ChangeRolesRequest, caller: CallerContext, asker: CallerIdentity | None
     ) -> messages.ChangeRolesResponse:
         """Change roles in every group."""
         changes = RoleChanges(*self.build_change_arguments(caller), asker)
         return await changes.change(request, can_enforce=requires_tls(self._config))
-
-    async def read_days(self, _: messages.ReadDaysRequest, caller: CallerContext) -> messages.ReadDaysResponse:
-        """Read the business days of every group."""
-        return messages.ReadDaysResponse(days=await DayChanges(*self.build_change_arguments(caller)).read())
-
-    async def close_day(self, request: messages.CloseDayRequest, caller: CallerContext) -> messages.CloseDayResponse:
-        """Close a business day in every group."""
-        days = await DayChanges(*self.build_change_arguments(caller), request.changed_by).close(request)
-        return messages.CloseDayResponse(days=days)
-
-    async def change_calendar(
-        self, request: messages.ChangeCalendarRequest, caller: CallerContext
-    ) -> messages.ChangeCalendarResponse:
-        """Change the cutoff time of business days in every group."""
-        days = await DayChanges(*self.build_change_arguments(caller), request.changed_by).change_calendar(request)
-        return messages.ChangeCalendarResponse(days=days)
-
-    async def read_books(
-        self, request: messages.ReadBookSettingsRequest, caller: CallerContext
-    ) -> messages.ReadBookSettingsResponse:
-        """Read the chart of accounts and the period lock of every group."""
-        return await BookChanges(*self.build_change_arguments(caller)).read(request)
-
-    async def set_chart(self, request: messages.SetChartRequest, caller: CallerContext) -> messages.SetChartResponse:
-        """Replace the chart of accounts in every group."""
-        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).set_chart(request)
-
-    async def lock_period(
-        self, request: messages.LockPeriodRequest, caller: CallerContext
-    ) -> messages.LockPeriodResponse:
-        """Lock a period in every group."""
-        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).lock(request)
-
-    async def unlock_period(
-        self, request: messages.UnlockPeriodRequest, caller: CallerContext
-    ) -> messages.UnlockPeriodResponse:
-        """Unlock a period in every group."""
-        return await BookChanges(*self.build_change_arguments(caller), request.changed_by).unlock(request)
 
     async def read(self, request: messages.ReadSettingsRequest, caller: CallerContext) -> messages.ReadSettingsResponse:
         """Return the settings from the first group that responds, because all groups have the same settings."""

@@ -78,7 +78,7 @@ class CommandRunner:
     ) -> None:
         """Take the router's PostingService handlers by RPC name, without their checks of the caller."""
         self._directory, self._settings, self._handlers, self._cluster = directory, settings, handlers, cluster
-        reads: dict[str, Any] = {"ReadDays": settings.read_days, "ReadBookSettings": settings.read_books}
+        reads: dict[str, Any] = {"ReadDays": settings.ReadDays, "ReadBookSettings": settings.ReadBookSettings}
         self._calendar_handlers = cast(dict[str, UnaryHandler], build_handlers(reads, directory.config.limits))
         """The reads that the dry run of a transfer with a value date needs, which every role allows."""
 

@@ -49,12 +49,9 @@ from engine.service.reading.settings import read_settings, select_listed_cursors
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.resharding.placement_reports import add_pinned_accounts
-from engine.settings.books import BookChanges
-from engine.settings.chain_routing import ChainRoutingChange
-from engine.settings.days import DayChanges
+from engine.settings.admin_methods import SettingsMethods
 from engine.settings.ledgers import (
     CHANGE_LEDGERS,
-    LedgerChanges,
     SendSettingsRequest,
     ledger_messages,
     open_ledgers,
@@ -65,18 +62,12 @@ from engine.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import (
     AcceptTimeRequest,
     AcceptTimeResponse,
-    AddLedgerRequest,
-    AddLedgerResponse,
     AuditRequest,
     AuditResponse,
-    ChangeCalendarRequest,
-    ChangeCalendarResponse,
     ChangeReplicasRequest,
     ChangeReplicasResponse,
     ChangeRolesRequest,
     ChangeRolesResponse,
-    CloseDayRequest,
-    CloseDayResponse,
     DescribeClusterRequest,
     DescribeClusterResponse,
     GroupDescription,
@@ -84,31 +75,17 @@ from postingengine.v1.admin_service_pb2 import (
     HotAccount,
     ListOpenRequest,
     ListOpenResponse,
-    LockPeriodRequest,
-    LockPeriodResponse,
-    ReadBookSettingsRequest,
-    ReadBookSettingsResponse,
-    ReadDaysRequest,
-    ReadDaysResponse,
     ReadSettingsRequest,
     ReadSettingsResponse,
-    RenameLedgerRequest,
-    RenameLedgerResponse,
     ReplicaDescription,
     ReplicaRole,
     ReportHeatRequest,
     ReportHeatResponse,
-    RouteChainsRequest,
-    RouteChainsResponse,
     ServedAt,
-    SetChartRequest,
-    SetChartResponse,
     SlotRange,
     StandbyPlace,
     TransferLeadershipRequest,
     TransferLeadershipResponse,
-    UnlockPeriodRequest,
-    UnlockPeriodResponse,
 )
 from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
@@ -198,7 +175,7 @@ def _add_roles(description: DescribeClusterResponse, request: DescribeClusterReq
         description.roles = encode_roles(roles)
 
 
-class AdminServicer:
+class AdminServicer(SettingsMethods[Context]):
     """Serves AdminService for one group. A router merges the responses of all groups."""
 
     def __init__(
@@ -328,53 +305,10 @@ class AdminServicer:
                 STANDBY_FAULT._replace(message="a standby cluster has no leaders or voters; promote the standby first")
             )
 
-    async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802
-        """Add a ledger in every group, as a router would."""
-        return await LedgerChanges(*self._build_change_context(context), request.changed_by).add(request)
-
-    async def RenameLedger(self, request: RenameLedgerRequest, context: Context) -> RenameLedgerResponse:  # noqa: N802
-        """Rename a ledger in every group, as a router would."""
-        return await LedgerChanges(*self._build_change_context(context), request.changed_by).rename(request)
-
-    async def RouteChains(self, request: RouteChainsRequest, context: Context) -> RouteChainsResponse:  # noqa: N802
-        """Turn on chain routing in every group, as a router would."""
-        await ChainRoutingChange(*self._build_change_context(context), request.changed_by).turn_on()
-        return RouteChainsResponse()
-
     async def ChangeRoles(self, request: ChangeRolesRequest, context: Context) -> ChangeRolesResponse:  # noqa: N802
         """Change roles in every group, as a router would."""
-        changes = RoleChanges(*self._build_change_context(context), get_caller_identity(context))
+        changes = RoleChanges(*self.build_change_arguments(context), get_caller_identity(context))
         return await changes.change(request, can_enforce=requires_tls(self._replica.identity.config))
-
-    async def ReadDays(self, _: ReadDaysRequest, context: Context) -> ReadDaysResponse:  # noqa: N802
-        """Read the business days of every group, as a router would."""
-        return ReadDaysResponse(days=await DayChanges(*self._build_change_context(context)).read())
-
-    async def CloseDay(self, request: CloseDayRequest, context: Context) -> CloseDayResponse:  # noqa: N802
-        """Close a business day in every group, as a router would."""
-        days = await DayChanges(*self._build_change_context(context), request.changed_by).close(request)
-        return CloseDayResponse(days=days)
-
-    async def ChangeCalendar(self, request: ChangeCalendarRequest, context: Context) -> ChangeCalendarResponse:  # noqa: N802
-        """Change when business days end in every group, as a router would."""
-        days = await DayChanges(*self._build_change_context(context), request.changed_by).change_calendar(request)
-        return ChangeCalendarResponse(days=days)
-
-    async def ReadBookSettings(self, request: ReadBookSettingsRequest, context: Context) -> ReadBookSettingsResponse:  # noqa: N802
-        """Read the chart of accounts and the period lock of every group, as a router would."""
-        return await BookChanges(*self._build_change_context(context)).read(request)
-
-    async def SetChart(self, request: SetChartRequest, context: Context) -> SetChartResponse:  # noqa: N802
-        """Replace the chart of accounts in every group, as a router would."""
-        return await BookChanges(*self._build_change_context(context), request.changed_by).set_chart(request)
-
-    async def LockPeriod(self, request: LockPeriodRequest, context: Context) -> LockPeriodResponse:  # noqa: N802
-        """Lock a period in every group, as a router would."""
-        return await BookChanges(*self._build_change_context(context), request.changed_by).lock(request)
-
-    async def UnlockPeriod(self, request: UnlockPeriodRequest, context: Context) -> UnlockPeriodResponse:  # noqa: N802
-        """Unlock a period in every group, as a router would."""
-        return await BookChanges(*self._build_change_context(context), request.changed_by).unlock(request)
 
     async def ReportDay(self, request: ReportDayRequest, context: Context) -> ReportDayResponse:  # noqa: N802
         """Return this group's totals for the report of a closed business day."""
@@ -389,7 +323,7 @@ class AdminServicer:
         until_s = deadline_s(context, self._default_timeout_s)
         return await read_settings(self._replica, until_s, with_history=not request.without_history)
 
-    def _build_change_context(self, context: Context) -> tuple[str, list[int], SendSettingsRequest]:
+    def build_change_arguments(self, context: Context) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the group numbers, and a function that sends one group a change on the caller's
         behalf.
         """

@@ -94,7 +94,7 @@ async def test_settings_change_is_refused_if_its_sender_missed_the_new_group(
         directory = cluster.router._directory
         survey = ClusterStatusReader(directory.clients, directory.replicas)
         before = ClusterSettingsHandlers(survey, cluster.config, lambda: PlacementSummary(1, frozenset({0})))
-        refused = await before.add_ledger(request, CallerContext(now_s() + WAIT_S_MAX))
+        refused = await before.AddLedger(request, CallerContext(now_s() + WAIT_S_MAX))
         assert [(one.group, "just been added" in one.fault.message) for one in refused.unreachable] == [(0, True)]
         added = await cluster.node.admin.AddLedger(request, timeout=WAIT_S_MAX)
         assert (added.in_use, list(added.unreachable)) == (True, [])
