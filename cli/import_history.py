@@ -14,11 +14,10 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from engine.formatting import escape_for_terminal
 from engine.host.paths import is_dir
 from operations.common.chart import assign_codes, read_chart_file
 from operations.common.cluster_file import ClusterShape, parse_ledgers
-from operations.common.output import json_option, print_json, print_line
+from operations.common.output import json_option, print_json, print_line, print_note
 from operations.files.amounts import DECIMAL_SEPARATORS
 from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS, EPOCH
@@ -80,10 +79,6 @@ def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str
             "such as %y%m%d. Hours are %H, or %I with %p"
         )
     return text
-
-
-def _report(message: str) -> None:
-    click.echo(escape_for_terminal(message), err=True)
 
 
 @click.command()
@@ -189,7 +184,7 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     )
     chart_lines = read_chart_file(options["chart"]) if options["chart"] else {}
     chart = assign_codes(chart_lines)
-    with open_import(folder, ledgers, shape, _report, chart) as importer:
+    with open_import(folder, ledgers, shape, print_note, chart) as importer:
         _require_same(
             "chart", "--chart", (chart.codes, chart.details) == (importer.chart.codes, importer.chart.details)
         )
@@ -201,7 +196,7 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
             summary = importer.run(files, is_dry_run=dry_run)
         except BadRows as error:
             for line in "\n".join(error.problems).split("\n"):
-                _report(line)
+                print_note(line)
             raise
     labels = {
         "accounts": "accounts",

@@ -9,6 +9,7 @@ from apps.console.forms import parse_choice
 from engine.exit_codes import EngineStopped
 from operations.common.connection import Server
 from operations.common.report_calendar import CALENDAR_NAMES, ReportCalendar
+from operations.options.common import parse_day
 from postingengine.common.periods import parse_period
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
@@ -94,10 +95,6 @@ class PeriodQuery(NamedTuple):
 
 
 def _parse_date(text: str) -> date:
-    try:
-        day = date.fromisoformat(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a date: use the format 2026-12-17") from None
-    if day > DATE_MAX:
+    if (day := parse_day(text)) > DATE_MAX:
         raise ValueError(f"the date {text} is after {DATE_MAX}: choose an earlier date")
     return day

@@ -27,7 +27,7 @@ from operations.common.output import json_option, print_json, print_line, print_
 from operations.common.settings_changes import build_incomplete_error
 from operations.common.target import ClusterTarget
 from operations.common.totals_report import reporting_faults
-from operations.options.common import DateType, server_options, with_cluster
+from operations.options.common import DATE, server_options, with_cluster
 from postingengine.books import decode_book_settings
 from postingengine.v1.admin_service_pb2 import (
     BookSettings,
@@ -139,7 +139,7 @@ def show_period(cluster: ClusterReader, as_json: bool) -> None:
 
 
 @period.command()
-@click.argument("date", type=DateType())
+@click.argument("date", type=DATE)
 @click.option("--dry-run", is_flag=True, help="Only list the jobs that are still due, and exit with REFUSED if any is.")
 @by_option
 @json_option
@@ -174,7 +174,7 @@ def lock(target: ClusterTarget, date: str, dry_run: bool, by: str, as_json: bool
 
 
 @period.command()
-@click.argument("date", type=DateType())
+@click.argument("date", type=DATE)
 @by_option
 @proposal_options
 @json_option

@@ -59,6 +59,9 @@ SPARE_LEADER_TIMEOUT_S: Final = 2.0
 A new leader needs a moment to contact its followers.
 """
 POLL_INTERVAL_S: Final = 0.2
+_NOT_RESTARTED: Final = (
+    "the remaining processes were not restarted. Fix the cause, and run this command again to continue"
+)
 
 
 class UpgradeChecks(NamedTuple):
@@ -332,12 +335,7 @@ def _restart_all(
             group = _describe_group(server, section.group)
             name = next((candidate for candidate in remaining_names if candidate != group.leader), remaining_names[0])
             problem = _wait_until_spare(group, name, target, target.deadline)
-            require(
-                not problem,
-                ExitCode.REFUSED,
-                f"{problem}; the remaining processes were not restarted"
-                ". Fix the cause, and run this command again to continue",
-            )
+            require(not problem, ExitCode.REFUSED, f"{problem}; {_NOT_RESTARTED}")
             if name == group.leader and (successor := choose_next_leader(group, restarted_names)):
                 transfer_leadership(server, successor, section.group)
             replica = next(member for member in section.replicas if member.id == name)
@@ -399,11 +397,7 @@ def _run_restart_command(command: list[str]) -> None:
         ) from error
     if process.returncode:
         problem = f"`{shlex.join(command)}` exited with status {process.returncode}"
-        raise EngineStopped(
-            ExitCode.REFUSED,
-            f"{problem}: the remaining processes were not restarted"
-            ". Fix the cause, and run this command again to continue",
-        )
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: {_NOT_RESTARTED}")
 
 
 def _wait_until_restarted(server: Server, group: int, name: str, start_s: float) -> ReplicaDescription:
@@ -427,11 +421,7 @@ def _wait_for_health(address: str, target: ClusterTarget, condition: str) -> Non
         asyncio.run(asyncio.wait_for(wait_until_serving(address, target.credentials(), condition), RESTART_S_MAX))
     except TimeoutError:
         problem = f"{address} is not serving requests after its restart"
-        raise EngineStopped(
-            ExitCode.UNREACHABLE,
-            f"{problem}: the remaining processes were not restarted"
-            ". Fix the cause, and run this command again to continue",
-        ) from None
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{problem}: {_NOT_RESTARTED}") from None
 
 
 def _describe_group(server: Server, group: int) -> GroupDescription:

@@ -29,7 +29,7 @@ from operations.common.settings_changes import build_incomplete_error, get_opera
 from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_timestamp
 from operations.files.dates import parse_day
-from operations.options.common import DateType, server_options, with_cluster
+from operations.options.common import DATE, server_options, with_cluster
 from postingengine import Ledger
 from postingengine.days import build_day_report
 from postingengine.v1.admin_service_pb2 import (
@@ -106,7 +106,7 @@ def list_days(cluster: ClusterReader, as_json: bool) -> None:
 
 
 @day.command()
-@click.argument("date", type=DateType(), required=False)
+@click.argument("date", type=DATE, required=False)
 @click.option("--auto", is_flag=True, help="Keep running, and close each day as it ends.")
 @click.option("--through", is_flag=True, help="Also close all open business days before DATE, in order.")
 @by_option
@@ -136,10 +136,10 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, through: bool, b
 
 
 @day.command()
-@click.argument("date", type=DateType())
+@click.argument("date", type=DATE)
 @click.option(
     "--known-at",
-    type=DateType(),
+    type=DATE,
     help="Restate the report with backdated transfers booked up to the end of this later day.",
 )
 @click.option("--csv", "form", flag_value="csv", help="Print the trial balance as CSV.")

@@ -35,11 +35,6 @@ class LogReport(NamedTuple):
     """The lowest log index still in the log. The ledger store has already applied all earlier records."""
     last_index: int
     term: int
-    dropped_records: int
-    """Number of valid records found past the end of the log that were never confirmed as synced to disk.
-
-    The next start discards them.
-    """
 
 
 class ReadOnlyDisk(Disk):
@@ -81,7 +76,7 @@ def inspect_log(folder: Path, applied_index: int) -> LogReport:
         "folder, or replace this replica",
     )
     if not segments:
-        return LogReport(1, 0, 0, 0)
+        return LogReport(1, 0, 0)
     report = _inspect_segments(records, segments[-1])
     if not _is_installing(folder):
         require_log_covers_store(report.first_index - 1, report.last_index, applied_index)
@@ -117,12 +112,7 @@ def _inspect_segments(records: Path, newest: Path) -> LogReport:
         recovered_log = recover(files)
     finally:
         files.close()
-    return LogReport(
-        recovered_log.index.base_index + 1,
-        recovered_log.index.last_index,
-        recovered_log.term,
-        recovered_log.dropped.records,
-    )
+    return LogReport(recovered_log.index.base_index + 1, recovered_log.index.last_index, recovered_log.term)
 
 
 def _is_installing(folder: Path) -> bool:

@@ -23,6 +23,7 @@ from operations.common.connection import (
     STALE,
     Server,
     check_routers,
+    format_groups,
     format_unreachable_group,
     is_permission_denied,
 )
@@ -246,9 +247,8 @@ class ClusterReader:
     def require_all_groups(self) -> None:
         """Raise `EngineStopped` if the server knows only some groups, because a partial result would look complete."""
         if self.unknown_groups:
-            own_groups, other_groups = (
-                _format_groups(entry) for entry in (self.groups, [entry.group for entry in self.unknown_groups])
-            )
+            own_groups = format_groups(self.groups)
+            other_groups = format_groups([entry.group for entry in self.unknown_groups])
             message = (
                 f"the server is a node of {own_groups}, and cannot read {other_groups}: pass a router's address with "
                 "--server"
@@ -358,10 +358,6 @@ class ClusterReader:
         by_group = {group: UnreachableGroup(group=group, fault=fault) for group, fault in faults.items()}
         by_group |= {entry.group: entry for entry in unreachable}
         self.missing = [by_group[group] for group in sorted(by_group)]
-
-
-def _format_groups(groups: Sequence[int]) -> str:
-    return f"group{'s' if len(groups) > 1 else ''} {', '.join(map(str, groups))}"
 
 
 @contextmanager

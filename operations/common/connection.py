@@ -466,11 +466,6 @@ def is_group_unavailable(fault: Status) -> bool:
     )
 
 
-def status_code(error: grpc.RpcError) -> grpc.StatusCode:
-    """Return the gRPC status code of a failed call."""
-    return error.code() if isinstance(error, grpc.Call) else grpc.StatusCode.UNKNOWN
-
-
 def status_of(error: grpc.RpcError) -> Status:
     """Return the status of a failed call. The status has no details if the failure came from gRPC itself."""
     call: Any = error
@@ -705,10 +700,10 @@ def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[Re
     stale = {point.group: point.HasField("stale_ms") for point in read_at}
     stale_groups = [unreachable.group for unreachable in missing if stale.get(unreachable.group)]
     absent_groups = [unreachable.group for unreachable in missing if unreachable.group not in stale_groups]
-    sentences = [f"the data of {_format_groups(absent_groups)} is missing from this output"] if absent_groups else []
+    sentences = [f"the data of {format_groups(absent_groups)} is missing from this output"] if absent_groups else []
     if stale_groups:
         sentences.append(
-            f"the data of {_format_groups(stale_groups)} was read from one replica, without a majority: "
+            f"the data of {format_groups(stale_groups)} was read from one replica, without a majority: "
             "recent changes may be missing"
         )
     if absent_groups or stale.keys() - set(stale_groups):
@@ -716,5 +711,6 @@ def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[Re
     raise EngineStopped(ExitCode.INCOMPLETE, "; ".join(sentences))
 
 
-def _format_groups(groups: Sequence[int]) -> str:
+def format_groups(groups: Sequence[int]) -> str:
+    """Format group numbers, such as "group 1" or "groups 1, 2"."""
     return f"group {groups[0]}" if len(groups) == 1 else f"groups {', '.join(map(str, groups))}"

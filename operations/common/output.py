@@ -28,10 +28,7 @@ LINE_CHARACTERS_MAX: Final = 100_000
 """Line width used to measure a table, large enough that nothing wraps."""
 
 
-def json_option[Command: Callable[..., Any]](command: Command) -> Command:
-    """Add the `--json` flag to a command."""
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON for programs, not a table.")(command)
-
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs, not a table.")
 
 JSON_SAFE_INTEGER_LIMIT: Final = 1 << 53
 """Magnitude from which jq 1.6 and JavaScript silently round integers."""

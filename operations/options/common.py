@@ -77,6 +77,15 @@ def _validate_ledger_spec(text: str) -> str:
     return text
 
 
+def parse_day(text: str) -> date:
+    """Parse an ISO date, such as 2026-12-17. Raises ValueError with a message for the user."""
+    try:
+        return date.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a date: use the format 2026-12-17") from None
+
+
+DATE: Final = ParsedParamType("date", lambda text: parse_day(text).isoformat())
 ID: Final = ParsedParamType("id", _parse_id_argument)
 TIME: Final = ParsedParamType("time", parse_time)
 """Parameter type for a date or time, which it converts to nanoseconds since the Unix epoch."""
@@ -322,19 +331,6 @@ def find_token_address(folder: Path) -> str:
         )
         raise EngineStopped(ExitCode.USAGE, message)
     return address
-
-
-class DateType(click.ParamType[str]):
-    """A click parameter type for an ISO date, such as 2026-12-17."""
-
-    name = "date"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Return the date in ISO format, or fail with a usage error."""
-        try:
-            return date.fromisoformat(value).isoformat()
-        except ValueError:
-            self.fail(f"{value!r} is not a date: use the format 2026-12-17", param, ctx)
 
 
 # Errors for refused requests. Each gives the name of the outcome and its meaning.

@@ -13,7 +13,6 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import RUN_RULES, decode_log_record, read_parts
 from engine.service.resharding.peer_clients import READ_JOURNAL
-from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
 from postingengine.v1.admin_service_pb2 import ReadJournalRequest, ReadJournalResponse
@@ -22,6 +21,7 @@ from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.calls import PATIENT_CALL_S
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.mixed_caller import Ask, MixedCaller
+from tests.support.storage.archives import read_blocks
 
 BATCH_TRANSFERS: Final = 24
 """A batch size at which a router always has enough cross-group transfers to send runs or an array of steps."""

@@ -13,7 +13,6 @@ import pytest
 
 from engine.core.formats.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Fault, NotAllowed, Outcome, new_id
 from postingengine.common.conditions import is_condition
@@ -22,6 +21,7 @@ from tests.release import eighth, fifth, fourth, ninth, requests, second, sevent
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster, run
+from tests.support.storage.archives import read_blocks
 from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 
 pytestmark = pytest.mark.long

@@ -30,7 +30,6 @@ from chaos.workload.runner import run as run_workload
 from engine.core.formats.log_record import NEWEST_VERSION, read_format_version
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, read_manifest
-from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
 from engine.upgrade_gate.levels import LEVEL_12
@@ -61,6 +60,7 @@ from tests.support.processes.caller import Caller
 from tests.support.processes.calls import CALL_S, HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
 from tests.support.processes.cluster import VERIFY_S_MAX, run
 from tests.support.processes.mixed_caller import Ask
+from tests.support.storage.archives import read_blocks
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_RELEASE: Final = Path(CHECKOUT)

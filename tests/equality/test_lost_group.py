@@ -4,14 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.archive.reader import read_blocks
 from operations.common.trial_balance import find_closed_accounts_with_money
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player, id_of
 from tests.support.router.split_cluster import run_scenario
-from tests.support.storage.archives import back_up
+from tests.support.storage.archives import back_up, read_blocks
 from tests.support.storage.recoveries import select_ends
 
 LAYOUT = Layout(3, homes=(("a", 0), ("b", 1), ("c", 2), ("d", 0)))

@@ -15,7 +15,6 @@ from engine.core.formats.tagged_settings import OWNER, decode_settings_payload, 
 from engine.core.formats.texts import decode_texts
 from engine.core.settings import ChainRouting, decode_settings
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.compact_block import is_compact
@@ -26,6 +25,7 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
 from tests.release.log_entries import read_log_entries
 from tests.release.seventh import SPLIT_ACCOUNTS
+from tests.support.storage.archives import read_blocks
 from tests.support.storage.histories import ROOMY
 
 

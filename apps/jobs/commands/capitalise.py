@@ -9,13 +9,11 @@ from apps.jobs.runs.capitalisation import capitalise
 from apps.jobs.runs.client import translate_job_errors
 from operations.common.connection import Server
 from operations.options.codes import code_option, resolve_codes
-from operations.options.common import DateType, with_router
+from operations.options.common import DATE, with_router
 
 
 @click.command(name="capitalise")
-@click.option(
-    "--day", type=DateType(), required=True, help="The closed business day through which interest is credited."
-)
+@click.option("--day", type=DATE, required=True, help="The closed business day through which interest is credited.")
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @code_option("The accounts' code", required=True)
 @job_options

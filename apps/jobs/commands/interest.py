@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from apps.jobs.commands.options import JobOptions, PayDayType, job_options
+from apps.jobs.commands.options import PAY_DAY, JobOptions, job_options
 from apps.jobs.commands.output import RunTotals, join_non_empty
 from apps.jobs.day_counts import CONVENTION_NAMES, CONVENTIONS
 from apps.jobs.interest import (
@@ -24,7 +24,7 @@ from apps.jobs.runs.runner import run_postings
 from operations.common.connection import Server
 from operations.common.output import print_line
 from operations.options.codes import code_option, resolve_codes
-from operations.options.common import ID, DateType, with_router
+from operations.options.common import DATE, ID, with_router
 
 
 class PercentType(click.ParamType[Decimal]):
@@ -46,9 +46,7 @@ class PercentType(click.ParamType[Decimal]):
 
 
 @click.command(name="interest")
-@click.option(
-    "--day", type=DateType(), required=True, help="The closed business day through which interest is accrued."
-)
+@click.option("--day", type=DATE, required=True, help="The closed business day through which interest is accrued.")
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @code_option("The accounts' code", required=True)
 @click.option("--percent", type=PercentType(), help="The annual rate in percent. Required on the first run.")
@@ -63,7 +61,7 @@ class PercentType(click.ParamType[Decimal]):
 @click.option(
     "--to", "accrued_", type=ID, help="The account that holds interest until it is credited. Required on the first run."
 )
-@click.option("--since", type=PayDayType(), help="The first day that earns interest, if before the first --day.")
+@click.option("--since", type=PAY_DAY, help="The first day that earns interest, if before the first --day.")
 @click.option(
     "--change",
     is_flag=True,

@@ -13,7 +13,7 @@ from apps.jobs.runs.runner import RunOptions, RunReport
 from engine.settings.days import FIRST_DAY, LAST_DAY
 from operations.common.connection import Server
 from operations.common.output import json_option
-from operations.options.common import DateType
+from operations.options.common import ParsedParamType, parse_day
 from postingengine.common.text_rules import fault_in
 
 NAME_BYTES_MAX: Final = 64
@@ -70,12 +70,12 @@ name_option = click.option(
 )
 
 
-class PayDayType(DateType):
-    """A command-line parameter for a date within the range that transfers support. Its value is a `date`."""
+def _parse_pay_day(text: str) -> date:
+    day = parse_day(text)
+    if not FIRST_DAY <= day.toordinal() <= LAST_DAY:
+        raise ValueError(f"{day} is not between 1970 and 2262")
+    return day
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Parse the date, or fail with a usage error."""
-        day = date.fromisoformat(super().convert(value, param, ctx))
-        if not FIRST_DAY <= day.toordinal() <= LAST_DAY:
-            self.fail(f"{day} is not between 1970 and 2262", param, ctx)
-        return day
+
+PAY_DAY: Final = ParsedParamType("date", _parse_pay_day)
+"""Parameter type for a date within the range that transfers support."""

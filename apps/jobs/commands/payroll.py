@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from apps.jobs.commands.options import JobOptions, PayDayType, job_options, name_option
+from apps.jobs.commands.options import PAY_DAY, JobOptions, job_options, name_option
 from apps.jobs.commands.output import print_preview
 from apps.jobs.payroll import Payroll, read_payroll
 from apps.jobs.payroll_mapping import PayrollMapping, read_payroll_mapping
@@ -30,7 +30,7 @@ SKIPPED_LINES_SHOWN_MAX: Final = 20
 @click.command(name="payroll")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--from", "payer", type=ID, required=True, help="The account that pays.")
-@click.option("--day", type=PayDayType(), required=True, help="The date of the payments, and of this payroll.")
+@click.option("--day", type=PAY_DAY, required=True, help="The date of the payments, and of this payroll.")
 @name_option
 @click.option(
     "--code", type=click.IntRange(0, CODE_MAX), default=0, help="The transfers' code, with a meaning that you define."

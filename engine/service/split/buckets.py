@@ -36,6 +36,7 @@ from engine.core.kernel.accounts import BUCKET
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
+from engine.core.pinned_accounts import unpack_ids
 from engine.core.split.bucket_digests import compute_digests, find_sections, hash_buckets
 from engine.core.split.buckets import (
     BUCKET_COPIED_FLAGS,
@@ -238,18 +239,18 @@ async def read_buckets(
     require_count(len(ids), "ids")
 
     def job() -> ReadBucketsResponse:
-        replica.recalls.record_reading(_split_ids(request.ids))
+        replica.recalls.record_reading(unpack_ids(request.ids))
         states = read_bucket_states(replica.machine.ledger_state, ids)
         return _build_response(replica, BucketPage(states[mask_debts(states)] if request.only_debts else states, 0))
 
     if request.HasField("recall"):
         return await read_for_recall(replica, request, deadline_s)
     # This precedes the read, because an update that ends in between must be visible in the read.
-    is_busy = (rounds := replica.recalls.rounds) is not None and rounds.pauses.is_updating(_split_ids(request.ids))
+    is_busy = (rounds := replica.recalls.rounds) is not None and rounds.pauses.is_updating(unpack_ids(request.ids))
     if not request.whole:
         response = await replica.read(Consistency(), deadline_s, job)
     else:
-        requester_ids = set(_split_ids(request.asking))
+        requester_ids = set(unpack_ids(request.asking))
 
         def find_open() -> OpenReferences:
             unsettled = _find_unsettled(replica, ids, requester_ids, waits_for_moves=True)
@@ -266,7 +267,7 @@ async def read_buckets(
 
 async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadline_s: float) -> ReadBucketsResponse:
     """Read buckets for a round of a recall, after this leader's earlier rounds have ended. Raises `CallFailed`."""
-    recall, turns, accounts = request.recall, replica.recalls.turns, _split_ids(request.ids)
+    recall, turns, accounts = request.recall, replica.recalls.turns, unpack_ids(request.ids)
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     if recall.unseals:
         turns.seals.end(accounts, recall.group)
@@ -275,7 +276,7 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         raise CallFailed(replica.not_leader_fault())
     is_busy = False
     if request.HasField("recall") and recall.group != replica.identity.group:
-        owing_accounts = set(_split_ids(recall.owing_ids))
+        owing_accounts = set(unpack_ids(recall.owing_ids))
         for account in accounts:
             turns.debts.add_notice(account, recall.group, account in owing_accounts, recall.ticket)
         is_busy = await turns.admit((recall.ticket, recall.group), accounts, is_judging=recall.is_judging)
@@ -338,10 +339,6 @@ def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64
     transactions = replica.machine.open_queries.find_transactions_on(share_rows)
     chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], PLAN] & LOW_16_MASK > 1]
     return chains
-
-
-def _split_ids(ids: bytes) -> list[bytes]:
-    return [ids[offset : offset + ID_BYTES] for offset in range(0, len(ids), ID_BYTES)]
 
 
 async def merge_buckets(replica: Replica, account: bytes, deadline_s: float) -> MergeBucketsResponse:

@@ -4,7 +4,7 @@ import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import NS_PER_US, format_timestamp
@@ -20,18 +20,8 @@ from engine.storage.journal.block import BlockDamaged, BlockHeader
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
 
-BlockIterator: TypeAlias = Iterator[tuple[BlockHeader, bytes]]
 _END_OF_TIME_NS: Final = (1 << 63) - 1
 _USE_ANOTHER_COPY: Final = "use another copy of the archive"
-
-
-def read_blocks(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
-    """Yield the blocks of `read_spans` one by one."""
-    return _split_spans(read_spans(archive, group, until_ns))
-
-
-def _split_spans(spans: Iterable[BlockSpan]) -> BlockIterator:
-    return ((span.header(index), bytes(span.encoded(index))) for span in spans for index in range(len(span)))
 
 
 def read_spans(archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:

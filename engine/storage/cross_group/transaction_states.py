@@ -385,13 +385,13 @@ class TransactionStateReader:
 
     # Reads of one transaction at a time.
 
-    def state_at(self, position: int, ending_positions: Mapping[int, int] | None = None) -> TransactionState:
+    def state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that has a row at `position`.
 
         A local transfer or chain is reported as a transaction that involves only this group, and a withdrawn prepare
-        as RELEASED. To read many transactions, pass the result of `find_ending_positions`, which saves a search each.
+        as RELEASED.
         """
-        return self.add_reservations(self.read_span(position, ending_positions).state)
+        return self.add_reservations(self.read_span(position).state)
 
     def add_reservations(self, state: TransactionState) -> TransactionState:
         """Return a span's state with the current states of its reservations, if it has opened any."""
@@ -402,7 +402,10 @@ class TransactionStateReader:
     def read_spans(
         self, positions: Iterable[int], ending_positions: Mapping[int, int] | None = None
     ) -> Iterator[StateSpan]:
-        """Yield `read_span` of each position. Pass ascending positions, so that each chain is read only once."""
+        """Yield `read_span` of each position. Pass ascending positions, so that each chain is read only once.
+
+        Pass the result of `find_ending_positions` to save a search per transaction.
+        """
         span = None
         for position in positions:
             if span is None or position not in span.positions:

@@ -148,13 +148,12 @@ class BlockSpan:
         ranges = zip(self.extra_offsets[indexes].tolist(), self.ends[indexes].tolist(), strict=True)
         return [bytes(self.data[start:end]) for start, end in ranges]
 
-    def packed_blocks(self, indexes: Indexes | Mask | None = None) -> list[PackedBlock]:
-        """Return copies of the selected blocks, or of all blocks."""
-        table = self._table if indexes is None else self._table[:, indexes]
-        fields = table[[span_loops.FIRST_POSITION, span_loops.LOG_INDEX, span_loops.OFFSET, span_loops.END]].tolist()
+    def packed_blocks(self) -> list[PackedBlock]:
+        """Return copies of all blocks."""
+        fields = self._table[[span_loops.FIRST_POSITION, span_loops.LOG_INDEX, span_loops.OFFSET, span_loops.END]]
         return [
             PackedBlock(position, log_index, bytes(self.data[start:end]))
-            for position, log_index, start, end in zip(*fields, strict=True)
+            for position, log_index, start, end in fields.T.tolist()
         ]
 
     def slice(self, first: int, end: int) -> BlockSpan:

@@ -17,7 +17,7 @@ UNKNOWN_BLOCKS_STEP_ROWS: Final = 1 << 8
 
 
 def read_in_steps(
-    journal: Journal, positions: range, *, is_wanted: Mask | None = None, with_details: bool = False
+    journal: Journal, positions: range, *, is_wanted: Mask | None = None
 ) -> Iterator[tuple[Indexes, RowBuffers]]:
     """Yield the rows of a range, with their offsets in that range. `is_wanted` selects rows by their offset."""
     first = 0
@@ -27,5 +27,5 @@ def read_in_steps(
             row_count = journal.count_rows_in_blocks(positions[first:end], STEP_BLOCKS_MAX)
             end = min(end, first + (row_count or UNKNOWN_BLOCKS_STEP_ROWS))
             offsets = np.arange(first, end) if is_wanted is None else first + is_wanted[first:end].nonzero()[0]
-            yield offsets, journal.read(offsets + positions.start, with_details=with_details)
+            yield offsets, journal.read(offsets + positions.start)
         first = end

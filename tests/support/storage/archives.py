@@ -1,12 +1,15 @@
 """Builds backup archives from in-process stores, without running a cluster."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from engine.storage.apply.state_machine import StateMachine
-from engine.storage.archive.manifest import ArchiveManifest
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.paths import ArchivePath
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.writer import ArchiveWriter, open_archive
+from engine.storage.journal.block import BlockHeader
 from engine.storage.journal.pages import JournalCopyCursor, open_page
 
 CLUSTER: Final = "0" * 32
@@ -36,3 +39,11 @@ def back_up(folder: Path, machines: Mapping[int, StateMachine]) -> ArchiveManife
     """Back up the groups' journals to the archive in `folder`, creating the archive if necessary."""
     with open_archive(folder, CLUSTER, PART_BYTES) as archive:
         return add_all(archive, machines)
+
+
+def read_blocks(
+    archive: ArchivePath, group: ArchivedGroup, until_ns: int | None = None
+) -> Iterator[tuple[BlockHeader, bytes]]:
+    """Yield the blocks of `read_spans` one by one."""
+    spans = read_spans(archive, group, until_ns)
+    return ((span.header(index), bytes(span.encoded(index))) for span in spans for index in range(len(span)))

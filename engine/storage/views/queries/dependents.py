@@ -161,7 +161,7 @@ class DependentFinder:
         side ran in one of the `substituted_groups`.
         """
         is_reported = lacks_reference(rows) & ~_is_prepared(rows)
-        is_reported[is_reported] = self._is_credited_in(rows[is_reported], positions[is_reported], substituted_groups)
+        is_reported[is_reported] = self._is_credited_in(positions[is_reported], substituted_groups)
         return is_reported
 
     def select_undecided(self, rows: Words, positions: U64Array) -> Mask:
@@ -171,10 +171,10 @@ class DependentFinder:
             return is_prepared
         ids = copy_word_pairs(rows, ID).view("V16").reshape(-1)
         is_undecided: Mask = is_prepared & ~np.isin(ids, ids[~is_prepared])
-        is_undecided[is_undecided] = self._is_credited_in(rows[is_undecided], positions[is_undecided], ())
+        is_undecided[is_undecided] = self._is_credited_in(positions[is_undecided], ())
         return is_undecided
 
-    def _is_credited_in(self, rows: Words, positions: U64Array, other_groups: Collection[int]) -> Mask:
+    def _is_credited_in(self, positions: U64Array, other_groups: Collection[int]) -> Mask:
         """Return which rows come from this group's own log, and ran their credit side here or in `other_groups`."""
         ledger_state = self._ledger_state
         steps = self._journal.read_steps(positions, ledger_state.group)

@@ -35,7 +35,7 @@ def segments(folder: Path) -> list[Path]:
 
 def test_intact_log_is_summarized_without_modification(log: Path) -> None:
     before = everything(log)
-    assert inspect_log(log, RECORDS - 3)[:4] == (1, RECORDS, 2, 0)
+    assert inspect_log(log, RECORDS - 3) == (1, RECORDS, 2)
     assert everything(log) == before
 
 

@@ -20,7 +20,7 @@ from engine.storage.accounts.account_metadata import DATABASE
 from engine.storage.accounts.account_texts import AccountTexts
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks, read_spans
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
@@ -32,7 +32,7 @@ from postingengine.common.amounts import uint128
 from postingengine.common.texts import compute_metadata_key, encode_metadata_text
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer
-from tests.support.storage.archives import back_up
+from tests.support.storage.archives import back_up, read_blocks
 from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,

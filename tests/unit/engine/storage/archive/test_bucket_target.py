@@ -15,7 +15,7 @@ from engine.storage.archive import bucket_target
 from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.manifest import is_archive, is_secure, list_archives, newest_archive, read_manifest
 from engine.storage.archive.paths import parse_archive_path
-from engine.storage.archive.reader import ArchivedJournalReader, read_blocks
+from engine.storage.archive.reader import ArchivedJournalReader
 from engine.storage.archive.tail import read_tail
 from engine.storage.archive.writer import open_archive
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
@@ -24,7 +24,7 @@ from operations.backups.rotation import choose_archive, remove_expired_archives
 from tests.support.security.private_authority import create_server_context
 from tests.support.servers.memory_bucket import DROPPED, memory_bucket
 from tests.support.servers.s3_server import CREDENTIALS
-from tests.support.storage.archives import CLUSTER, back_up
+from tests.support.storage.archives import CLUSTER, back_up, read_blocks
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
 
 DAY_NS = 86_400 * 10**9

@@ -15,13 +15,13 @@ from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive import cold_prefix, reader
 from engine.storage.archive.cold_prefix import PREFIX_FILE, ColdObject, list_cold_objects
 from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchiveManifest, read_manifest
-from engine.storage.archive.reader import ArchivedJournalReader, read_blocks, scrub_archive
+from engine.storage.archive.reader import ArchivedJournalReader, scrub_archive
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import open_archive
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.cold.records import Boundary
 from engine.storage.recovery import StoreLimits
-from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
+from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of, read_blocks
 from tests.support.storage.cold_history import move_history
 from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
 from tests.support.storage.recoveries import select_ends

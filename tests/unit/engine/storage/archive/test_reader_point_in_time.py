@@ -17,7 +17,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import read_blocks, read_spans
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_block
@@ -26,7 +26,7 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.sums.audit import transit_balances, trial_balances
 from operations.backups.backup import explain_shortfall
 from operations.backups.journal_copy import BackupResult
-from tests.support.storage.archives import CLUSTER, back_up
+from tests.support.storage.archives import CLUSTER, back_up, read_blocks
 from tests.support.storage.histories import ROOMY, kill
 from tests.support.storage.step_histories import GROUPS, World, identity_of, opened_group
 

@@ -15,12 +15,12 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.records import LAST_WORD, extract_outcomes
 from engine.core.outcomes import Outcome
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import read_blocks, read_spans, stop_at_index
+from engine.storage.archive.reader import read_spans, stop_at_index
 from engine.storage.archive.restore_limits import compute_restore_limits
 from engine.storage.archive.tail import TailRecord
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
-from tests.support.storage.archives import CLUSTER, back_up
+from tests.support.storage.archives import CLUSTER, back_up, read_blocks
 from tests.support.storage.step_histories import GROUPS, world
 
 ROUNDS = 60

@@ -26,7 +26,7 @@ from engine.core.settings_change import AnnounceLedger, BecomeCluster, OpenLedge
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import MANIFEST_FILE, ArchivedGroup, ArchiveManifest, BlockFile, read_manifest
-from engine.storage.archive.reader import read_blocks, scrub_archive
+from engine.storage.archive.reader import scrub_archive
 from engine.storage.archive.rebuild import plan_settings_changes
 from engine.storage.archive.tail import TailRecord, extend_with_tails, read_record_time, read_tail, read_tails
 from engine.storage.archive.writer import open_archive
@@ -34,7 +34,7 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.verify.verify import verify
 from operations.common.values import format_timestamp
-from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
+from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of, read_blocks
 from tests.support.storage.histories import (
     GENESIS_NS,
     ROOMY,
