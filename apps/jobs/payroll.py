@@ -365,8 +365,8 @@ def _canonicalize_titles(header: HeaderRow, mapping: PayrollMapping) -> list[str
     """Translate the column titles of a payroll's header row to the standard English titles. An exact standard title
     takes precedence over its synonyms.
 
-    If the row has the exact titles `account` and `amount`, synonyms of the text columns are ignored, so that a payroll
-    that was started by an earlier version keeps its fingerprint.
+    If the row has the exact titles `account` and `amount`, synonyms of the text columns are ignored, because the stored
+    fingerprint of a started payroll may not cover them.
     """
     titles, fields = [cell.lower() for cell in header.cells], mapping.field_by_title
     titles = [fields.get(title) or (f"{title} (not mapped)" if title in fields.values() else title) for title in titles]

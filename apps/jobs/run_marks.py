@@ -1,7 +1,7 @@
 """Marks a job's transfers with the metadata `run=...`, so that one search finds all of them.
 
-Metadata is part of a transfer's identity. Release 0.4.0 wrote no mark, and the accruals of one day can belong to runs
-of several days. A transfer that is stored already therefore keeps the mark that it has, so that it is replayed. A
+Metadata is part of a transfer's identity. A stored transfer may have no mark, and the accruals of one day can belong to
+runs of several days. A transfer that is stored already therefore keeps the mark that it has, so that it is replayed. A
 redacted transfer no longer shows its mark, which is most likely that of the job.
 """
 

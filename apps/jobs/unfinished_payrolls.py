@@ -46,7 +46,7 @@ _INPUT_NOTE_PATTERN: Final = re.compile(
 )
 """Parses the description that is stored when a payroll first starts.
 
-Earlier versions did not record the payer, and did not record the payroll's end.
+The description may name no payer. The end of such a payroll is not recorded either.
 """
 
 Payment = tuple[bytes, int]
@@ -61,7 +61,7 @@ class StartedPayroll(NamedTuple):
     total: int
     """The sum of all payments, in minor units."""
     payer: str
-    """The payer's id as text, or empty if an earlier version started the payroll."""
+    """The payer's id as text, or empty if the stored description names no payer."""
     started_ns: int
 
     def may_have_payer(self, payer: bytes) -> bool:

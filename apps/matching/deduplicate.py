@@ -199,8 +199,7 @@ def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
 def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequence[StoredLine]) -> bool:
     """Return whether `remaining` consists only of the synthetic line for the first statement's opening balance.
 
-    Earlier versions always dated that line on the statement's first day. That date is accepted as well as the date that
-    this version uses.
+    A stored line of that kind may be dated on the statement's first day, so that date is accepted too.
     """
     variants, digests = (
         (first, first._replace(is_first_day_over=False)),
@@ -484,7 +483,7 @@ class Withdrawal(NamedTuple):
 def derive_file_id(account: bytes, statements: Sequence[ParsedStatement], known_ids: Collection[bytes] = ()) -> bytes:
     """Return a 16-byte id derived from the file's balances and the outlines of its lines.
 
-    The releases before 0.6.0 have included the lines' texts. A file keeps such an id if it is among `known_ids`.
+    A stored id may also cover the lines' texts. A file keeps such an id if it is among `known_ids`.
     """
     digest = hashlib.sha256(_FILE_HASH_PREFIX + account)
     for statement in statements:
@@ -521,7 +520,7 @@ def is_file_record_valid(
     """Return whether the line ids recorded for a statement file match the file's contents. Some of the lines may have
     been withdrawn.
 
-    The recorded ids can be incomplete, because earlier versions stored id ranges in file order while the engine had
+    The recorded ids can be incomplete, because a stored id range may follow the file's order although the engine has
     posted the lines in another order.
     """
     if not recorded_ids:

@@ -56,9 +56,9 @@ class ParsedLine(NamedTuple):
     batch: str = ""
     """The provider's batch number, shared by all lines that add up to one payout."""
     legacy_fields: tuple[tuple[str, ...], str] | None = None
-    """The line's references and text as earlier versions of this program parsed them, or None if they are unchanged.
+    """The line's references and text as the legacy rules parse them, or None if those rules give the same fields.
 
-    They are used to recognize statement lines that those versions imported.
+    They are used to recognize stored statement lines that were parsed by those rules.
     """
     provider_ids: str = ""
     """The provider's ids for the row, separated by spaces. They are the same in every report type and language."""
@@ -66,7 +66,7 @@ class ParsedLine(NamedTuple):
     """A note that marks the line as a bank fee or interest (`FEE_MARKER` or `INTEREST_MARKER`), based on the bank's
     transaction code. It is empty otherwise.
 
-    Earlier versions did not store the marker.
+    A stored line may be missing the marker.
     """
     is_no_sale: bool = False
     """Whether the provider labels the row as something other than a sale, regardless of `kind`."""
@@ -311,7 +311,7 @@ def assign_ids_per_statement(
 ) -> list[StoredLine]:
     """Assign ids that depend on each line's statement, so that identical lines of different statements stay distinct.
 
-    `lines` pairs each line with a string that identifies its statement. A line keeps an id from an earlier release.
+    `lines` pairs each line with a string that identifies its statement. A line keeps a stored hashed id.
     """
     repeat_counts, lines_with_ids = Counter[tuple[bytes, str]](), list[StoredLine]()
     for statement, line in lines:
@@ -330,7 +330,7 @@ def derive_line_id(outline: bytes, number: int, statement: str = "") -> bytes:
 
 
 def derive_hashed_id(digest: bytes, number: int, statement: str = "") -> bytes:
-    """Return the id that the releases before 0.6.0 have derived from `hash_line`, like `derive_line_id`."""
+    """Return the id that a stored line has if its id derives from `hash_line`, like `derive_line_id`."""
     digest = hashlib.sha256(digest + statement.encode()).digest() if statement else digest
     return custom(hashlib.sha256(digest + number.to_bytes(8, "big")).digest())
 

@@ -436,7 +436,7 @@ def _require_same_receiver(database: sqlite3.Connection, state: Path, receiver: 
     """Raise `EngineStopped` unless the dead letters of a state file are meant for `receiver`."""
     if stored := read_binding(database):
         is_other = CursorBinding(receiver.target, {}).has_other_target(stored)
-    else:  # An earlier release recorded only the receiver's host, in the reason for each dead letter.
+    else:  # A file without a binding has only the receiver's host, in the reason for each dead letter.
         is_other = not all(letter.why.startswith(f"{receiver.name} ") for letter in read_dead_letters(database))
     if is_other:
         message = f"the dead letters in {state} belong to another URL, so none was sent"

@@ -106,7 +106,7 @@ def renumber_entries(connection: psycopg.Connection[Any], late: Mapping[bytes, i
 
 
 def backfill_booking_times(connection: psycopg.Connection[Any], client: Client) -> None:
-    """Add booking times to entries that an earlier version numbered in arrival order, and reorder those entries.
+    """Add booking times to entries that are numbered in arrival order, and reorder those entries.
 
     The times come from reading the engine's events again. Does nothing if there are no such entries. Raises `Fault`.
     """

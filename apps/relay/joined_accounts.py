@@ -26,7 +26,7 @@ from postingengine.events import places_of
 FILTER_ACCOUNTS_MAX: Final = 1024
 READ_TIMEOUT_S: Final = 60.0
 SELECT_INCOMPLETE_ACCOUNTS_SQL: Final = "SELECT id FROM accounts WHERE created_at IS NULL AND version > 0"
-"""Selects the accounts with an update but no creation, which joined the mirror while an earlier release wrote it."""
+"""Selects the accounts with an update but no creation, which have joined the mirror without their history."""
 _SELECT_STORED_SQL: Final = """
     SELECT group_number, "position" FROM transfers WHERE id = ANY(%b)
     UNION ALL SELECT group_number, "position" FROM refusals

@@ -48,7 +48,7 @@ REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
 PRESENT: Final = "there"
 COMPARED_COLUMNS: Final = tuple(TRANSFER_COLUMN_TYPES)[: len(TRANSFER_COLUMNS)]
-"""The columns of `build_transfer_row`. The later columns can be null in the rows of earlier releases."""
+"""The columns of `build_transfer_row`. The later columns can be null in rows that predate them."""
 """The columns of the PostgreSQL `transfers` table that are compared with the engine's events, row by row.
 
 The remaining amounts of reservations are compared as totals per account.
@@ -124,7 +124,7 @@ COUNT_TRANSFERS_SQL: Final = """
     SELECT count(*) FILTER (WHERE "timestamp" >= %s), count(*) FILTER (WHERE expired_at >= %s) FROM transfers
     WHERE NOT flags @> '{BALANCING_DEBIT,KEEP_REST}'
 """
-"""Counts the rows that must have events. Conditions that an earlier release delivered have none."""
+"""Counts the rows that must have events. A mirror may have rows of conditions, which have none."""
 
 
 class RowMismatch(NamedTuple):

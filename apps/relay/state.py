@@ -170,13 +170,13 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 def read_binding(database: sqlite3.Connection) -> str:
-    """Return the binding of a state file's cursor and dead letters, or "" if an earlier release wrote the file."""
+    """Return the binding of a state file's cursor and dead letters, or "" if the file has no binding."""
     row = database.execute("SELECT text FROM binding").fetchone()
     return str(row[0]) if row else ""
 
 
 def _redact_reasons(database: sqlite3.Connection) -> None:
-    """Overwrite the secrets in the webhook URLs that earlier versions stored with refused events."""
+    """Overwrite the secrets in the webhook URLs that the stored reasons of refused events may contain."""
     database.create_function("redact_urls", 1, redact_urls)
     database.execute("PRAGMA secure_delete = ON")
     with database:

@@ -1,4 +1,4 @@
-"""The `route-chains` command, which turns on chain routing in a cluster from an earlier release."""
+"""The `route-chains` command, which turns on chain routing in a cluster that was created without it."""
 
 import click
 

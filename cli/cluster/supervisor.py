@@ -218,7 +218,7 @@ def detect_lost_data(logs: Path, config: ClusterConfig, group: int | None = None
 def _read_bootstrapped_groups(logs: Path, config: ClusterConfig) -> set[int]:
     try:
         record = msgspec.json.decode((logs.parent / BOOTSTRAPPED_GROUPS_FILE).read_bytes(), type=BootstrappedGroups)
-    except OSError, msgspec.DecodeError:  # An older version ran, or the file could not be written.
+    except OSError, msgspec.DecodeError:  # The file was never written, or only in part.
         return set()
     return set(record.groups) if record.cluster_id == config.cluster_id else set()
 

@@ -76,7 +76,7 @@ def token_arguments(request: Message) -> tuple[object, ...]:
 def _find_issued_arguments(token: str, filters: ListTransfersRequest) -> tuple[object, ...]:
     """Return the form of a search's filters for which a token was issued, or the given form if there is none.
 
-    Cursors never expire, and clients up to 0.5.0 added a start time or a lowest amount that excludes nothing.
+    Cursors never expire, and a client may have added a start time or a lowest amount that excludes nothing.
     """
     forms = [(filters.SerializeToString(deterministic=True),)]
     if (filters.flags or filters.caller) and not filters.from_time:

@@ -43,7 +43,7 @@ class HealthSeverity(IntEnum):
     FULL = 3
     """The replica is low on disk space and refuses writes."""
     STALLED = 4
-    """A sync of the log is overdue. Earlier releases read this as FULL, so they too avoid the replica as leader."""
+    """A sync of the log is overdue."""
 
 
 class ReplicaHealth(NamedTuple):

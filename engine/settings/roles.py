@@ -177,7 +177,7 @@ class RoleChanges(SettingsCoordinator):
         }
         added = granted | self._parse_owner_grants(request.grant_for_owners)
         removed = revoked | self._parse_owner_grants(request.revoke_for_owners) | replaced.intersection(held) - granted
-        # Earlier releases stored a name without encoding it. Such a grant has no effect, but must be revocable.
+        # A stored grant may have a name that is not encoded. It has no effect, but must be revocable.
         removed |= {replace(grant, name=unquote(grant.name)) for grant in removed if _is_unencoded(unquote(grant.name))}
         removed |= _list_replaced_thresholds(current, added, removed)
         if outright := _list_administrators_grants(current, added - removed, removed):

@@ -197,7 +197,7 @@ def _build_disk_full_error(folder: Path) -> EngineStopped:
 
 
 def open_optional_database(environment: lmdb.Environment, name: bytes) -> _Database | None:
-    """Open a database that earlier releases did not create. Return None if it is missing from a read-only store."""
+    """Open a database that a store may not have yet. Return None if it is missing from a read-only store."""
     with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
         return environment.open_db(name, create=not environment.flags()["readonly"])
     return None

@@ -2,16 +2,16 @@
 
 `engine.storage.recovery.open_state` runs these steps at every start, and after every snapshot from a leader:
 
-1. The hashes of ids that 0.3.0 kept are deleted, and its search for reused ids is set back to its pending lookups.
+1. The obsolete files with hashes of ids are deleted, and the search for reused ids is set back to its pending lookups.
 2. An id index without ranges is deleted. Recovery then rebuilds it from the journal.
 3. Views without booking times or without the current search index are deleted. Their indexer then rebuilds them.
 4. Each view run without an array of account updates gets that array from the journal.
 
 The journal is never converted, because replicas, archives and operators share its hashes.
 
-Each step recognizes the old form in the data itself, so the next start continues after a crash. For example, release
-0.2.0 wrote the runs A, B and C, and a start crashes after it has converted C and B. The next start finds that the
-oldest run has no array, and converts only A.
+Each step recognizes the old form in the data itself, so the next start continues after a crash. For example, the runs
+A, B and C have no array, and a start crashes after it has converted C and B. The next start finds that the oldest run
+has no array, and converts only A.
 """
 
 import logging
@@ -39,7 +39,7 @@ from engine.storage.views.index.run_store import ViewStore, delete_views, open_v
 LOG: Final = logging.getLogger(__name__)
 
 OBSOLETE_FILES: Final = ("id-fingerprints", "id-fingerprints-manifest")
-"""The files in which release 0.3.0 kept hashes of ids."""
+"""The files with hashes of ids, which nothing reads."""
 
 
 def migrate_store(store: Store) -> None:
@@ -53,7 +53,7 @@ def migrate_store(store: Store) -> None:
 
 
 def _rewind_reused_id_search(path: Path) -> None:
-    """Move each cursor back to the journal range that release 0.3.0 had passed but not yet looked up."""
+    """Move each cursor back to the journal range that it has passed, but that the report still lists as suspected."""
     try:
         report = ReadReusedIdsResponse.FromString(path.read_bytes())
     except FileNotFoundError, DecodeError:

@@ -39,7 +39,7 @@ class GapPadding:
     """Writes and deletes the padding of one store. Use it only on the thread that holds the write transaction."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
-        """Open the padding database. A read-only store from an earlier release may not have one."""
+        """Open the padding database. A read-only store may not have one."""
         self._environment, self._database = environment, open_optional_database(environment, PADDING_DATABASE)
         self._value = bytes(environment.stat()["psize"] - PAGE_HEADER_BYTES)
         self._file_pages = _count_file_pages(environment)

@@ -39,7 +39,7 @@ class PromotionMarker(msgspec.Struct, frozen=True):
     cluster_id: str
     until_ns: int
     selection: Selection | None = None
-    """None if the archive is lost, or if an earlier release began the promotion."""
+    """None if the promotion does not use the archive, or has not recorded its selection."""
 
 
 def load_standby_config(folder: Path) -> ClusterConfig:

@@ -271,7 +271,7 @@ def format_group_section(
     `splits` is the group from which this group takes over a `share` of the accounts (see `GroupConfig`).
     """
     header_lines = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"])]
-    if share != DEFAULT_SHARE:  # Earlier releases reject the key.
+    if share != DEFAULT_SHARE:
         header_lines.append(f"    share: {share}")
     header_lines.append("    replicas:")
     return "\n".join([*header_lines, *(_replica_line(group, name, addresses) for name in REPLICA_NAMES[:replicas])])

@@ -22,7 +22,7 @@ def format_event_id(event: Event, cluster: str) -> str:
     """Return the permanent id of the event's envelope, which stays the same through redeliveries and restores.
 
     The id names the cluster that logged the event, because a restored cluster has other events at the same positions.
-    `cluster` is the current cluster's id, which stands in if a replica of an earlier release sent the event.
+    `cluster` is the current cluster's id, which stands in if the event names no cluster.
     """
     number = event.position if event.entry is None else f"entry-{event.entry.sequence}"
     return f"{(event.cluster_id or cluster)[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{number}"

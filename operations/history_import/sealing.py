@@ -30,7 +30,7 @@ def generate_batch_keys(batch: BatchFiles) -> None:
 
 
 class BatchSealer:
-    """Seals what one batch writes to one store. A batch of release 0.4.0 has no keys, and stays plain."""
+    """Seals what one batch writes to one store. A batch without keys stays plain."""
 
     def __init__(self, batch: BatchFiles, group: int, hash_seed: int) -> None:
         self._hash_seed = hash_seed

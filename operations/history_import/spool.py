@@ -89,9 +89,9 @@ class BatchFiles:
         self.names = folder / "names"
         """The name that each creation or update of an account sets, by the id of that row."""
         self.account_histories = folder / "account-histories"
-        """The accounts of all runs so far that have a state or have changed. Release 0.2.2 did not write this file."""
+        """The accounts of all runs so far that have a state or have changed. The file may be missing."""
         self.statement_rows = folder / "statement-rows"
-        """The rows of all runs so far that a later row could mirror. Release 0.2.2 did not write this file."""
+        """The rows of all runs so far that a later row could mirror. The file may be missing."""
         self.report = folder / "report"
         self.padded_numbers = folder / "padded-numbers"
         """The account numbers that have leading zeros, by id."""
@@ -101,7 +101,7 @@ class BatchFiles:
         return msgspec.msgpack.decode(b"".join(read_sections(self.names)), type=dict[bytes, str])
 
     def read_owners(self) -> dict[bytes, str]:
-        """Return the owners of the batch's accounts by id. The batches of release 0.3.0 have none."""
+        """Return the owners of the batch's accounts by id. A batch without that file has none."""
         if not exists(self.owners):
             return {}
         return msgspec.msgpack.decode(b"".join(read_sections(self.owners)), type=dict[bytes, str])

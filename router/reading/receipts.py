@@ -5,8 +5,8 @@ A cluster's only group reads both sides of a transfer itself. Otherwise a batch 
 1. Each transfer is looked up in the group that its result named.
 2. Each account's home group reports its balance at the transfer's entry.
 
-`Receipts` reads any balance that is still missing, because its account is split, has moved or is in a group of an
-earlier release. A read that cannot take the first stage looks up its transfers in its own task.
+`Receipts` reads any balance that is still missing, because its account is split or has moved. A read that cannot take
+the first stage looks up its transfers in its own task.
 """
 
 import asyncio
@@ -66,7 +66,6 @@ class ReceiptRouter:
     def route(self, reads: list[Read], queries: list[api.GetTransferBalancesRequest]) -> None:
         """Start the first stage of a batch."""
         only_group = self._directory.placement.single_group
-        # A group that accepts frames also has this method, which the first releases did not.
         can_forward = only_group is not None and self._directory.client(only_group).can_send_frames(reads[0].metadata)
         forwarded, lookups = list[GroupRequest](), defaultdict[int, list[GroupRequest]](list)
         for read, query in zip(reads, queries, strict=True):

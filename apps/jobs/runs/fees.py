@@ -35,9 +35,9 @@ CONCURRENT_COUNTS_MAX: Final = 32
 FEE_EXEMPT_FLAGS: Final = AccountFlag.CLOSED | AccountFlag.TRANSIT | AccountFlag.SHARE
 PAYMENT_KINDS: Final = frozenset({Kind.POST, Kind.COMMIT})
 _LEGACY_NOTE_PATTERN: Final = re.compile(r"([\d.]+) a payment, to ")
-"""Matches the summary of a fee job's input as older versions stored it.
+"""Matches the stored summary of a fee job's input in its legacy form.
 
-Those versions charged for all earlier payments together with those of the first closed month.
+A job with such a summary has charged for all earlier payments together with those of the first closed month.
 """
 
 
@@ -95,9 +95,10 @@ def charge_fees(
 
 
 async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job], month: str) -> None:
-    """Raise `EngineStopped` if the per-payment fees for `month` were already charged by an older version.
+    """Raise `EngineStopped` if the per-payment fees for `month` were already charged by a legacy job.
 
-    When older versions billed the first closed month, they also charged for all earlier payments.
+    A job whose summary matches `_LEGACY_NOTE_PATTERN` billed the first closed month, and also charged for all earlier
+    payments.
     """
     for note in await client.accounts([job.derive_note_id(INPUT_NOTE) for job in first_month_jobs]):
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None

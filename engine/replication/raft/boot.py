@@ -232,11 +232,10 @@ def _has_record(log: SegmentedLog, log_index: int, term: int) -> bool:
     return log.base_index <= log_index <= log.last_index and log.term_at(log_index) == term
 
 
-# Releases up to 0.2.0 kept a single replica's segments directly in the log's folder, without an identity file. A
-# rollback needs no reverse conversion, because those releases run Raft on any folder that has the Raft layout.
+# In the single-replica layout, the segments lie directly in the log's folder, and there is no identity file.
 
 CONVERSION_FOLDER: Final = "log-alone"
-"""The folder in which an earlier release left the segments if it crashed during its own conversion."""
+"""The folder that holds the segments if a conversion that renames the log's folder was interrupted."""
 SEGMENT_FILES: Final = "segment-*"
 
 
@@ -258,7 +257,7 @@ def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -
         return
     if not exists(folder / IDENTITY_FILE):
         disk.make_folder(records)
-        # The copies of an interrupted conversion are outdated if an earlier release has run since then.
+        # The copies of an interrupted conversion are outdated if the originals have grown since then.
         for path in (*list_matching(records, "*"), *list_matching(folder, "scrap-*")):
             disk.remove(path)
         for path in originals:

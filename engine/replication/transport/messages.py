@@ -40,7 +40,7 @@ class Hello(Message, tag=1):
     made_at_ns: Count
     """Orders a replica's data folders. It is their creation time, unless a predecessor has a later value."""
     boot: Nonce
-    """`FEATURE_TAGS`. A release before 0.1.3 fills some of these bytes at random."""
+    """`FEATURE_TAGS`. A peer that sends other bytes is refused as too old."""
     replaces: bool
     """Whether an operator created the sender's data folder to replace a lost one with the same replica name."""
     blank: bool
@@ -57,7 +57,7 @@ class HelloRefusal(Message, tag=2):
 
 
 class ReplacementRefusal(HelloRefusal, tag=20):
-    """The refusal of a blank replacement that is dated before its predecessor. Release 0.3.0 drops this message."""
+    """The refusal of a blank replacement that is dated before its predecessor."""
 
     predecessor_made_at_ns: Count
 
@@ -234,7 +234,7 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
     format_level: Count = 0
     """The log format version that the sender can apply (`FORMAT_LEVEL`).
 
-    Every release reports it before its first Raft message on a connection. Releases before 0.1.4 report 0.
+    A replica reports it before its first Raft message on a connection.
     """
     sync_ms: Count = 0
     """The recent average duration of the sender's syncs (`raft.disk_speed`)."""

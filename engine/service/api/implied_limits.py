@@ -1,6 +1,6 @@
 """Gives a new account the debit limit if its request has an overdraft limit and no balance limit.
 
-The ledger rules ignore the overdraft limit of an account without a balance limit, and earlier releases created such
+The ledger rules ignore the overdraft limit of an account without a balance limit, and stored data may contain such
 accounts. A retry of such a creation must still be reported as a replay, so the leader proceeds as follows:
 
 1. It adds the debit limit to the command, and logs the command.
@@ -10,7 +10,7 @@ Step 2 never creates an account without a limit, because the conflict proves tha
 never deleted. Step 2 stores nothing, so a retry after a crash starts at step 1. The log has only explicit flags, which
 replicas of every release apply alike.
 
-For example, an earlier release created the account A with an overdraft limit of 50 and no flags. The retry conflicts in
+For example, the stored account A has an overdraft limit of 50 and no flags. The retry conflicts in
 step 1 and is a replay in step 2, and A stays unlimited.
 """
 

@@ -1,7 +1,7 @@
 """Encrypts the texts of account commands before they are logged (`engine.storage.erasure`).
 
 A command's row holds the key of its text, and a retry is recognized by its row. Sealing is deterministic, so a retry
-usually has the same row. It has another row if the first attempt was stored by an earlier release, was sealed with
+usually has the same row. It has another row if the first attempt was stored without sealing, was sealed with
 another key tree, or belongs to an account that was redacted since. The leader therefore proceeds as follows:
 
 1. It seals the command, and logs it.

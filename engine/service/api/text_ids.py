@@ -1,6 +1,6 @@
 """Rejects a new account whose 16 bytes spell a name, such as "name:wallet-0001", instead of being that name's id.
 
-No request by that name would find the account. Earlier releases created such accounts, so their retries still pass.
+No request by that name would find the account. A retry of such an account's stored creation still passes.
 """
 
 from collections.abc import Sequence

@@ -2,7 +2,7 @@
 
 A dependent transfer without a reference inherits that of its original. If the original is a commit without a reference,
 both inherit the reservation's. Nothing is stored for this, so a retry is still compared with the fields that the caller
-sent, and transfers from earlier releases inherit too.
+sent, and every stored transfer inherits.
 """
 
 from functools import partial

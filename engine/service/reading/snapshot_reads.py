@@ -81,8 +81,8 @@ class AccountChange(NamedTuple):
     delta: AccountCounters | None
     """The change to the account's posted and reserved totals, or None if the journal row cannot be undone.
 
-    An account update cannot be undone. Neither can the end of a reservation, if an older engine version stored the
-    reservation without recording committed amounts, or a forced commit with KEEP_REST that may have exceeded it.
+    An account update cannot be undone. Neither can the end of a reservation, if the id index is missing its committed
+    amounts, or a forced commit with KEEP_REST that may have exceeded it.
     """
     counted_since_ns: int = 0
     """For an account with velocity limits, the time at which the original payment started to count against them."""

@@ -149,7 +149,7 @@ class SubscriptionCursors:
         return identity.removeprefix(f"spiffe://{replica.identity.config.cluster_id}/")
 
     def _choose_name(self, request: KeepPlaceRequest, caller: str) -> str:
-        """Return the private name, unless the caller has kept a shared subscription from an earlier release."""
+        """Return the private name, unless the caller already has a shared subscription of that name."""
         shared = self._stored_cursor(request.subscription)
         is_kept = shared is not None and shared.caller in ("", caller)
         return (

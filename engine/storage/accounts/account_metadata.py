@@ -12,8 +12,7 @@ key                  value
 ===================  ==================================================================================================
 
 `since` and `until` are the log indexes of the renames that gave and took the name, as 8 bytes in big-endian order.
-`since` is empty for an account's first name, and for every name that an earlier release stored. Earlier releases
-ignore `since`, the former names and the replaced values.
+`since` is empty for an account's first name, and for a name whose rename is not recorded.
 
 Former names exist for paged searches. A search is sorted by name, so a rename between two pages would move an account
 across the cursor, and the search would repeat or skip the account. Every page therefore sorts by the names as of one
@@ -220,7 +219,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
     def read_versions(self, account: bytes, first_version: int, last_version: int) -> dict[int, AccountMetadata]:
         """Return the metadata that an account got with the versions of a range, by version.
 
-        A replaced value is missing if the change that replaced it is not saved yet, or an earlier release saved it.
+        A replaced value is missing if the change that replaced it is not saved yet, or was saved without that value.
         """
         values = list(self.read_sealed([account]).values())
         if self._database is not None and values and values[0].version > first_version:

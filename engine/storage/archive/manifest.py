@@ -16,7 +16,7 @@ An archive is a folder, or a prefix in a bucket (`paths.py`).
     The key ring that decrypts the texts (`keys.py`). It is replaced before the manifest, and never regains a key.
 ``secure``
     Present if the cluster uses TLS, so that a restored cluster also requires it. This is not a manifest field, because
-    earlier releases reject a manifest with unknown fields.
+    readers reject a manifest with unknown fields.
 ``lock``
     Locked while a backup writes to a folder.
 """

@@ -71,7 +71,7 @@ class UsedTrees:
         return bool(self._keys.ring.select_lost(self.ids))
 
     def reconstruct(self, journal: Journal) -> None:
-        """Find the trees of a store of release 0.5.0, which has not listed them. Only a lost ring needs a scan."""
+        """Find the trees of a store that has not listed them. Only a lost ring needs a scan."""
         self.ids = frozenset(self._keys.ring.trees)
         if not self.ids:
             with closing(journal.spans_after(*journal.cold_catalog.hot_start, needs_hashes=False)) as spans:

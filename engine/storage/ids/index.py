@@ -458,7 +458,7 @@ class IdempotencyIndex:
     def read_committed_amounts(self, ids: Words) -> Words:
         """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
 
-        The total omits commits that were indexed by an early version of the engine.
+        The total omits commits whose amounts have no entry in the index.
         """
         return self._sum_entries(ids, key_shifts=1)[:, 3:5]
 

@@ -35,7 +35,7 @@ LOG: Final = logging.getLogger(__name__)
 
 DATABASE: Final = b"runs"
 KEY: Final = struct.Struct(">BQI")
-"""The key of a part: its family, run number and index. Earlier releases parse it to delete the part."""
+"""The key of a part: its family, run number and index."""
 MANIFEST_KEY: Final = b"id index"
 FORMER_MANIFEST_KEYS: Final = (b"id runs", b"runs of ids")
 MANIFEST_VERSION: Final = 3
@@ -66,7 +66,7 @@ class IdRunStore:
         self._fixed_bytes_min: int = environment.stat()["psize"] // 2
         """LMDB may move a smaller value. The page size is that of the machine that created the store."""
         self._copies: dict[tuple[int, int], npt.NDArray[np.uint8]] = {}
-        """Copies of the smaller parts, by run number and index. Earlier releases padded by the host's page size."""
+        """Copies of the smaller parts, by run number and index. A part may be padded for smaller pages."""
         self.searched_bytes = 0
         """The size of the live parts that searches have used. Only the apply thread writes it."""
 
@@ -76,7 +76,7 @@ class IdRunStore:
         return bool(self._environment.flags()["readonly"])
 
     def has_former_format(self) -> bool:
-        """Return whether an earlier release wrote the runs. It may have left this release's manifest behind."""
+        """Return whether the runs have a former format. An outdated current manifest may remain with them."""
         with self._environment.begin(db=self._state) as transaction:
             return any(transaction.get(key) is not None for key in FORMER_MANIFEST_KEYS)
 

@@ -66,7 +66,7 @@ class PackHeader(NamedTuple):
 def enables_packs(span: BlockSpan) -> bool:
     """Return whether these blocks show that every reader of their journal supports format level 9.
 
-    The evidence is a record that the upgrade gate has let through, or initial settings that earlier releases reject.
+    The evidence is a record that the upgrade gate has let through, or initial settings that lower levels reject.
     """
     return bool((span.versions >= PACKING_RECORD_VERSION).any()) or any(
         decode_settings(payload).chain_routing for payload in span.extras(span.kinds == RecordKind.SETTINGS)

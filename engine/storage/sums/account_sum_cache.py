@@ -36,7 +36,7 @@ from engine.storage.views.index.tail import Movements
 CACHE_FILE_PREFIX: Final = "account-sums"
 """Prefix of the names of the interest sum cache files in the data folder. The ledger and account code follow it."""
 CACHE_VERSION: Final = 3
-"""Format version of the cache file. Earlier versions summed other entries, so their files are computed again."""
+"""Format version of the cache file. A file of another version is computed again."""
 DEFERRED_ENTRIES_MAX: Final = 1 << 20
 """Maximum number of future-dated ledger entries in an interest sum cache file. With more, the file is not written."""
 _DEFERRED_ENTRY_WORDS: Final = RECORD_WORDS + 7

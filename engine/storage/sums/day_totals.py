@@ -61,7 +61,7 @@ class DuplicateCount(NamedTuple):
     is_partial: bool
     """Whether the true number of retried transfers may be higher than this count.
 
-    A leader that crashes loses its unreported count, and earlier releases do not count.
+    A leader that crashes loses its unreported count, and the journal may have no count for a part of the day.
     """
 
 

@@ -64,7 +64,7 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerS
         _sort_by_word(saved_state.open_transactions(), 6),
         _sort_by_word(ledger_state.open_transactions(), 6),
     )
-    # Earlier releases saved open transactions without their transfer fields, which is also valid.
+    # A checkpoint may have open transactions without their transfer fields, which is also valid.
     if len(saved_transactions) == len(replayed_transactions):
         replayed_transactions[saved_transactions[:, FIELD_HASH] == 0, FIELD_HASH] = 0
     expect(

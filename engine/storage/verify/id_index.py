@@ -58,7 +58,7 @@ class _DependentTotals(NamedTuple):
     end_state: int
     reversed_or_expired: int
     optional_reversals: list[int]
-    """The amounts of the reversals that earlier releases did not index, in journal order."""
+    """The amounts of the reversals that the index may omit, in journal order."""
     commits: list[int]
     adjustments: tuple[int, int]
     """The summed changes, and the position of the latest adjustment with a timeout."""
@@ -233,7 +233,7 @@ def _list_amounts(words: Words) -> list[int]:
 def _is_sum_of_latest(indexed_total: int, amounts: list[int]) -> bool:
     """Return whether a total in the id index equals the sum of the last few of `amounts`.
 
-    The first amounts may be missing, because earlier releases indexed neither committed amounts nor the reversals that
+    The first amounts may be missing, because a stored index may omit committed amounts and the reversals that
     a participant applied.
     """
     return indexed_total in accumulate(reversed(amounts), initial=0)

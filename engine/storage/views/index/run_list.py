@@ -88,8 +88,8 @@ class ViewsManifest(msgspec.Struct, frozen=True):
     hash: bytes = GENESIS_HASH
     """`block_hash`, followed by a suffix if the manifest has pages.
 
-    Earlier releases ignore `version` and `pages`, and would omit the older runs from statements. The suffix makes them
-    treat the views as those of another journal, which they drop and rebuild.
+    A reader that ignores `version` and `pages` would omit the older runs from statements. The suffix makes it treat the
+    views as those of another journal, which it drops and rebuilds.
     """
     version: int = MANIFEST_VERSION
     pages: tuple[RunPageInfo, ...] = ()
