@@ -18,8 +18,6 @@ class ProcessStatus(NamedTuple):
     """Address of the process's gRPC API."""
     fault: str
     """The reason that the process is unresponsive, or "" if it responds."""
-    silent_s: float
-    """Seconds for which the process is known to have been unresponsive, or 0 if it responds."""
     heard_s: float | None
     """Seconds since the process last responded, or None if it never has."""
     said: ReplicaDescription | None

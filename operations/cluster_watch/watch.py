@@ -69,7 +69,6 @@ class LastKnownState:
     def __init__(self) -> None:
         self._descriptions: dict[str, ReplicaDescription] = {}
         self._last_contact_s: dict[str, float] = {}
-        self._unresponsive_since_s: dict[str, float] = {}
         self._group_counts: dict[int, GroupCounts] = {}
 
     def import_description(self, description: DescribeClusterResponse) -> None:
@@ -123,17 +122,13 @@ class LastKnownState:
         now_s, scraped_metrics = time.monotonic(), scrapes.get(metrics or "")
         if scraped_metrics is not None:
             fault = ""  # A process that serves metrics is alive, even if the other request failed.
-        if fault:
-            since_s = self._unresponsive_since_s.setdefault(address, self._last_contact_s.get(address, now_s))
-        else:
-            since_s = self._last_contact_s[address] = now_s
-            self._unresponsive_since_s.pop(address, None)
+        if not fault:
+            self._last_contact_s[address] = now_s
         last_contact_s = self._last_contact_s.get(address)
         return ProcessStatus(
             name,
             address,
             fault,
-            now_s - since_s,
             None if last_contact_s is None else now_s - last_contact_s,
             self._descriptions.get(address),
             scraped_metrics,

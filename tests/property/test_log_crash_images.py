@@ -11,7 +11,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped
 from engine.replication.wal import recovery, segment_format, segments
-from engine.replication.wal.recovery import DiscardedTail, RecoveredLog, open_segmented_log
+from engine.replication.wal.recovery import RecoveredLog, open_segmented_log
 from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles, SegmentWrite
@@ -213,7 +213,7 @@ FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
     "a truncated entry counts as durable": [(SegmentedLog, "truncate_from", forget_what_is_in_flight)],
     "a torn log goes on in place": [(RecoveredLog, "torn", False)],
     "a recovered tail counts as durable unsynced": [(recovery, "_rewrite_last_batch", lambda *_: None)],
-    "what follows a bad record is not judged": [(recovery, "_check_tail", lambda *_: DiscardedTail(0, 0))],
+    "what follows a bad record is not judged": [(recovery, "_check_tail", lambda *_: 0)],
 }
 
 

@@ -44,12 +44,10 @@ from engine.replication.wal.segment_format import (
     decode_vote,
     pack_position,
     scan_record_headers,
-    size_on_disk,
     unpack_position,
 )
 from engine.replication.wal.segmented_log import (
     CACHE_BYTES_DEFAULT,
-    DiscardedTail,
     EntryIndex,
     RecoveredLog,
     SegmentedLog,
@@ -113,14 +111,12 @@ def recover(files: SegmentFiles) -> RecoveredLog:
             f"{files.segment_path(segments[-1].number)} is damaged at byte {SEGMENT_HEADER_BYTES}"
         )
     replayer = _LogReplayer()
-    end, bytes_read = _replay_segments(files, sequence, replayer)
-    discarded_tail = _check_tail(files, segments, end)
+    end = _replay_segments(files, sequence, replayer)
+    discarded_count = _check_tail(files, segments, end)
     segment_numbers = [segment.number for segment in sequence if segment.number <= unpack_position(end)[0]]
     replayer.finish(files)
     _rewrite_last_batch(files, segment_numbers, replayer.last_synced_to, end)
-    return RecoveredLog(
-        replayer.index, replayer.term, replayer.voted_for, end, segment_numbers, discarded_tail, bytes_read
-    )
+    return RecoveredLog(replayer.index, replayer.term, replayer.voted_for, end, segment_numbers, discarded_count)
 
 
 def _load_segment(files: SegmentFiles, number: int) -> _Segment:
@@ -183,17 +179,17 @@ def _follow_start_records(by_number: dict[int, _Segment], number: int) -> list[_
     return sequence
 
 
-def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: _LogReplayer) -> tuple[int, int]:
-    """Replay every valid log record in order. Return the disk position after the last one, and the bytes read."""
-    end, bytes_read = pack_position(1, SEGMENT_HEADER_BYTES), 0
+def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: _LogReplayer) -> int:
+    """Replay every valid log record in order. Return the disk position after the last one."""
+    end = pack_position(1, SEGMENT_HEADER_BYTES)
     for index, segment in enumerate(sequence):
         next_start = sequence[index + 1].start if index + 1 < len(sequence) else None
         limit = unpack_position(next_start.previous_end)[1] if next_start is not None else segment.header.segment_bytes
         end_offset = _replay_segment(files, segment, limit, reader)
-        end, bytes_read = pack_position(segment.number, end_offset), bytes_read + end_offset
+        end = pack_position(segment.number, end_offset)
         if end_offset != limit:
             break
-    return end, bytes_read
+    return end
 
 
 def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer: _LogReplayer) -> int:
@@ -215,13 +211,13 @@ def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer
     return offset
 
 
-def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> DiscardedTail:
+def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> int:
     """Count the valid records that remain on disk after position `end`, where the recovered log ends.
 
     Raises DATA_DAMAGED if one of those records proves that the data at `end` had been synced. The invalid data there is
     then corruption and not an interrupted write.
     """
-    records, size = 0, 0
+    record_count = 0
     end_number, end_offset = unpack_position(end)
     for segment in segments:
         if segment.number < end_number:
@@ -230,8 +226,8 @@ def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> Disc
         for header in _scan_headers(files, segment, start_offset):
             if header.synced_to > end:
                 raise _build_damage_error(f"{files.segment_path(end_number)} is damaged at byte {end_offset}")
-            records, size = records + 1, size + size_on_disk(header.length)
-    return DiscardedTail(records, size)
+            record_count += 1
+    return record_count
 
 
 def _scan_headers(files: SegmentFiles, segment: _Segment, first: int) -> Iterator[RecordHeader]:

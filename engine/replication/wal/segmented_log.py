@@ -399,13 +399,6 @@ class RecordCache:
         self.bytes -= len(self._records.pop(index)[0])
 
 
-class DiscardedTail(NamedTuple):
-    """The number and size of the unconfirmed records that recovery discarded after the end of the log."""
-
-    records: int
-    bytes: int
-
-
 @dataclass
 class RecoveredLog:
     """The state of a log as rebuilt from its segments."""
@@ -417,8 +410,8 @@ class RecoveredLog:
     """The disk position (segment number and offset) just after the last valid log record."""
     segment_numbers: list[int]
     """The numbers of the log's segments in ascending order, or empty if the log was never started."""
-    dropped: DiscardedTail
-    bytes_read: int
+    discarded_count: int
+    """The number of unconfirmed records that recovery discarded after the end of the log."""
 
     @property
     def has_segments(self) -> bool:
@@ -431,7 +424,7 @@ class RecoveredLog:
 
         Writing must then continue in a new segment file.
         """
-        return self.dropped.records > 0
+        return self.discarded_count > 0
 
 
 CACHE_BYTES_DEFAULT: Final = 16 << 20

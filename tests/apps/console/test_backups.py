@@ -15,7 +15,7 @@ def build_snapshot(*hours_by_group: list[int]) -> ClusterSnapshot:
     groups = []
     for number, hours in enumerate(hours_by_group):
         reports = (ReplicaDescription(backup_as_of=hour * HOUR_S * 10**9) for hour in hours)
-        replicas = tuple(ProcessStatus("", "", "", 0, 0, report, None) for report in reports)
+        replicas = tuple(ProcessStatus("", "", "", 0, report, None) for report in reports)
         groups.append(GroupStatus(number, "a", "", 0, 0, 0, replicas))
     return ClusterSnapshot(NOW_HOUR * HOUR_S, DescribeClusterResponse(), tuple(groups), ())
 

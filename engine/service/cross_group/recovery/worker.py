@@ -213,8 +213,6 @@ class RecoveryWorker:
         self._active: dict[bytes, _RecoveryAttempt] = {}
         self._attempt_ended = asyncio.Event()
         self._scan_task: asyncio.Task[None] | None = None
-        self.completed_attempts = 0
-        """Number of recovery attempts since startup in which every contacted group responded."""
         self.waits_for: dict[bytes, frozenset[int]] = {}
         """The groups that did not respond in the last attempt, by transaction id.
 
@@ -283,12 +281,6 @@ class RecoveryWorker:
                 and not self._is_backing_off(chain_id)
             ):
                 self._start_attempt(transaction)
-
-    async def wait_until_idle(self) -> None:
-        """Wait until no recovery attempt is in progress."""
-        while self._active:
-            self._attempt_ended.clear()
-            await self._attempt_ended.wait()
 
     async def _scan_periodically(self) -> None:
         while True:
@@ -416,7 +408,6 @@ class RecoveryWorker:
         self.waits_for.pop(chain_id, None)
         if attempt.waits_for and len(self.waits_for) < ACTIVE_TRANSACTIONS_MAX:
             self.waits_for[chain_id] = frozenset(attempt.waits_for)
-        self.completed_attempts += not attempt.waits_for
         opened, coordinator = attempt.opened, attempt.opened.logged.transaction.coordinator
         if opened.logged.state is State.HELD and (reported := attempt.states.get(coordinator)) is not None:
             self._record_open(coordinator, list_open_reservation_ids(reported), opened.deadline_ns, attempt.begun_ns)

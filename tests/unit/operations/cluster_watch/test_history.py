@@ -12,7 +12,7 @@ def seen(at_s: float, posted: int, unknown: int) -> ClusterSnapshot:
     if unknown:
         text += f'posting_engine_router_transfers_unanswered_total{{reason="fate_unknown"}} {unknown}\n'
     figures = ScrapedMetrics(at_s, text)
-    router = ProcessStatus("router 0", "h:1", "", 0, 0, None, figures)
+    router = ProcessStatus("router 0", "h:1", "", 0, None, figures)
     return ClusterSnapshot(at_s, DescribeClusterResponse(), (), (router,))
 
 
@@ -37,7 +37,7 @@ def with_direct_refusals(snapshot: ClusterSnapshot, count: int) -> ClusterSnapsh
     text = f'posting_engine_router_transfers_total{{outcome="insufficient_funds"}} {count}\n'
     for bound in ("0.001", "+Inf"):
         text += f'posting_engine_router_request_seconds_bucket{{le="{bound}",method="StreamTransfers"}} {count}\n'
-    leader = ProcessStatus("replica 0/a", "h:2", "", 0, 0, None, ScrapedMetrics(snapshot.at_s, text))
+    leader = ProcessStatus("replica 0/a", "h:2", "", 0, None, ScrapedMetrics(snapshot.at_s, text))
     return snapshot._replace(groups=(GroupStatus(0, "a", "", 0, 0, 0, (leader,)),))
 
 

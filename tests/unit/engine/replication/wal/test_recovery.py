@@ -144,15 +144,14 @@ def test_torn_write_in_the_last_group_commit_is_truncated_not_fatal(keep: float)
     assert records_of(log) == [record_of(number) for number in range(1, log.last_index + 1)]
 
 
-def test_recovery_reports_the_dropped_records_and_bytes() -> None:
+def test_recovery_counts_the_discarded_records() -> None:
     disk, hole = last_group_torn(0.3)
     sound = [
         header
         for _, header in scan_record_headers(bytes(disk.content(segment_path(1))), hole, compute_crc_seed(SALT, 1))
     ]
     log = open_log(disk)
-    assert log.recovered.dropped.records >= len(sound) > 0
-    assert log.recovered.dropped.bytes >= sum(size_on_disk(header.length) for header in sound)
+    assert log.recovered.discarded_count >= len(sound) > 0
 
 
 def test_dropped_records_do_not_reappear_after_new_appends() -> None:
@@ -190,7 +189,7 @@ def test_bytes_of_a_recycled_segment_are_never_taken_for_records() -> None:
     assert b"\xf1REC" in newest[2048:]
     log = open_log(MemoryDisk(disk.image()))
     assert records_of(log) == [record_of(201)]
-    assert log.recovered.dropped.records == 0
+    assert log.recovered.discarded_count == 0
 
 
 @pytest.mark.parametrize(

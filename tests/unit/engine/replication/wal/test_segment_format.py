@@ -84,7 +84,7 @@ def test_wal_reads_a_golden_segment_file_in_format_v1() -> None:
     assert (log.base_index, log.term_at(9), log.last_index, log.last_term) == (9, 2, 10, 3)
     assert (log.term, log.voted_for) == (1, "node-ä")
     assert log.entry_at(10).record == bytes(range(200))
-    assert log.recovered.dropped.records == 0
+    assert log.recovered.discarded_count == 0
 
 
 def test_wal_checksums_are_crc32c_and_record_headers_use_a_per_segment_seed() -> None:

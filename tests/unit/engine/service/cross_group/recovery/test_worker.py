@@ -139,8 +139,11 @@ class Cluster:
     async def scan(self, *workers: int, after_s: float = 1.0) -> None:
         await asyncio.sleep(after_s)
         for at in workers or range(GROUPS):
-            await self.workers[at].scan()
-            await self.workers[at].wait_until_idle()
+            worker = self.workers[at]
+            await worker.scan()
+            while worker._active:
+                worker._attempt_ended.clear()
+                await worker._attempt_ended.wait()
         await asyncio.sleep(1e-6)  # The lanes' tasks end a few turns after their steps.
 
     def chain(self, *rows: bytes, sides: tuple[tuple[int, int], ...], decider: int) -> PlannedTransaction:
@@ -268,7 +271,7 @@ def test_recovery_batches_hundreds_of_transactions_into_few_requests() -> None:
         await cluster.scan(0)
         assert not cluster.groups.open_states()
         assert len(cluster.sent) <= 8
-        assert cluster.workers[0].completed_attempts == 300
+        assert not cluster.workers[0].waits_for
 
     virtually(story())
 
