@@ -16,7 +16,7 @@ from operations.common.output import json_option, print_json, print_line, print_
 from operations.common.settings_changes import (
     build_add_ledger_request,
     build_incomplete_error,
-    get_operator_name,
+    by_option,
     require_in_use,
 )
 from operations.options.common import NEW_LEDGER, unless_subcommand, with_cluster, with_server
@@ -28,13 +28,6 @@ from postingengine.v1.admin_service_pb2 import (
 from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
 LEDGER_NUMBER_MAX: Final = (1 << 32) - 1
-
-by_option = click.option(
-    "--by",
-    default=get_operator_name,
-    show_default="your user and host",
-    help="Name to record as the author of this change, as shown by `posting-engine settings`.",
-)
 
 
 @click.group(invoke_without_command=True)

@@ -2,9 +2,9 @@
 
 import click
 
-from cli.admin.ledgers import by_option
 from operations.common.cluster_reader import ClusterReader
 from operations.common.output import print_line
+from operations.common.settings_changes import by_option
 from operations.options.common import with_cluster
 from postingengine.v1.admin_service_pb2 import RouteChainsRequest
 

@@ -10,7 +10,6 @@ import click
 from msgspec.structs import asdict
 
 from apps.jobs.runs.due import list_due_jobs
-from cli.day.day import by_option
 from cli.security.proposing import Proposing, proposal_options
 from engine.exit_codes import EngineStopped, ExitCode, require
 from operations.common.chart import (
@@ -24,7 +23,7 @@ from operations.common.chart import (
 from operations.common.cluster_reader import ClusterReader, cluster_reader
 from operations.common.connection import require_complete, unreachable_group_json
 from operations.common.output import json_option, print_json, print_line, print_note, print_table
-from operations.common.settings_changes import build_incomplete_error
+from operations.common.settings_changes import build_incomplete_error, by_option
 from operations.common.target import ClusterTarget
 from operations.common.totals_report import reporting_faults
 from operations.options.common import DATE, server_options, with_cluster

@@ -25,7 +25,7 @@ from operations.common.connection import (
 from operations.common.incomplete_results import note_incomplete
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.report_calendar import format_instant
-from operations.common.settings_changes import build_incomplete_error, get_operator_name
+from operations.common.settings_changes import build_incomplete_error, by_option
 from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_timestamp
 from operations.files.dates import parse_day
@@ -50,13 +50,6 @@ RETRY_PAUSE_S: Final = 5.0
 CLOSE_DELAY_NS: Final = NS_PER_S // 10
 """Delay between a day's cutoff and its automatic close, in case the cluster's clock is slightly behind."""
 _TIME_PATTERN: Final = re.compile(r"([01]\d|2[0-4]):([0-5]\d)")
-
-by_option = click.option(
-    "--by",
-    default=get_operator_name,
-    show_default="your user and host",
-    help="Name to record as the author of this change, as shown by `posting-engine settings`.",
-)
 
 
 class CutoffTimeType(click.ParamType[int]):

@@ -1,8 +1,10 @@
-"""Requests and errors for changes that every group must store, such as a new ledger."""
+"""The option, requests and errors for changes that every group must store, such as a new ledger."""
 
 import getpass
 import socket
 from collections.abc import Sequence
+
+import click
 
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
@@ -23,6 +25,14 @@ def get_operator_name() -> str:
     except KeyError, OSError:  # A container's user id may have no name.
         user = "somebody"
     return f"{user}@{socket.gethostname()}".encode()[:CHANGED_BY_BYTES_MAX].decode(errors="ignore")
+
+
+by_option = click.option(
+    "--by",
+    default=get_operator_name,
+    show_default="your user and host",
+    help="Name to record as the author of this change, as shown by `posting-engine settings`.",
+)
 
 
 def build_add_ledger_request(ledger: Ledger, requested_by: str | None = None) -> AddLedgerRequest:
