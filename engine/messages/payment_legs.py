@@ -7,7 +7,7 @@ from postingengine.common.ids import copy_placement_key, id_of_name
 from postingengine.common.spelling import format_id
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
-_LABELS: Final = ("source:{}", "{}", "share:{}", "part:{}", "extension:{}")
+_LABELS: Final = ("source:{}", "{}", "share:{}", "part:{}", "basket:{}", "extension:{}")
 _FIRST_NUMBERS: Final = range(8)
 """The numbers of which one is in the label of a payment's early legs. A share that rounds to zero has no leg."""
 

@@ -5,7 +5,8 @@ earlier payment and on its state, which that request and concurrent requests cha
 legs, through any router. The payment log (`engine.core.payment_log`) stores the missing facts before any leg is posted.
 
 **A new payment** (`new_payments`) stores its terms in the group of its first source, and then posts its legs. A payment
-to one destination stores no terms, because its legs state them.
+to one destination stores no terms, because its legs state them. The terms of a basket (`baskets`) also hold the fees of
+each destination, from which `basket_legs` builds the requests that name destinations.
 
 **A later request** (`changes`) takes these steps:
 

@@ -117,9 +117,14 @@ def select_hold(legs: Sequence[Leg], named_id: bytes) -> Sequence[Leg]:
 
 def build_ending(payment: Payment, hold: Sequence[Leg], terms: Terms | None, amount: int) -> ChangeLegs:
     """Return the legs that commit an amount of a hold, or that release the hold if there are no `terms`."""
-    keep_rest = isinstance(payment.action, Commit) and payment.action.keep_rest
     is_forced = Flag.FORCE in payment.flags
     parts = [0] * len(hold) if terms is None else allocate_commit(terms, hold, amount, is_forced=is_forced)
+    return end_reservations(payment, hold, parts)
+
+
+def end_reservations(payment: Payment, hold: Sequence[Leg], parts: Sequence[int]) -> ChangeLegs:
+    """Return the legs that commit a part of each reservation, and release the rest unless the request keeps it."""
+    keep_rest = isinstance(payment.action, Commit) and payment.action.keep_rest
     # An empty reservation cannot be extended, so it could expire before its release and have the chain refused.
     skips_empty = any(leg.is_extended for leg in hold)
     needed = [
@@ -173,7 +178,7 @@ def list_refundable_legs(payments: Sequence[RefundedPayment], ledger: Ledger) ->
     """Return the legs of the payments that a refund names, in the order in which the money flows."""
     legs = dict[bytes, tuple[Leg, CommitTotals | None]]()
     for index, payment in enumerate(payments):
-        _require_refundable(payment, ledger, f"others[{index - 1}]" if index else "payment")
+        require_refundable(payment, ledger, f"others[{index - 1}]" if index else "payment")
     for payment in sorted(payments, key=lambda payment: payment.legs[0].timestamp):
         ranks = range(len(payment.legs)) if payment.terms is None else payment.terms.leg_destinations
         for index in sorted(range(len(payment.legs)), key=ranks.__getitem__):
@@ -181,7 +186,8 @@ def list_refundable_legs(payments: Sequence[RefundedPayment], ledger: Ledger) ->
     return list_paid_legs([leg for leg, _ in legs.values()], [commits for _, commits in legs.values()])
 
 
-def _require_refundable(payment: RefundedPayment, ledger: Ledger, field: str) -> None:
+def require_refundable(payment: RefundedPayment, ledger: Ledger, field: str) -> None:
+    """Reject a payment that has moved no money, or that has legs which a refund cannot reverse."""
     for leg in payment.legs:
         if not leg.is_posted:
             raise invalid(f"{field} has not taken effect, so there is nothing to refund", field)

@@ -16,18 +16,19 @@ from engine.core.outcomes import is_conflict
 from engine.messages.opaque_keys import choose_keys
 from engine.messages.row_results import RowResult
 from engine.messages.texts import select_referenced_texts
-from engine.payments import change_legs, unplanned_requests
+from engine.payments import basket_legs, change_legs, unplanned_requests
+from engine.payments.baskets import parse_named_amounts
 from engine.payments.change_legs import REVERSALS_MAX, ChangeLegs, MoreCommitsNeeded, RefundedPayment
 from engine.payments.group_messages import EndTurn, LogEntry, PaymentState, ReadPayment
 from engine.payments.open_plans import Appending, append_plan, drop_plan, finish_plan, is_permanent, report_finished
-from engine.payments.payment_call import PaymentCall, PlannedPayment
+from engine.payments.payment_call import BASKET_NEEDS_LOG, PaymentCall, PlannedPayment
 from engine.payments.payment_state import read_state, read_terms
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
 from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.request_fields import add_texts, build_chain, convert_conditions, pack_leg
 from engine.payments.results import build_conflict, build_result, describe_result, unpack_rows
 from engine.payments.stored_legs import Leg, has_several_payees
-from engine.payments.terms import Terms, derive_terms
+from engine.payments.terms import BASKET_LABEL, Basket, Terms, derive_terms, has_label
 from engine.rpc.faults import (
     MONEY_MAY_HAVE_MOVED,
     NOT_FOUND,
@@ -120,7 +121,7 @@ class PlannedChange(PlannedPayment):
     def __init__(self, call: PaymentCall, payment: Payment, location: Location | None) -> None:
         """Without a `location`, the request finds its payments itself."""
         self._call, self._payment, self._location, self._id = call, payment, location, as_id(payment.id)
-        self._followed_ids = list_followed_ids(payment)
+        self._followed_ids, self._destinations = list_followed_ids(payment), getattr(payment.action, "destinations", ())
         self._commits_max = USUAL_COMMITS_MAX if isinstance(payment.action, Refund) else 0
         self._turn: tuple[bytes, int] | None = None
         self._only_group: int | None = None
@@ -231,27 +232,50 @@ class PlannedChange(PlannedPayment):
     async def _build_legs(self) -> ChangeLegs:
         payment, action, ids = self._payment, self._payment.action, self._followed_ids
         amount = self._amount
+        if self._destinations:
+            return await self._build_destination_legs()
         if isinstance(action, Refund):
             refunded = list[RefundedPayment]()
             for index, (id, state) in enumerate(zip(ids, self._states, strict=True)):
                 change_legs.require_whole_payment(state.legs, id, f"others[{index - 1}]" if index else "payment")
                 terms = await self._read_terms(state, state.legs) if action.backwards else None
+                if type(terms) is Basket:
+                    problem = "backwards cannot be used for a basket, because its fees follow in proportion"
+                    raise invalid(f"{problem}: name the destinations to refund", "backwards")
                 refunded.append(RefundedPayment(state.legs, list_commits(state), terms))
             legs = change_legs.list_refundable_legs(refunded, self.ledger)
             return change_legs.build_refund(payment.id, action, legs, amount, self.ledger)
         hold = change_legs.select_hold(self._states[0].legs, ids[0])
         change_legs.require_whole_payment(hold, ids[0], "payment")
         if isinstance(action, Adjust):
+            if len(hold) > 1 and has_label(hold, BASKET_LABEL):
+                hold = basket_legs.overlook_ended_legs(hold)
             return change_legs.build_adjustment(payment.id, action, hold, amount, self.ledger)
         terms = await self._read_terms(self._states[0], hold) if isinstance(action, Commit) else None
+        if type(terms) is Basket:
+            return basket_legs.build_whole_commit(payment, hold, terms, amount)
         return change_legs.build_ending(payment, hold, terms, amount)
+
+    async def _build_destination_legs(self) -> ChangeLegs:
+        payment, ledger, (state,), (id,) = self._payment, self.ledger, self._states, self._followed_ids
+        is_refund = isinstance(payment.action, Refund)
+        legs = state.legs if is_refund else change_legs.select_hold(state.legs, id)
+        change_legs.require_whole_payment(legs, id, "payment")
+        named, terms = (
+            parse_named_amounts(payment, self._destinations, ledger.scale),
+            await self._read_terms(state, legs),
+        )
+        if is_refund:
+            refunded = RefundedPayment(legs, list_commits(state), None)
+            return basket_legs.build_refund(payment, refunded, terms, named, ledger)
+        return basket_legs.build_ending(payment, legs, terms, named, ledger)
 
     async def _match_stored_legs(self) -> ChangeLegs | Outcome | None:
         """Compare the request with the legs that its id has in the ledger. Return None if the id has none."""
         call, payment, action = self._call, self._payment, self._payment.action
         if not (stored := await call.session.read_legs_if_stored(self._id)):
             return None
-        if stored[0].id != self._id:
+        if stored[0].id != self._id or self._destinations:  # A request with destinations always has a plan.
             return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
         amount = self._amount
         if isinstance(action, Refund):
@@ -284,6 +308,8 @@ class PlannedChange(PlannedPayment):
         rows = add_texts(plan.chain + plan.extensions, plan.condition_count, payment.description, payment.metadata)
         batch = await call.check(rows)
         if any(state.version is None for state in logs):
+            if self._destinations:
+                raise CallFailed(BASKET_NEEDS_LOG)
             return True
         bases = tuple(Base(state.legs[0].id, state.legs[0].coordinator, state.version or 0) for state in logs)
         plan, texts = replace(plan, bases=bases), b""
@@ -297,6 +323,8 @@ class PlannedChange(PlannedPayment):
                 await call.groups.log(plan.text_group, LogEntry(None, texts=texts), call.deadline_s)
                 texts = b""
         appending = await append_plan(call, plan, texts)
+        if appending is Appending.NO_LOG and self._destinations:
+            raise CallFailed(BASKET_NEEDS_LOG)
         self._plan, self._is_first_attempt = plan, appending is Appending.NEW
         self._is_stored = appending in (Appending.NEW, Appending.REPEATED)
         return appending is not Appending.OUTDATED

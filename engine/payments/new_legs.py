@@ -8,6 +8,7 @@ The first leg has the payment's id. The id of every other leg derives from that 
     debts and caps that leave `via`      labels that derive from share:0
     a reservation with parts             share:1, share:2, ...
     a reservation with debts and caps    part:1, part:2, ...
+    a basket                             basket:1, basket:2, ...
 """
 
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from typing import Final
 import msgspec
 
 from engine.payments.allocation import allocate
-from engine.payments.terms import INTO_VIA, PART_LABEL, SHARE_LABEL, Terms, get_account
+from engine.payments.terms import BASKET_LABEL, INTO_VIA, PART_LABEL, SHARE_LABEL, Basket, Terms, get_account
 from postingengine.common.destinations import LEGS_MAX, Destination, check_order, fill_in_order
 from postingengine.common.faults import invalid
 from postingengine.common.ids import NO_ID, as_id, copy_placement_key
@@ -86,8 +87,9 @@ def build_legs(
             legs = [part for leg in legs for part in _take_from_sources(sources, leg)]
         if len(terms.destinations) == 1 and not has_weights:
             _label_legs(legs, id, SOURCE_LABEL)
-        elif is_reserved:  # The labels mark the legs as one hold, so keyed legs keep them.
-            _label_legs(legs, id, SHARE_LABEL if has_weights else PART_LABEL, is_keyed=keyed_legs)
+        elif is_reserved or type(terms) is Basket:  # The labels mark the legs as one whole, so keyed legs keep them.
+            label = BASKET_LABEL if type(terms) is Basket else SHARE_LABEL if has_weights else PART_LABEL
+            _label_legs(legs, id, label, is_keyed=keyed_legs)
             return legs
         else:
             _label_legs(legs, id, "")

@@ -18,12 +18,13 @@ from engine.core.payment_log import SetFact
 from engine.messages.row_results import RowResult, Rows
 from engine.messages.texts import Texts
 from engine.payments.allocation import allocate
+from engine.payments.baskets import parse_basket
 from engine.payments.new_legs import BALANCING_FLAGS, NewLeg, build_legs, check_accounts, list_debts
 from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.preventions import honor_prevention
 from engine.payments.request_fields import build_chain, convert_amount, convert_conditions, encode_reference
 from engine.payments.results import build_conflict
-from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms, parse_terms
+from engine.payments.terms import Basket, Terms, encode_terms, name_stored_terms, name_terms, parse_terms
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed
 from postingengine.common.amounts import unsigned
 from postingengine.common.conditions import Condition
@@ -31,7 +32,7 @@ from postingengine.common.destinations import build_overpaid_debt_fault
 from postingengine.common.faults import invalid
 from postingengine.common.ids import NO_ID, as_id
 from postingengine.common.ledgers import Ledger
-from postingengine.common.payments import Part, Pay, Payment
+from postingengine.common.payments import BasketItem, Part, Pay, Payment
 from postingengine.common.rows import RECORD, RECORD_BYTES, Flag, Kind
 from postingengine.common.spelling import format_id
 from postingengine.common.transfers import Transfer
@@ -82,9 +83,11 @@ async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> Pla
     if payment.ledger is None:
         raise invalid('ledger is required for a new payment, such as "EUR"', "ledger", "FIELD_MISSING")
     ledger = await call.find_ledger(payment.ledger)
-    amount, flags = convert_amount(payment, ledger), int(payment.flags)
+    is_basket, flags = BasketItem in map(type, pay.destinations), int(payment.flags)
+    amount = 0 if is_basket else convert_amount(payment, ledger)
     check_accounts(pay, flags)
-    terms = parse_terms(pay, amount, ledger.scale)
+    terms = parse_basket(payment, pay, ledger.scale) if is_basket else parse_terms(pay, amount, ledger.scale)
+    amount = amount or int(terms.amount)
     request = _Request(payment, ledger, terms, amount, flags, convert_conditions(payment, ledger))
     if (leg_count := len(terms.sources) * len(terms.destinations)) > 1:
         await call.give_way(leg_count)
@@ -145,7 +148,7 @@ async def _plan_with_terms(call: PaymentCall, stated: _Request) -> PlannedPaymen
         await call.check(planned.rows)
     name = name_terms([(leg.debit, leg.credit, leg.amount) for leg in legs])
     value = encode_terms(replace(terms, leg_destinations=tuple([leg.destination for leg in legs])))
-    if await call.set_fact(terms.sources[0], SetFact(id, name, value)) != value:
+    if await call.set_fact(terms.sources[0], SetFact(id, name, value), needs_log=type(terms) is Basket) != value:
         return build_conflict(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, ledger)
     if cast(Pay, payment.action).reserve and legs[0].credit != terms.destinations[0].account:
         await honor_prevention(call, _to_transfer(legs[0], ledger), terms.destinations[0].account)

@@ -19,7 +19,7 @@ from engine.payments.group_messages import LogEntry, ReadFact, Result, Values
 from engine.payments.groups import PaymentGroups
 from engine.payments.results import build_result, require_outcomes
 from engine.reading.transfer_balances import add_visible_balances
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, refused
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.read_batches.internal_reads import InternalContext
@@ -39,6 +39,11 @@ TOO_MANY_LEGS: Final = invalid(
     Reason.BATCH_TOO_LARGE,
     f"the payments of a request must have at most {REQUEST_LEGS_MAX:,} legs in all: send fewer payments per request",
     field="payments",
+)
+BASKET_NEEDS_LOG: Final = refused(
+    Reason.CALL_UNKNOWN,
+    "baskets need the payment log, which a group keeps only after its upgrade from 0.5.0 is final: finish "
+    "`posting-engine upgrade`, with `--finalize` if it is reversible, and retry with the same id",
 )
 _TOO_MANY_BALANCES: Final = invalid(
     Reason.REQUEST_INVALID,
@@ -144,8 +149,11 @@ class PaymentCall:
         )
         return _get_value(result)
 
-    async def set_fact(self, account: bytes, fact: SetFact) -> bytes:
-        """Store a fact in the group of an account unless it exists, and return its value. A dry run only reads it."""
+    async def set_fact(self, account: bytes, fact: SetFact, *, needs_log: bool = False) -> bytes:
+        """Store a fact in the group of an account unless it exists, and return its value. A dry run only reads it.
+
+        If that group has no payment log yet, nothing is stored, and `needs_log` makes this fail.
+        """
         if self.is_dry_run:
             value = await self.read_fact(account, fact.payment, fact.name)
             return fact.value if value is None else value
@@ -161,7 +169,8 @@ class PaymentCall:
                     reason=Reason.NOT_READY, message="the payment was not posted: retry with the same id"
                 )
             raise CallFailed(fault._replace(logged=Logged.NO)) from error
-        value = _get_value(result)
+        if (value := _get_value(result)) is None and needs_log:
+            raise CallFailed(BASKET_NEEDS_LOG)
         return fact.value if value is None else value
 
     async def send(self, rows: Rows) -> Sequence[RowResult]:

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from engine.messages.row_results import Rows, join_rows
+from engine.payments.baskets import parse_named_amounts
 from engine.payments.request_fields import Row, add_texts, convert_amount, convert_conditions
 from postingengine.common.amounts import minor_units
 from postingengine.common.ids import as_id
@@ -29,7 +30,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
     kind: int
     amounts: tuple[str, str]
-    """The amount, and the total that an adjustment expects."""
+    """The amount or the sum of the destinations' amounts, and the total that an adjustment expects."""
     payments: tuple[bytes, ...]
     flags: tuple[int, bool, bool, bool]
     """The transfer flags, `keep_rest`, `backwards` and `up_to_available`."""
@@ -38,7 +39,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     reference: tuple[bytes, str]
     effective_at: int
     chain: tuple[bytes, bool]
-    """A digest of the conditions, and `keyed_legs`."""
+    """A digest of the conditions and of any named destinations, and `keyed_legs`."""
 
 
 _CONFLICTS: Final = (
@@ -106,20 +107,26 @@ def describe_change(payment: Payment, ledger: Ledger) -> Change:
         expected = "" if action.expected_total is None else str(minor_units(action.expected_total, ledger.scale))
         timeout_s = action.expires_after_s
     refund_options = (action.backwards, action.up_to_available) if isinstance(action, Refund) else (False, False)
-    conditions = [
+    details: list[object] = [
         (as_id(item.account), str(item.at_least), str(item.at_most), item.available)
         for item in convert_conditions(payment, ledger)
     ]
+    if destinations := getattr(action, "destinations", ()):
+        named = parse_named_amounts(payment, destinations, ledger.scale)
+        amount = sum(item.amount for item in named)
+        details += ((item.account, str(item.amount), item.keeps_fees) for item in named)
+    else:
+        amount = convert_amount(payment, ledger)
     return Change(
         int(_KINDS[type(action)]),
-        (str(convert_amount(payment, ledger)), expected),
+        (str(amount), expected),
         tuple(list_followed_ids(payment)),
         (int(payment.flags), isinstance(action, Commit) and action.keep_rest, *refund_options),
         timeout_s,
         payment.code,
         (b"", "") if payment.reference is None else reference_fields(payment.reference),
         time_ns(payment.effective_at, "effective_at"),
-        (blake2b(encode_plan(conditions), digest_size=16).digest() if conditions else b"", payment.keyed_legs),
+        (blake2b(encode_plan(details), digest_size=16).digest() if details else b"", payment.keyed_legs),
     )
 
 

@@ -4,12 +4,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
 from engine.payments.allocation import list_paid_legs, measure_refunds
+from engine.payments.baskets import group_legs
 from engine.payments.caller_session import LedgerReads
 from engine.payments.group_messages import PaymentState, ReadPayment
+from engine.payments.history import CommitTotals
 from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.results import CONDITION_OUTCOMES, choose_outcome, describe_leg, sum_legs
 from engine.payments.stored_legs import Leg, convert_leg
-from engine.payments.terms import Terms
+from engine.payments.terms import BASKET_LABEL, Terms, decode_terms, has_label
 from postingengine.common.conditions import read_condition
 from postingengine.common.ids import as_id
 from postingengine.common.ledger_codes import FindLedger
@@ -66,7 +68,14 @@ async def read_payment(
         state = await read_state(legs, ReadPayment(legs[0].id, changes_max=changes_max + 1))
     if outcome and outcome is not Outcome.POSTED and (amount := (await read_terms(legs)).amount):
         payment.requested_amount = format_amount(int(amount), ledger.scale)
-    _set_amounts(payment, state, ledger)
+    pairs = [pair for pair in zip(state.legs, list_commits(state), strict=True) if pair[0].ledger == ledger.ledger]
+    if (status := _set_amounts(payment, pairs, ledger)) is not None:
+        payment.status = status
+    if len(pairs) == len(legs) > 1 and has_label(legs, BASKET_LABEL):  # The label saves other payments this read.
+        terms = await read_terms(legs) if state.terms is None else decode_terms(state.terms)
+        for account, destination in group_legs(terms).items():
+            own_pairs = [pairs[index] for index in destination.indexes]
+            _set_amounts(payment.destinations.add(account=format_id(account)), own_pairs, ledger)
     changes = [] if state.history is None else state.history.changes
     for change in changes[:changes_max]:
         amount = format_amount(change.amount, ledger.scale)
@@ -99,21 +108,25 @@ def _describe_condition(stored: StoredTransfer, leg: Leg, ledger: Ledger) -> api
     return api.Payment.Condition(account=account, at_least=at_least, at_most=at_most, available=condition.available)
 
 
-def _set_amounts(payment: api.GetPaymentResponse, state: PaymentState, ledger: Ledger) -> None:
-    """Set the amounts of a payment from its successful legs in one ledger, and its status if it has any."""
-    pairs = [pair for pair in zip(state.legs, list_commits(state), strict=True) if pair[0].ledger == ledger.ledger]
+def _set_amounts(
+    state: api.GetPaymentResponse | api.DestinationState,
+    pairs: Sequence[tuple[Leg, CommitTotals | None]],
+    ledger: Ledger,
+) -> api.PaymentStatus | None:
+    """Set the amounts of some successful legs with their commits, and return their status if there are any legs."""
     legs = [leg for leg, _ in pairs]
     posted, refundable = measure_refunds(list_paid_legs(legs, [commits for _, commits in pairs]))
     reserved, released = sum(leg.remaining for leg in legs), sum(leg.given_back for leg in legs)
     totals = [(leg.kind, leg.debit, leg.credit, leg.total if leg.kind == Kind.RESERVE else leg.moved) for leg in legs]
-    payment.amount, payment.reserved, payment.posted, payment.released, payment.refunded, payment.refundable = (
+    state.amount, state.reserved, state.posted, state.released, state.refunded, state.refundable = (
         format_amount(amount, ledger.scale)
         for amount in (sum_legs(totals), reserved, posted, released, posted - refundable, refundable)
     )
     if reserved:
-        payment.status = api.PAYMENT_STATUS_RESERVED
-    elif released and not posted:
+        return api.PAYMENT_STATUS_RESERVED
+    if released and not posted:
         has_expired = any(leg.state == RESERVATION_STATE_EXPIRED and leg.given_back for leg in legs)
-        payment.status = api.PAYMENT_STATUS_EXPIRED if has_expired else api.PAYMENT_STATUS_RELEASED
-    elif legs:
-        payment.status = api.PAYMENT_STATUS_REFUNDED if posted and not refundable else api.PAYMENT_STATUS_POSTED
+        return api.PAYMENT_STATUS_EXPIRED if has_expired else api.PAYMENT_STATUS_RELEASED
+    if legs:
+        return api.PAYMENT_STATUS_REFUNDED if posted and not refundable else api.PAYMENT_STATUS_POSTED
+    return None

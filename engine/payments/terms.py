@@ -1,6 +1,7 @@
 """The terms of a payment: its amount, its sources, and the rule by which its destinations receive money.
 
-The terms are stored, so append fields with defaults and never change one. They hold no text, and survive an erasure.
+The terms are stored, and a retry compares their bytes. A further field would change those bytes even with a default, so
+it belongs in a subclass, as in `Basket`. The terms hold no text, and survive an erasure.
 Amounts and weights are decimal strings, because msgpack has no integers of 128 bits.
 """
 
@@ -16,8 +17,8 @@ from engine.payments.stored_legs import Leg
 from postingengine.common.amounts import AMOUNT_ALL, minor_units
 from postingengine.common.destinations import Destination
 from postingengine.common.faults import invalid
-from postingengine.common.ids import Id, as_id, has_placement_key
-from postingengine.common.leg_ids import id_for, leg_id
+from postingengine.common.ids import Id, as_id, copy_placement_key, has_placement_key
+from postingengine.common.leg_ids import hash_label
 from postingengine.common.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
 from postingengine.common.payments import BasketItem, Part, Pay
 from postingengine.common.rows import Flag, Kind
@@ -25,10 +26,13 @@ from postingengine.common.weights import weigh_percentages
 
 SHARE_LABEL: Final = "share"
 PART_LABEL: Final = "part"
+BASKET_LABEL: Final = "basket"
 INTO_VIA: Final = -1
 """The entry of `Terms.leg_destinations` for a leg from a source to the account that the money passes through."""
 _REMAINDER: Final = int(Flag.REMAINDER)
 _AMOUNT_BYTES: Final = 16
+_TERMS_HEADER: Final = 0x95
+"""The first byte of encoded `Terms`, which is msgpack's header for an array of five fields."""
 
 
 class Payee(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -55,8 +59,29 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
         return [int(payee.weight) for payee in self.destinations] if self.destinations[0].weight else None
 
 
+class FeeRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A fee of one destination of a basket."""
+
+    rate: str
+    """The part of the amount, as a fraction such as "29/1000"."""
+    fixed: str
+
+
+class Basket(Terms, frozen=True):
+    """The terms of a payment whose destinations have exact amounts (`engine.payments.baskets`)."""
+
+    fees: tuple[tuple[FeeRule, ...], ...] = ()
+    """The fees of each destination. In `destinations`, each destination is followed by the payees of its fees."""
+
+
 encode_terms: Final = msgspec.msgpack.Encoder().encode
-decode_terms: Final = msgspec.msgpack.Decoder(Terms).decode
+_decode_terms: Final = msgspec.msgpack.Decoder(Terms).decode
+_decode_basket: Final = msgspec.msgpack.Decoder(Basket).decode
+
+
+def decode_terms(data: bytes) -> Terms:
+    """Return stored terms, which may be a `Basket`."""
+    return _decode_terms(data) if data[0] == _TERMS_HEADER else _decode_basket(data)
 
 
 def name_terms(legs: Iterable[tuple[bytes, bytes, int]]) -> bytes:
@@ -115,13 +140,18 @@ def _weigh_parts(destinations: Sequence[Id | Destination | Part | BasketItem], a
     return [weight // divisor for weight in weights]
 
 
+def has_label(legs: Sequence[Leg], label: str) -> bool:
+    """Return whether the second of several legs has the id that a label gives it, with or without a placement key."""
+    first_id, id = legs[0].id, hash_label(legs[0].id, f"{label}:1")
+    return legs[1].id == id or (has_placement_key(first_id) and legs[1].id == copy_placement_key(first_id, id))
+
+
 def find_reservation_label(legs: Sequence[Leg]) -> str | None:
-    """Return `SHARE_LABEL` or `PART_LABEL` if a chain's ids mark it as one hold for several destinations."""
+    """Return the label with which a chain's ids mark it as one hold for several destinations, if they do."""
     if len(legs) < 2 or legs[1].kind != Kind.RESERVE:
         return None
-    derivations = (leg_id, id_for) if has_placement_key(legs[0].id) else (leg_id,)
-    for label in (SHARE_LABEL, PART_LABEL):
-        if any(derive_id(legs[0].id, f"{label}:1").bytes == legs[1].id for derive_id in derivations):
+    for label in (SHARE_LABEL, PART_LABEL, BASKET_LABEL):
+        if has_label(legs, label):
             return label
     return None
 

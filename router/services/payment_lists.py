@@ -17,8 +17,13 @@ from engine.rpc.faults import NOT_FOUND, PERMISSION_DENIED, CallFailed
 from postingengine.common.spelling import MisspelledField, format_id, parse_id
 from postingengine.v1 import payment_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
-from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, TRANSFER_KIND_RESERVE, StoredTransfer
-from router.services.payments import add_names, read_payment
+from postingengine.v1.transfer_pb2 import (
+    TRANSFER_KIND_POST,
+    TRANSFER_KIND_RESERVE,
+    TRANSFER_KIND_REVERSE,
+    StoredTransfer,
+)
+from router.services.payments import add_payment_names, read_payment
 from router.services.service_call import ServiceCall, choose_page_size, parse_period, parse_reference_fields
 
 PAGE_SIZE_DEFAULT: Final = 20
@@ -46,7 +51,10 @@ async def list_payments(call: ServiceCall, request: api.ListPaymentsRequest) -> 
                 seen_ids.append(id)
         for chunk in batched(ids, CONCURRENT_READS_MAX, strict=False):
             for payment in await asyncio.gather(*(_read_if_allowed(call, id) for id in chunk)):
-                if payment is not None and request.status in (api.PAYMENT_STATUS_UNSPECIFIED, payment.status):
+                # The search also finds a refund that keeps fees, because that refund posts them.
+                if payment is None or payment.legs[0].kind == TRANSFER_KIND_REVERSE:
+                    continue
+                if request.status in (api.PAYMENT_STATUS_UNSPECIFIED, payment.status):
                     response.payments.append(payment)
         if not search.page_token or len(response.payments) == size:
             break
@@ -54,7 +62,7 @@ async def list_payments(call: ServiceCall, request: api.ListPaymentsRequest) -> 
         remembered = seen_ids[-REMEMBERED_PAYMENTS:] if search.account else []
         response.next_page_token = make_token(arguments, (search.page_token, *remembered))
     if not request.omit_names:
-        await add_names(call, [leg for payment in response.payments for leg in payment.legs])
+        await add_payment_names(call, response.payments[:])
     return response
 
 

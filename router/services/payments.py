@@ -31,7 +31,7 @@ async def get_payment(call: ServiceCall, request: api.GetPaymentRequest) -> api.
     if (name := extract_name(request.id)) and format_id(parse_id(request.id, "id")) == payment.id:
         payment.name = name
     if not request.omit_names:
-        await add_names(call, payment.legs[:])
+        await add_payment_names(call, [payment])
     return payment
 
 
@@ -39,6 +39,14 @@ async def read_payment(call: ServiceCall, id: str) -> api.GetPaymentResponse:
     """Return a payment without names."""
     data = await call.backend.handlers["GetPayment"](api.GetPaymentRequest(id=id).SerializeToString(), call.context)
     return api.GetPaymentResponse.FromString(data)
+
+
+async def add_payment_names(call: ServiceCall, payments: Sequence[api.GetPaymentResponse]) -> None:
+    """Give the legs and the destinations of payments the names of their accounts."""
+    names = await add_names(call, [leg for payment in payments for leg in payment.legs[:]])
+    for payment in payments:
+        for destination in payment.destinations[:]:
+            destination.name = names.get(destination.account, "")
 
 
 async def add_names(call: ServiceCall, legs: Sequence[api.PaymentLeg], others: Sequence[str] = ()) -> dict[str, str]:

@@ -34,7 +34,7 @@ def pay(
     expires_after_s: int = 0,
     **fields: Any,
 ) -> Payment:
-    """Build a payment. A destination is `name`, `name:debt`, `name:cap=1`, `name:share=1` or `name:percent=1`."""
+    """Build a payment. A destination is `name`, `name:debt`, or has a number, as `name:cap=1` or `name:share=1`."""
     action = Payment.Pay(
         sources=map(spell, sources.split()), via=via and spell(via), reserve=reserve, expires_after_s=expires_after_s
     )

@@ -5,6 +5,8 @@ payments reserve p2 amount=9 sources=cash to=shop:share=2,fees:share=1 timeout=1
 payments commit c1 amount=4 of=p2 keep_rest flags=FORCE ; refund r1 amount=all of=p2     # one request
 payments release x of=p2 prevent=cash,shop ; refund r2 amount=1 of=p1 others=p3 description=late
 payments refund r3_k1 amount=1 of=p1 leg=source:1 keyed_legs                             # names a further leg of p1
+payments reserve p4 amount=30 sources=cash to=shop:amount=20,loan:amount=10 fees=shop:fees:10:1    # 10% + 1
+payments commit c4 of=p4 named=shop:5,loan:all:keep                                      # keeps the fees of loan
 dry-run adjust a1 amount=12 of=p2 expects=9
 payment p1                                                                               # GetPayment
 """
@@ -51,6 +53,14 @@ class Payment:
     """The first source and the first destination of a hold that may not have arrived."""
     keyed_legs: bool = False
     description: str = ""
+    fees: str = ""
+    """The fees of a basket, each with its destination, its account, its percentage and its fixed amount."""
+    named: str = ""
+    """The destinations of a basket that a later request names, each with its amount."""
+
+    @property
+    def is_basket(self) -> bool:
+        return ":amount=" in self.to
 
     @property
     def followed_ids(self) -> list[str]:
@@ -103,6 +113,18 @@ def parse_parts(text: str) -> list[tuple[str, str, int]]:
     return [(account, rule, int(number or 0)) for account, rule, number, *_ in items]
 
 
+def parse_fees(terms: Payment, destination: str) -> list[tuple[str, int, int]]:
+    """Return the account, the percentage and the fixed amount of each fee of a destination."""
+    items = (item.split(":") for item in terms.fees.split(",") if item)
+    return [(account, int(percent), int(fixed)) for name, account, percent, fixed in items if name == destination]
+
+
+def parse_named(text: str) -> list[tuple[str, int | str, bool]]:
+    """Return the account and the amount of each item of a list such as "shop:5,loan:all:keep", and if it keeps fees."""
+    items = (item.split(":") for item in text.split(",") if item)
+    return [(name, amount if amount == ALL else int(amount), bool(keep)) for name, amount, *keep in items]
+
+
 def derive_id(name: str, label: int | str, *, keeps_key: bool = False) -> str:
     """Return the name of the id that `leg_id` derives, or with `keeps_key` the one that `id_for` derives."""
     id = id_of_name(f"{_spell(name)}/{label}").bytes
@@ -130,16 +152,24 @@ def _format(amount: int | str) -> str:
 
 
 def _build_payment(payment: Payment) -> api.Payment:
-    message = api.Payment(id=_spell(payment.id), ledger="EUR", amount=_format(payment.amount))
+    message = api.Payment(
+        id=_spell(payment.id), ledger="EUR", amount="" if payment.is_basket else _format(payment.amount)
+    )
     message.keyed_legs, message.description = payment.keyed_legs, payment.description
     message.flags.extend(map(int, payment.flags))
     for account, bound, amount in parse_parts(payment.conditions):
         message.conditions.add(account=_spell(account), **{bound: format_amount(amount, SCALE)})
     if payment.of:
-        action = getattr(message, payment.action)
+        action = getattr(
+            message, "partial_release" if payment.named and payment.action == "release" else payment.action
+        )
         options = {"keep_rest": payment.keep_rest, "backwards": payment.backwards}
         options |= {"expected_total": _format(payment.expects), "expires_after_s": payment.timeout}
         options["others"] = list(map(_spell, payment.followed_ids[1:]))
+        options["destinations"] = [
+            {"account": _spell(name), "amount": _format(amount), "keep_fees": keeps_fees}
+            for name, amount, keeps_fees in parse_named(payment.named)
+        ]
         if payment.prevent:
             source, destination = map(_spell, payment.prevent.split(","))
             options["or_prevent"] = api.Payment.Prevention(source=source, destination=destination)
@@ -150,6 +180,8 @@ def _build_payment(payment: Payment) -> api.Payment:
     pay.sources.extend(map(_spell, payment.sources.split(",")))
     pay.via, pay.reserve, pay.expires_after_s = _spell(payment.via), payment.action == "reserve", payment.timeout
     for account, rule, number in parse_parts(payment.to):
-        value = True if rule == "debt" else _format(number) if rule == "cap" else str(number)
-        pay.destinations.add(account=_spell(account), **({rule: value} if rule else {}))
+        value = True if rule == "debt" else _format(number) if rule in ("cap", "amount") else str(number)
+        destination = pay.destinations.add(account=_spell(account), **({rule: value} if rule else {}))
+        for fee_account, percent, fixed in parse_fees(payment, account):
+            destination.fees.add(account=_spell(fee_account), percent=str(percent), fixed=_format(fixed))
     return message

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from tests.checker.payments.commands import Payment, parse_parts
+from tests.checker.payments.commands import Payment, parse_fees, parse_parts
 
 
 class Part(NamedTuple):
@@ -23,15 +23,23 @@ class Part(NamedTuple):
     refunded: int
     has_ended: bool
     """Whether the reservation was released, has expired or was committed for the last time."""
+    is_closed: bool = False
+    """Whether a request has ended this part of a basket, so that later requests overlook it."""
 
     @property
     def uncommitted(self) -> int:
-        return max(0, self.total - self.paid)
+        return 0 if self.is_closed else max(0, self.total - self.paid)
 
 
 def list_destinations(terms: Payment) -> list[str]:
-    """Return the destinations of a new payment, in order."""
-    return [name for name, _, _ in parse_parts(terms.to)]
+    """Return the destinations of a new payment, in order, and then the accounts of their fees."""
+    names = [name for name, _, _ in parse_parts(terms.to)]
+    return list(dict.fromkeys([*names, *(account for name in names for account, _, _ in parse_fees(terms, name))]))
+
+
+def compute_fees(terms: Payment, destination: str, amount: int) -> list[int]:
+    """Return each fee of a basket's destination for an amount."""
+    return [(amount * percent + 50) // 100 + fixed for _, percent, fixed in parse_fees(terms, destination)]
 
 
 def list_weights(terms: Payment) -> list[int] | None:
@@ -52,6 +60,15 @@ def fill(amount: int, caps: Sequence[int]) -> list[int]:
 
 def divide_payment(terms: Payment, amount: int, debts: Mapping[str, int]) -> Counter[str]:
     """Return what each destination receives from a direct payment of an amount."""
+    if terms.is_basket:
+        received = Counter[str]()
+        for name, _, own_amount in parse_parts(terms.to):
+            received[name] += own_amount
+            for (account, _, _), fee in zip(
+                parse_fees(terms, name), compute_fees(terms, name, own_amount), strict=True
+            ):
+                received.update({account: fee, name: -fee})
+        return received
     if (weights := list_weights(terms)) is None:
         parts = fill(amount, [cap or debts.get(name, 0) for name, _, cap in parse_parts(terms.to)])
     else:
@@ -115,3 +132,14 @@ def divide_refund(parts: Sequence[Part], refunded: int, *, is_backward: bool) ->
                 amounts[part] = part.paid and (2 * refund_left * part.paid + paid_left) // (2 * paid_left)
             paid_left, refund_left = paid_left - part.paid, refund_left - amounts[part]
     return [amounts[part] for part in parts]
+
+
+def divide_further_refund(parts: Sequence[Part], amount: int, *, is_backward: bool) -> list[int] | None:
+    """Return what a refund reverses of each part, or None if it is too large or follows refunds of another kind."""
+    paid, refunded = (sum_by_destination(list_entering(parts), field).total() for field in ("paid", "refunded"))
+    if refunded + amount > paid:
+        return None
+    old, new = (divide_refund(parts, refunded + part, is_backward=is_backward) for part in (0, amount))
+    if old != [part.refunded for part in parts]:
+        return None
+    return [amount - part.refunded for part, amount in zip(parts, new, strict=True)]

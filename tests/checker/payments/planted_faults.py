@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from engine.payments.allocation import measure_refunds
+from engine.payments.baskets import compute_fee, group_legs
 from engine.payments.change_legs import build_adjustment
 from engine.payments.terms import Payee, Terms
 from postingengine.common.money_flow import MoneyFlow
@@ -19,6 +20,10 @@ async def _give_each_leg_a_destination(_change, _state, legs):
 
 async def _keep_stated_amount(_call, request):
     return request
+
+
+def _group_legs_without_fees(terms):
+    return {account: legs._replace(payees=legs.payees[:1]) for account, legs in group_legs(terms).items()}
 
 
 _STATE_READER: Final = "engine.service.payments.state_reader.PaymentStateReader"
@@ -50,5 +55,11 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "read-omits-refunds-of-commits": {
         "engine.payments.stored_payments.measure_refunds": lambda legs: (measure_refunds(legs)[0],) * 2
     },
+    "partial-commit-omits-the-fixed-fee": {
+        "engine.payments.basket_legs.compute_fee": lambda fee, amount: compute_fee(fee, amount) - int(fee.fixed)
+    },
+    "refund-returns-kept-fees": {"engine.payments.basket_legs._charge_again": lambda *_: ()},
+    "ended-destination-blocks-the-others": {"engine.payments.basket_legs._measure_room": lambda leg: leg.uncommitted},
+    "read-omits-the-fees-of-a-destination": {"engine.payments.stored_payments.group_legs": _group_legs_without_fees},
 }
 """The replacements that plant each fault, by the dotted name of their target."""

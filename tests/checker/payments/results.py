@@ -1,5 +1,6 @@
 """Reads the result of a payment, and checks the rules that hold whatever the ledger's state is."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
@@ -17,7 +18,9 @@ from tests.checker.violations import Violation
 from tests.equality.names import name_of
 
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
-_STATE_FIELDS: Final = ("payment", "amount", "expected_total", "others[0]")
+_STATE_FIELDS: Final = re.compile(
+    r"(\w+\.)?(payment|amount|expected_total|others\[0]|backwards|destinations\[\d]\.amount)"
+)
 """The fields of a later request whose validity depends on the earlier payments."""
 
 
@@ -78,9 +81,9 @@ def sum_by_account(legs: Iterable[Leg]) -> Counter[str]:
 def _may_reject(payment: Payment, fault: Fault) -> bool:
     """Return whether the manual has this fault for a well-formed payment."""
     if payment.of:
-        return fault.reason == "TRANSFER_NOT_FOUND" or fault.field.removeprefix(f"{payment.action}.") in _STATE_FIELDS
+        return fault.reason == "TRANSFER_NOT_FOUND" or bool(_STATE_FIELDS.fullmatch(fault.field))
     if fault.reason == "BALANCING_IN_CHAIN":
-        return len(parse_parts(payment.to)) > 1 or bool(payment.via)
+        return len(parse_parts(payment.to)) > 1 or bool(payment.via or payment.fees)
     return "would receive more than its debt" in fault.message
 
 
@@ -89,7 +92,8 @@ def _is_divided(payment: Payment, result: PaymentResult) -> bool:
 
 
 def _check_result(payment: Payment, result: PaymentResult) -> None:
-    kinds, moved = {leg.kind for leg in result.legs}, (+sum_by_account(result.legs)).total()
+    legs = [leg for leg in result.legs if payment.action != "refund" or leg.kind == Kind.REVERSE]
+    kinds, moved = {leg.kind for leg in legs}, (+sum_by_account(legs)).total()
     if kinds == {Kind.RELEASE}:
         moved = sum(leg.amount for leg in result.legs)
     is_stated = payment.amount not in (0, ALL) and not payment.flags & BALANCING

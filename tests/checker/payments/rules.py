@@ -13,19 +13,22 @@ A race between requests of PostPayments excuses nothing. Only a transfer from Po
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from chaos.generator.operations import Chain, Leg
+from engine.core.outcomes import Outcome
 from postingengine import Flag, Kind
 from tests.checker.history import StepItem
 from tests.checker.model import LedgerModel
+from tests.checker.payments import baskets
 from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments, parse_parts
 from tests.checker.payments.model import (
     Part,
     charge_sources,
     divide_commit,
+    divide_further_refund,
     divide_payment,
-    divide_refund,
     fill,
     list_destinations,
     list_entering,
@@ -65,6 +68,7 @@ class PaymentState(NamedTuple):
     refunded: int
     refundable: int
     changes: tuple[str, ...]
+    destinations: tuple[tuple[str | int, ...], ...]
 
 
 class PaymentRules:
@@ -102,12 +106,21 @@ class PaymentRules:
             paid, refunded = sum(commit.moved for commit in commits), sum(commit.record.reversed for commit in commits)
             if leg.kind != Kind.RELEASE:
                 amounts = record.total if leg.kind == Kind.RESERVE else paid, record.open_amount, paid, refunded
-                parts.append(Part(leg.id, leg.debit, leg.credit, *amounts, record.ended is not None))
+                is_closed = self._by_id[id].request.is_basket and record.ended not in (
+                    None,
+                    Outcome.RESERVATION_EXPIRED,
+                )
+                parts.append(Part(leg.id, leg.debit, leg.credit, *amounts, record.ended is not None, is_closed))
         return parts
 
     def _get_terms(self, id: str) -> Payment:
         request = self._by_id[id].request
         return self._get_terms(request.of) if request.of else request
+
+    def _find_basket(self, request: Payment) -> Payment | None:
+        """Return the basket that a later request follows, if the rules of `baskets` judge that request."""
+        original = self._by_id.get(request.of)
+        return original.request if original and original.request.is_basket and baskets.is_judged(request) else None
 
     def _list_followed_parts(self, model: LedgerModel, request: Payment) -> list[Part]:
         parts = list[Part]()
@@ -130,7 +143,9 @@ class PaymentRules:
         fields = ("total", "reserved", "paid", "refunded")
         total, reserved, paid, refunded = (sum_by_destination(list_entering(parts), name).total() for name in fields)
         changes = tuple(sorted({leg.id for leg in first_legs}))
-        return PaymentState(total, reserved, paid, refunded, paid - refunded, changes)
+        terms = self._by_id[id].request
+        destinations = baskets.measure_sellers(terms, parts) if terms.is_basket else ()
+        return PaymentState(total, reserved, paid, refunded, paid - refunded, changes, destinations)
 
     def _may_reject(self, model: LedgerModel, request: Payment) -> bool:
         """Return whether the manual has a final fault for a later request in this state."""
@@ -140,6 +155,8 @@ class PaymentRules:
         parts = [part for own_parts in named for part in own_parts]
         if request.leg and (_has_several_payees(named[0]) or all(part.id != request.named_id for part in parts)):
             return True
+        if basket := self._find_basket(request):
+            return baskets.list_demands(request, basket, parts) is None
         if request.action == "refund":
             paid = sum(part.paid for part in list_entering(parts))
             is_unpaid = not all(any(part.paid for part in own_parts) for own_parts in named)
@@ -152,6 +169,10 @@ class PaymentRules:
 
     def _check_refusal(self, model: LedgerModel, payment: StoredPayment, parts: Sequence[Part]) -> Iterator[str]:
         request, outcome = payment.request, payment.result.outcome
+        if basket := self._find_basket(request):
+            if parts and _would_post(model, payment, list(_build_basket_legs(model, request, basket, parts))):
+                yield "be posted"
+            return
         if request.action == "refund":
             left = sum(part.paid - part.refunded for part in list_entering(parts))
         else:
@@ -163,11 +184,7 @@ class PaymentRules:
 
     def _build_legs(self, model: LedgerModel, request: Payment, parts: Sequence[Part]) -> Iterator[Leg]:
         """Yield legs that carry out a later request, or none if the manual leaves their amounts open."""
-
-        def follow(kind: Kind, part: Part, amount: int, id: str = "") -> Leg:
-            flags = request.flags | Flag.KEEP_REST * (kind == Kind.COMMIT)
-            return Leg(kind, part.source, part.destination, amount, "", id or part.id, flags)
-
+        follow = partial(_follow, request)
         total, open_parts = sum(part.total for part in parts), [part for part in parts if part.reserved]
         if request.action == "release":
             yield from (follow(Kind.RELEASE, part, 0) for part in open_parts)
@@ -181,16 +198,14 @@ class PaymentRules:
                 yield follow(Kind.ADJUST, part, max(0, part.total + request.amount - total))
         elif request.action == "refund":
             for part, amount in reversed(list(zip(parts, _predict_refund(request, parts) or (), strict=False))):
-                commits = [other for other in model.list_dependents(part.id) if other.leg.kind == Kind.COMMIT]
-                commits = commits or [model.transfers[part.id]]
-                shares = fill(amount, [commit.moved - commit.record.reversed for commit in commits])
-                pairs = zip(commits, shares, strict=True)
-                yield from (follow(Kind.REVERSE, part, share, commit.leg.id) for commit, share in pairs if share)
+                yield from _reverse(model, request, part, amount)
 
     def _check_change(self, payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:
         request, reserved = payment.request, sum(part.reserved for part in after)
         if request.leg and len({leg.credit for leg in self._by_id[request.of].result.legs}) > 1:
             yield "be rejected, because it names one leg of several destinations"
+        elif basket := self._find_basket(request):
+            yield from baskets.check_change(request, basket, payment.result.legs, before, after)
         elif request.action == "adjust":
             yield from _check_adjustment(payment, before, after)
         elif request.action == "refund":
@@ -201,6 +216,34 @@ class PaymentRules:
             yield from _check_commit(self._get_terms(request.of), payment, before, after)
         elif any(_subtract(after, before, "paid")):
             yield "move no money"
+
+
+def _follow(request: Payment, kind: Kind, part: Part, amount: int, id: str = "") -> Leg:
+    flags = request.flags | Flag.KEEP_REST * (kind == Kind.COMMIT)
+    return Leg(kind, part.source, part.destination, amount, "", id or part.id, flags)
+
+
+def _reverse(model: LedgerModel, request: Payment, part: Part, amount: int) -> Iterator[Leg]:
+    commits = [other for other in model.list_dependents(part.id) if other.leg.kind == Kind.COMMIT]
+    commits = commits or [model.transfers[part.id]]
+    pairs = zip(commits, fill(amount, [commit.moved - commit.record.reversed for commit in commits]), strict=True)
+    return (_follow(request, Kind.REVERSE, part, share, commit.leg.id) for commit, share in pairs if share)
+
+
+def _build_basket_legs(model: LedgerModel, request: Payment, basket: Payment, parts: Sequence[Part]) -> Iterator[Leg]:
+    """Yield legs that carry out a request of a basket, or none if it must fail or the manual leaves them open."""
+    demands = baskets.list_demands(request, basket, parts) or ()
+    predictions = [baskets.predict_amounts(request, basket, demand) for demand in demands]
+    if None in predictions or not baskets.can_post(request, demands):
+        return
+    for demand, amounts in zip(demands, predictions, strict=True):
+        for part, amount in (pair for pair in amounts.items() if pair[1]):
+            if request.action == "refund":
+                yield from _reverse(model, request, part, amount)
+            else:
+                yield _follow(request, Kind[request.action.upper()], part, amount * (request.action == "commit"))
+        if request.action == "refund":
+            yield from (Leg(Kind.POST, *pair, fee, "") for pair, fee in baskets.sum_kept_fees(demand, amounts).items())
 
 
 def _has_several_payees(parts: Sequence[Part]) -> bool:
@@ -328,13 +371,7 @@ def _predict_refund(request: Payment, parts: Sequence[Part]) -> list[int] | None
     """Return what a refund reverses of each part, or None if the earlier refunds were of another kind."""
     if request.amount == ALL:
         return [part.paid - part.refunded for part in parts]
-    paid, refunded = (sum_by_destination(list_entering(parts), field).total() for field in ("paid", "refunded"))
-    if refunded + request.amount > paid:
-        return None
-    old, new = (divide_refund(parts, refunded + part, is_backward=request.backwards) for part in (0, request.amount))
-    if old != [part.refunded for part in parts]:
-        return None
-    return [amount - part.refunded for part, amount in zip(parts, new, strict=True)]
+    return divide_further_refund(parts, request.amount, is_backward=request.backwards)
 
 
 def _check_refund(payment: StoredPayment, before: Sequence[Part], after: Sequence[Part]) -> Iterator[str]:

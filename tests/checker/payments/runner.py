@@ -37,7 +37,7 @@ from tests.checker.payments.commands import (
     parse_amount,
     parse_parts,
 )
-from tests.checker.payments.model import list_weights
+from tests.checker.payments.model import list_destinations, list_weights
 from tests.checker.payments.results import PaymentResult, list_final_results, read_name, read_result
 from tests.checker.payments.rules import REJECTED, PaymentRules, PaymentState, StoredPayment
 from tests.checker.recorder import Recorder
@@ -293,7 +293,7 @@ def _list_accounts(payments: _Payments, payment: Payment | None) -> frozenset[st
     """Return the accounts of a payment and of the payments that it follows."""
     if payment is None:
         return frozenset()
-    names = frozenset(name for name, _, _ in parse_parts(f"{payment.sources},{payment.to}"))
+    names = frozenset([*(name for name, _, _ in parse_parts(payment.sources)), *list_destinations(payment)])
     return names.union(*(_list_accounts(payments, payments.find(id)) for id in payment.followed_ids))
 
 
@@ -301,14 +301,14 @@ def _list_predecessors(payments: _Payments, history: History, payment: Payment) 
     """Return the steps of the requests of the same payment that precede a request in every call that has sent it.
 
     A rejection is not stored, so a rejected request can take effect in a later attempt. A lost response can hide the
-    rejection of an adjustment, a refund, or a request that has overtaken its payment.
+    rejection of an adjustment, a refund, a request of a basket, or a request that has overtaken its payment.
     """
     step, original = payments.steps[payment], payments.find(payment.of)
     calls = [
         call for call in _list_real_calls(history) if payment in _list_payments(call) and call.start_s < step.end_s
     ]
     earlier = [_list_payments(call)[: _list_payments(call).index(payment)] for call in calls]
-    is_known = original is not None and payments.steps[original].end_s <= step.start_s
+    is_known = original is not None and not original.is_basket and payments.steps[original].end_s <= step.start_s
     return tuple(
         payments.steps[other]
         for other in earlier[0]
@@ -364,10 +364,14 @@ def _add_read(payments: _Payments, history: History, request: _PaymentRequest) -
     require_equal("payment", observed, payment and payments.results[payment]._replace(amount=0))
     require_equal("status", response.status == PAYMENT_STATUS_RESERVED, parse_amount(response.reserved) > 0)
     if not any(map(read.overlaps, _list_changes(history, command.of))):
-        amounts = (parse_amount(getattr(response, name)) for name in PaymentState._fields[:-1])
+        destinations = tuple((read_name(state.account), *_read_amounts(state)) for state in response.destinations)
         changes = sorted(read_name(change.id) for change in response.changes if parse_amount(change.amount))
-        read.response = str(PaymentState(*amounts, tuple(changes)))
+        read.response = str(PaymentState(*_read_amounts(response), tuple(changes), destinations))
         request.steps = [read]
+
+
+def _read_amounts(state: Any) -> Iterator[int]:
+    return (parse_amount(getattr(state, name)) for name in PaymentState._fields[:-2])
 
 
 def _check_dry_run(payments: _Payments, history: History, request: _PaymentRequest) -> None:

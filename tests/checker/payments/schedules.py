@@ -10,8 +10,8 @@ from chaos.generator.operations import Batch, Expire, Grow, Leg, Opening, Read, 
 from chaos.generator.transfers import EXPIRY_PERIOD_S
 from postingengine import Flag, Kind
 from tests.checker.contention.schedules import JITTERS_MS, SHORT_TIMES_MS
-from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments
-from tests.checker.payments.model import list_destinations
+from tests.checker.payments.commands import ALL, GetPayment, Payment, PostPayments, parse_parts
+from tests.checker.payments.model import compute_fees, list_destinations
 from tests.checker.scenario import Action, Command, Import, Interruption, Operation, Scenario, Start
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 
@@ -56,8 +56,44 @@ class _PaymentGenerator:
             payment = replace(payment, amount=payment.amount * rng.choice((1, 3)), flags=Flag.BALANCING_DEBIT)
         return self._add_condition(self._add_options(payment), [*sources, *destinations])
 
+    def draw_basket(self, sources: Sequence[str], sellers: Sequence[str], fee_accounts: Sequence[str]) -> Payment:
+        """Return a basket from the last of these sources to the first of these sellers. It pays several accounts."""
+        rng, sources = self._rng, sources[-self._rng.choice((1, 1, 2)) :]
+        amounts = {name: rng.randint(8, 24) for name in sellers[: rng.choice((1, 2, 2, 2, 3))]}
+        fees = [
+            f"{name}:{rng.choice([other for other in fee_accounts if other != name])}:{percent}:{fixed}"
+            for name in amounts
+            for percent, fixed in rng.sample(((10, 1), (25, 0), (15, 0), (0, 2), (3, 0)), rng.choice((0, 1, 1, 2)))
+        ]
+        to, action = ",".join(f"{name}:amount={amount}" for name, amount in amounts.items()), "reserve"
+        basket = Payment(action, self.new_id(), sum(amounts.values()), sources=",".join(sources), to=to)
+        basket = replace(basket, action="pay" if rng.random() < 0.2 else action, fees=",".join(fees))
+        if len(amounts) == 1 and not any(compute_fees(basket, sellers[0], basket.amount)):
+            return self.draw_basket(sources, sellers, fee_accounts)
+        return self._add_condition(self._add_options(basket), sources)
+
+    def _draw_named_change(self, basket: Payment, earlier: Sequence[Payment]) -> Payment:
+        rng, sellers = self._rng, parse_parts(basket.to)
+        commits = [change for change in earlier if change.action == "commit"]
+        action = rng.choice(["commit"] * 4 + ["release"] + ["refund"] * 6 * bool(commits))
+        if (action := action if basket.action == "reserve" else "refund") == "refund" and commits:
+            sellers = [seller for seller in sellers if seller[0] in commits[-1].named] or sellers
+        named = list[str]()
+        for name, _, total in rng.sample(sellers, min(len(sellers), rng.choice((1, 1, 2)))):
+            amounts = {"release": (ALL, ALL, ALL, total), "refund": (1, 2, 3, 4, rng.randint(1, total), ALL)}
+            amount = rng.choice(amounts.get(action, (1, 3, 5, total // 2, rng.randint(1, total + 1), ALL)))
+            named.append(f"{name}:{amount}{':keep' * (rng.random() < 0.35)}")
+        change = Payment(action, self.new_id(), of=basket.id, named=",".join(named))
+        if action == "commit":
+            change = replace(
+                change, keep_rest=rng.random() < 0.65, flags=Flag.FORCE if rng.random() < 0.15 else Flag.NONE
+            )
+        return self._add_condition(self._add_options(change), basket.sources.split(","))
+
     def draw_change(self, original: Payment, earlier: Sequence[Payment]) -> Payment:
         """Return a commit, release, adjustment or refund of a payment that has had the `earlier` changes."""
+        if original.is_basket and self._rng.random() < 0.8:
+            return self._draw_named_change(original, earlier)
         rng, actions = self._rng, ["refund"]
         if original.action == "reserve":
             actions *= 4 * any(change.action == "commit" for change in earlier)
@@ -101,6 +137,8 @@ class _PaymentGenerator:
 
 
 def _label_second_leg(payment: Payment) -> int | str:
+    if payment.is_basket:
+        return "basket:1"
     if "," not in payment.to or payment.via:
         return "source:1"
     if payment.action == "pay":
@@ -113,10 +151,11 @@ def _post(*payments: Payment, is_dry_run: bool = False) -> PostPayments:
 
 
 def generate_scenario(seed: int) -> Scenario:
-    """Return the scenario of a seed: a few payments, each with several rounds of changes."""
+    """Return the scenario of a seed: a few payments and a basket, each with several rounds of changes."""
     rng = random.Random(f"payments {seed}")
     groups = rng.choice((2, 3, 3))
-    operations = tuple(_ScheduleGenerator(rng, groups).draw_operations())
+    operations = tuple((generator := _ScheduleGenerator(rng, groups)).draw_operations())
+    operations += tuple(generator.draw_basket(random.Random(f"basket {seed}")))
     scenario = Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
     return replace(scenario, overload_percent=rng.choice((0, 0, 0, 15, 30)))
 
@@ -159,6 +198,24 @@ class _ScheduleGenerator:
             for _ in range(rng.randint(2, 4)):
                 yield from self._draw_round(original, *self._draw_changes(original))
                 yield from [Operation(Expire())] * (original.timeout and rng.random() < 0.3)
+
+    def draw_basket(self, rng: random.Random) -> Iterator[Operation]:
+        """Draw a last episode with a basket. It has its own random numbers, so that it changes no earlier episode."""
+        self._rng = self._payments._rng = rng
+        refills = ("bank", "promo", rng.randint(1, 12)), ("bank", "cash", 70), ("loan", "bank", 24)
+        yield Operation(Batch(tuple((Leg(Kind.POST, *refill, self._payments.new_id()),) for refill in refills)))
+        sources, sellers = ("promo", rng.choice(("cash", "bank"))), rng.sample(("shop", "escrow", "loan"), 3)
+        basket = self._payments.draw_basket(sources, sellers, ("fees", "fees", "escrow"))
+        if basket.action == "reserve" and rng.random() < 0.25:
+            basket = replace(basket, timeout=EXPIRY_PERIOD_S)
+        self._changes, self._split = [], ""
+        if basket.action == "reserve" and rng.random() < 0.1 and len(self._split_names) < 2:
+            yield from self._draw_prevention(basket)
+            return
+        yield from self._draw_round(basket, basket)
+        for _ in range(rng.randint(3, 5)):
+            yield from self._draw_round(basket, *self._draw_changes(basket))
+            yield from [Operation(Expire())] * (basket.timeout and rng.random() < 0.25)
 
     def _draw_contest(self) -> Iterator[Operation]:
         """Draw a hold and two requests whose legs depend on their order, which random requests rarely have."""
@@ -245,7 +302,10 @@ class _ScheduleGenerator:
 
     def _draw_rival(self, original: Payment) -> Command:
         rng, new_id = self._rng, self._payments.new_id
-        source, has_one_payee = original.sources.split(",")[0], not original.via and "," not in original.to
+        source, has_one_payee = (
+            original.sources.split(",")[0],
+            not (original.via or original.is_basket or "," in original.to),
+        )
         match rng.randrange(10):
             case 0:
                 return rng.choice((GetPayment(original.id), Read(",".join(LIMITS))))
@@ -289,7 +349,10 @@ def add_payments(generate: Callable[[int], Scenario], seed: int) -> Scenario:
         else:
             via, *others = rng.sample(names[:2] + names[2:][-4:], min(len(names), 6))
             middle = rng.randint(1, len(others) - 1)
-            payments.append(generator.draw_payment(others[:middle], others[middle:], via))
+            if rng.random() < 0.3:
+                payments.append(generator.draw_basket(others[:middle], others[middle:], [via]))
+            else:
+                payments.append(generator.draw_payment(others[:middle], others[middle:], via))
         for router in rng.sample(ROUTERS, rng.choice((1, 1, 2))):
             operations.append(Operation(_post(payments[-1]), router, start=Start.NEW_CALLER))
     return replace(scenario, operations=tuple(operations))

@@ -6,6 +6,7 @@ from tests.checker.modes import plant
 from tests.checker.payments.scripts import CALL_NUMBERS, check, play
 
 HOLD = "payments reserve p amount=12 sources=promo,cash to=shop"
+BASKET = "payments reserve p amount=30 sources=cash to=shop:amount=20,bank:amount=10 fees=shop:fees:10:1"
 SCRIPTS = {
     "commit-fills-legs-in-their-order": (
         "must give the destinations",
@@ -107,6 +108,16 @@ SCRIPTS = {
         "payment fits no serial order",
         f"{HOLD} ; commit c amount=4 of=p ; refund r amount=2 of=p",
     ),
+    "partial-commit-omits-the-fixed-fee": ("must divide the amount of shop", f"{BASKET} ; commit c of=p named=shop:10"),
+    "refund-returns-kept-fees": (
+        "must have the destinations pay the kept fees",
+        f"{BASKET} ; commit c amount=all of=p ; refund r of=p named=shop:10:keep",
+    ),
+    "ended-destination-blocks-the-others": (
+        "must be posted",
+        f"{BASKET} ; release x of=p named=bank:all ; commit c amount=all of=p",
+    ),
+    "read-omits-the-fees-of-a-destination": ("payment fits no serial order", BASKET),
 }
 """For each fault, a part of its violation and the script."""
 SEEDS = {"request-overtakes-one-without-outcome": 6}

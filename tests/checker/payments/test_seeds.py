@@ -48,6 +48,9 @@ def test_seeds_generate_every_kind_of_payment_and_their_scripts_replay_them() ->
         "keyed_legs",
         "description=",
         "timeout=2000",
+        "fees=",
+        "named=",
+        ":keep",
     )
     assert [word for word in (*words, "expects=", "split", "grow", "expire") if word not in text.lower()] == []
     assert {(payment.action, payment.amount == ALL, payment.flags) for payment in payments} >= {

@@ -45,7 +45,7 @@ class ServiceModel:
             id
             for id, legs in self.requests.items()
             if any(not leg.of and account in (leg.debit, leg.credit) for leg in legs) or not (account or legs[0].of)
-            if all(readable[leg.debit] or readable[leg.credit] for leg in legs)
+            if legs[0].kind != Kind.REVERSE and all(readable[leg.debit] or readable[leg.credit] for leg in legs)
         }
 
 

@@ -2,7 +2,7 @@
 
 from engine.payments.plans import Base, Change, Plan, decode_plan, encode_plan
 from engine.payments.request_fields import Row
-from engine.payments.terms import Payee, Terms, decode_terms, encode_terms, name_terms
+from engine.payments.terms import Basket, FeeRule, Payee, Terms, decode_terms, encode_terms, name_terms
 
 TERMS = Terms("100", (b"S",), (Payee(b"A", "", "20"), Payee(b"B")), b"V", (-1, 0, 1))
 TERMS_HEX = "95a331303091c401539293c40141a0a2323093c40142a0a0c4015693ff0001"
@@ -17,6 +17,12 @@ PLAN_HEX = (
 def test_terms_keep_their_bytes_and_their_name() -> None:
     assert (encode_terms(TERMS).hex(), decode_terms(bytes.fromhex(TERMS_HEX))) == (TERMS_HEX, TERMS)
     assert name_terms([(b"S", b"A", 20), (b"S", b"B", 80)]).hex() == "74740d1b1dae5fe3ff"
+
+
+def test_a_basket_keeps_its_bytes() -> None:
+    basket = Basket("9", (b"S",), (Payee(b"A", "7"), Payee(b"F", "2")), b"", (0, 1), ((FeeRule("1/10", "1"),),))
+    encoded = "96a13991c401539293c40141a137a093c40146a132a0c400920001919192a4312f3130a131"
+    assert (encode_terms(basket).hex(), decode_terms(bytes.fromhex(encoded))) == (encoded, basket)
 
 
 def test_a_plan_keeps_its_bytes() -> None:
