@@ -1,6 +1,5 @@
 """Starts and stops a benchmark's cluster with `posting-engine up`, and handles benchmark failures."""
 
-import json
 import os
 import signal
 import subprocess
@@ -19,7 +18,7 @@ from bench.harness.usage import read_peak_mb
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_blocking_channel
 from operations.common.connection import format_fault, status_of
-from operations.local_cluster.kernels import compile_with_progress
+from operations.local_cluster.up_process import STOP_S_MAX, UpProcess
 from postingengine import Fault
 from postingengine.testing import executable
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
@@ -87,35 +86,14 @@ def print_progress(message: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
 
 
-READY_S_MAX: Final = 180
-STOP_S_MAX: Final = 60
-"""Timeout for stopping a benchmark's cluster.
-
-Like the start timeout, it is longer than that of `posting-engine up`, so that `up` can report its own error first.
-"""
-
-
 @contextmanager
 def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: bool = False) -> Iterator[BenchCluster]:
     """Start `posting-engine up` and yield once it serves; stop it with SIGTERM at the end."""
-    compile_with_progress()
     print_progress(f"starting {groups} group{'s' * (groups > 1)} of {replicas} replica{'s' * (replicas > 1)}")
-    ready_file = folder / "ready.json"
-    ready_file.unlink(missing_ok=True)
-    command = ["posting-engine", "up", "--folder", str(folder / "cluster"), "--replicas", str(replicas)]
-    command += ["--groups", str(groups), *(["--secure"] if secure else [])]
-    with (folder / "up.txt").open("wb") as output:
-        process = subprocess.Popen(
-            [str(Path(sys.executable).parent / command[0]), *command[1:], "--ready-file", str(ready_file)],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            env=dict(os.environ),
-        )
-    try:
-        yield parse_ready_file(_wait_until_ready(process, ready_file, folder / "up.txt"), folder / "cluster")
-    finally:
-        stop(process)
+    (cluster_folder := folder / "cluster").mkdir(parents=True, exist_ok=True)
+    options = ["--replicas", str(replicas), "--groups", str(groups), *(["--secure"] if secure else [])]
+    with UpProcess(cluster_folder, *options) as up:
+        yield parse_ready_file(up.state, cluster_folder)
 
 
 def stop(process: subprocess.Popen[bytes], by: signal.Signals = signal.SIGTERM) -> None:
@@ -127,16 +105,6 @@ def stop(process: subprocess.Popen[bytes], by: signal.Signals = signal.SIGTERM) 
         process.kill()
         process.wait()
         raise
-
-
-def _wait_until_ready(process: subprocess.Popen[bytes], ready: Path, output: Path) -> dict[str, object]:
-    deadline = time.monotonic() + READY_S_MAX
-    while not ready.exists():
-        if process.poll() is not None or time.monotonic() > deadline:
-            raise RuntimeError(f"the cluster did not start: {output.read_text()[-2000:]}")
-        time.sleep(0.05)
-    state: dict[str, object] = json.loads(ready.read_text())
-    return state
 
 
 # A benchmark that is interrupted or fails prints one sentence and removes its servers and folders.
