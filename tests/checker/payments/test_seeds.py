@@ -20,7 +20,10 @@ FINDING_SEEDS = {
     "hold-misses-its-prevention": (35, "outcome of a prevented hold"),
     "extension-covers-one-source": (141, "must extend every source"),
     "leg-id-names-every-destination": (105, "must be rejected"),
-    "routers-finish-no-plans": (52, "plan stays open"),
+    "routers-finish-no-plans": (45, "plan stays open"),
+    "partial-commit-omits-the-fixed-fee": (317, "must divide the amount of loan"),
+    "refund-returns-kept-fees": (35, "must have the destinations pay the kept fees"),
+    "read-omits-the-fees-of-a-destination": (239, "payment fits no serial order"),
 }
 """A seed that finds each fault, and a part of its violation."""
 
