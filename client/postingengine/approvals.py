@@ -6,8 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from google.protobuf.message import Message
-
 from postingengine.accounts import Account, AccountUpdate
 from postingengine.common import wire
 from postingengine.common.faults import Fault, invalid, wrong_type
@@ -26,6 +24,7 @@ from postingengine.proposals import Proposal, Unlock, decode_proposal, encode_de
 from postingengine.sending.retry import Attempts
 from postingengine.transfers import pack_transfers
 from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1 import payment_pb2 as api
 
 type Command = (
     Transfer
@@ -38,6 +37,7 @@ type Command = (
     | Sequence[AccountUpdate]
     | Unlock
     | admin.ChangeRolesRequest
+    | api.Payment
 )
 
 
@@ -69,7 +69,7 @@ class Approvals(Posting):
         """Store a command until another caller approves or rejects it, and return its `Proposal`.
 
         - `command`: a `Transfer`, `Payment`, `Account` or `AccountUpdate`, a list of one of these kinds, an `Unlock`,
-          or a `ChangeRolesRequest` of the gRPC API.
+          or a `ChangeRolesRequest` or `Payment` of the gRPC API.
         - `id`: the idempotency key of the proposal. The default is a new id. The command keeps its own ids.
         - `reason`: one line for the approver.
         - `expires_after_s`: how long the proposal stays open. The default is one day, and the maximum 30 days.
@@ -147,7 +147,7 @@ class Approvals(Posting):
     async def _encode_command(self, command: Command, deadline_s: float, *, is_chain: bool) -> admin.ProposedCommand:
         if isinstance(command, Unlock):
             return admin.ProposedCommand(unlock={"date": format_day(command.first_day, "first_day")})
-        if isinstance(command, Message):
+        if isinstance(command, admin.ChangeRolesRequest):
             return admin.ProposedCommand(roles=command)
         items: list[Any] = list(command) if isinstance(command, Sequence) else [command]
         if not items:
@@ -163,8 +163,9 @@ class Approvals(Posting):
                 for index, (transfer, amount, ledger) in enumerate(zip(transfers, amounts, ledgers, strict=True))
             ]
             return admin.ProposedCommand(transfers={"transfers": messages})
-        if all(isinstance(item, Payment) for item in items):
-            payments = await encode_payments(items, partial(self._find_ledger, deadline_s=deadline_s))
+        if (is_message := isinstance(command, api.Payment)) or all(isinstance(item, Payment) for item in items):
+            find_ledger = partial(self._find_ledger, deadline_s=deadline_s)
+            payments = items if is_message else await encode_payments(items, find_ledger)
             return admin.ProposedCommand(payments={"payments": payments})
         if all(isinstance(item, Account) for item in items):
             accounts = each(account_message, *await self._resolve_items(cast(list[Account], items), deadline_s))

@@ -79,6 +79,8 @@ class Search(TypedDict, total=False):
     """Only transfers whose current annotations contain all of these pairs."""
     owners: Iterable[str]
     """Only transfers with an account of one of these owners. A tenant that names no account gets its own by default."""
+    payments: bool
+    """Whether to give each transfer its `request_id` and `payment_id`, which costs the server lookups."""
 
 
 class AccountSearch(TypedDict, total=False):
@@ -153,6 +155,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         with_refusals=search.get("refusals"),
         only_refusals=search.get("only_refusals"),
         open_holds=search.get("open_holds"),
+        with_payments=search.get("payments"),
         newest_first=search.get("newest_first"),
         page_size=search.get("page_transfers", PAGE_ITEMS),
     )

@@ -239,6 +239,7 @@ class Queries(ABC):
         to_time: Time = 0,
         newest_first: bool = False,
         omit_zero: bool = False,
+        payments: bool = False,
         page_entries: int = PAGE_ENTRIES,
         consistency: Freshness = Consistency.LINEARIZABLE,
         cursor: str = "",
@@ -256,6 +257,7 @@ class Queries(ABC):
             from_time=time_ns(from_time, "from_time"),
             to_time=time_ns(to_time, "to_time"),
             newest_first=newest_first,
+            with_payments=payments,
             page_size=page_entries,
             consistency=reads.consistency(consistency),
         )
@@ -276,7 +278,8 @@ class Queries(ABC):
 
         The statement runs from `from_time`, inclusive, to `to_time`, exclusive. A time of 0 means no bound. `basis`
         selects booking time or value date. `newest_first` reverses the order. `omit_zero` leaves out the legs that
-        moved nothing. Pages of `page_entries` are fetched on demand, each with its own `timeout_s`.
+        moved nothing. `payments` gives each entry its `request_id` and `payment_id`.
+        Pages of `page_entries` are fetched on demand, each with its own `timeout_s`.
         """,
     )
 
@@ -353,6 +356,7 @@ class Queries(ABC):
         - `refusals`: include refused transfers.
         - `only_refusals`: only refused transfers, such as the declined payments of `account`.
         - `newest_first`: reverse the order.
+        - `payments`: give each transfer its `request_id` and `payment_id`.
         - `consistency`: how up to date the results must be.
 
         Pages of `page_transfers` are fetched on demand, each with its own `timeout_s`.

@@ -109,6 +109,10 @@ class Entry(Extended, _Entry):
     """Whether `reference` comes from the original transfer, because this commit or reversal has none of its own."""
     metadata: Metadata = NO_METADATA
     """The transfer's metadata."""
+    request_id: IdBytes | None = None
+    """With `payments`: the id of the payment, commit, release, adjustment or refund that the transfer is a leg of."""
+    payment_id: IdBytes | None = None
+    """With `payments`: the id of the payment that the transfer belongs to or changes, or None if it is unknown."""
 
     @property
     def booked_at(self) -> datetime:
@@ -232,6 +236,10 @@ class StoredTransfer(Extended, _StoredTransfer):
     """The number of changes that `annotate` and `redact_transfer` have applied to the transfer."""
     redacted: bool = False
     """Whether `redact_transfer` has removed the transfer's description, metadata and annotations."""
+    request_id: IdBytes | None = None
+    """With `payments`: the id of the payment, commit, release, adjustment or refund that the transfer is a leg of."""
+    payment_id: IdBytes | None = None
+    """With `payments`: the id of the payment that the transfer belongs to or changes, or None if it is unknown."""
 
     @property
     def expires_at(self) -> int | None:

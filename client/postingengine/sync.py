@@ -363,7 +363,9 @@ class Client:
     annotate_transfers = _run_on_loop(AsyncClient.annotate_transfers)
     post_payment = _run_on_loop(AsyncClient.post_payment)
     post_payments = _run_on_loop(AsyncClient.post_payments)
+    post_payment_message = _run_on_loop(AsyncClient.post_payment_message)
     payment = _run_on_loop(AsyncClient.payment)
+    read_service = _run_on_loop(AsyncClient.read_service)
 
     account = _run_in_caller_thread(Queries.account)
     accounts = _run_in_caller_thread(Queries.accounts)

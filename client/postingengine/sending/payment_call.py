@@ -7,12 +7,10 @@ from postingengine.common.faults import ErrorStatus, Fault
 from postingengine.common.spelling import parse_id
 from postingengine.faults import decode_status, fault_of
 from postingengine.messages import log_index_pairs
-from postingengine.payment_messages import decode_payment_result
-from postingengine.payments import PaymentResult
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import Attempts
 from postingengine.sending.stream import AttemptFailed
-from postingengine.v1.payment_pb2 import Payment, PostPaymentsRequest, PostPaymentsResponse
+from postingengine.v1.payment_pb2 import Payment, PaymentResult, PostPaymentsRequest, PostPaymentsResponse
 
 
 class PaymentCall:
@@ -57,7 +55,7 @@ class PaymentCall:
         self.log_indexes += log_index_pairs(response.log_indexes)
         for index, result in zip(indexes, response.results, strict=True):
             if not result.HasField("fault"):
-                self._results[index] = decode_payment_result(result)
+                self._results[index] = result
             elif (status := decode_status(result.fault)).is_transient:
                 transient_statuses.append(status)
             else:
