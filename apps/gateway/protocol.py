@@ -3,11 +3,11 @@
 import asyncio
 import time
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 import httptools
 import msgspec
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from apps.gateway.problems import MEDIA_TYPE, build_problem
 
@@ -20,23 +20,47 @@ STALL_S_MAX: Final = 30.0
 """Longest time that a caller may take to send one request, or may leave a response unread."""
 
 
+class _ResponseTransport:
+    """The transport of a response, which drops writes after a close. uvloop would raise an exception for them."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._write, self.is_closing, self.close = transport.write, transport.is_closing, transport.close
+
+    def write(self, data: bytes) -> None:
+        if not self.is_closing():
+            self._write(data)
+
+
 class LimitedProtocol(HttpToolsProtocol):
     """An HTTP/1.1 connection with limits on header size and on stalls. The server must call `abort_if_stalled`."""
 
     _receiving_since_s: float | None = None
     _blocked_since_s: float | None = None
     _header_bytes = 0
+    _running_cycle: RequestResponseCycle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Accept a connection, unless there are too many."""
         super().connection_made(transport)
         self._receiving_since_s = time.monotonic()
+        self._response_transport: Any = _ResponseTransport(transport)
         if len(self.connections) > CONNECTIONS_MAX:
             self._reject(
                 429,
                 "TOO_MANY_CONNECTIONS",
                 f"the gateway has reached its limit of {CONNECTIONS_MAX} connections: retry shortly",
             )
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the running request. uvicorn ends only the newest request, which may still be waiting in the pipeline."""
+        if self._running_cycle is not None:
+            self._running_cycle.disconnected = True
+            self._running_cycle.message_event.set()
+        super().connection_lost(exc)
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+        self._running_cycle, cycle.transport = cycle, self._response_transport
+        super()._start_asgi_task(cycle, app)
 
     def data_received(self, data: bytes | memoryview) -> None:
         """Parse the next bytes of a request."""
@@ -80,6 +104,8 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def abort_if_stalled(self, now_s: float) -> None:
         """Drop the connection if the caller has stalled for too long. `now_s` is a time from `time.monotonic`."""
+        if self.transport.is_closing():  # A close waits until the caller has read the rest of the response.
+            self._blocked_since_s = self._blocked_since_s or now_s
         if now_s - min(self._receiving_since_s or now_s, self._blocked_since_s or now_s) > STALL_S_MAX:
             self.transport.abort()
 

@@ -6,7 +6,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -16,7 +16,7 @@ from starlette.types import ASGIApp
 
 from apps.gateway.application import Gateway
 from apps.gateway.monitoring import Readiness
-from apps.gateway.protocol import LimitedProtocol
+from apps.gateway.protocol import CONNECTIONS_MAX, STALL_S_MAX, LimitedProtocol
 from apps.gateway.sessions import SessionPool
 from postingengine import AsyncClient, read_key, read_pem, token_credentials
 
@@ -25,6 +25,8 @@ LOG: Final = logging.getLogger(__name__)
 KEEP_ALIVE_S: Final = 75
 """Idle time after which a connection is closed. Load balancers, which commonly wait 60 s, must close first."""
 HOUSEKEEPING_INTERVAL_S: Final = 2.0
+ACCEPT_PAUSE_S: Final = 0.1
+"""Time for which connections wait in the backlog after an error, such as a lack of file descriptors."""
 DRAIN_SLACK_S: Final = 2
 """Time that requests get to finish during a shutdown, in addition to their own timeout."""
 
@@ -114,7 +116,7 @@ async def serve(
         proxy_headers=False,
         server_header=False,
         ssl_context_factory=None if certificate is None else lambda *_: certificate.context,
-        timeout_graceful_shutdown=int(engine.timeout_s) + DRAIN_SLACK_S,
+        timeout_graceful_shutdown=int(engine.timeout_s) + 2 * DRAIN_SLACK_S,
         timeout_keep_alive=KEEP_ALIVE_S,
         ws="none",
     )
@@ -128,7 +130,10 @@ async def serve(
     finally:
         gateway.stopping.set()
         server.should_exit = True
+        # uvicorn would cancel the request of a caller that does not read, and log that as an error of the gateway.
+        aborting = asyncio.get_running_loop().call_later(engine.timeout_s + DRAIN_SLACK_S, server.abort_connections)
         await serving
+        aborting.cancel()
         housekeeping.cancel()
         await sessions.close()
 
@@ -147,7 +152,56 @@ async def _keep_house(server: uvicorn.Server, sessions: SessionPool, certificate
 
 
 class _Server(uvicorn.Server):
-    """A uvicorn server that leaves signal handling to its caller."""
+    """A uvicorn server that accepts all waiting connections at once, and leaves signal handling to its caller.
+
+    uvloop accepts one connection per iteration of the event loop. An iteration of a busy gateway serves hundreds of
+    requests, so a health check would wait for seconds behind a burst of new connections.
+    """
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start accepting connections."""
+        await super().startup([])
+        self._loop, self._handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        for listening_socket in sockets or ():
+            listening_socket.setblocking(False)
+            listening_socket.listen(CONNECTIONS_MAX)
+            self._watch(listening_socket)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Stop accepting connections, and finish the requests in progress."""
+        for listening_socket in sockets or ():
+            self._loop.remove_reader(listening_socket)
+        for handshake in self._handshakes:
+            handshake.cancel()
+        await super().shutdown(sockets)
+
+    def abort_connections(self) -> None:
+        """Drop all connections, without waiting for their callers."""
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+
+    def _watch(self, listening_socket: socket.socket) -> None:
+        if not self.should_exit:
+            self._loop.add_reader(listening_socket, self._accept, listening_socket)
+
+    def _accept(self, listening_socket: socket.socket) -> None:
+        try:
+            for _ in range(CONNECTIONS_MAX):
+                self._handshakes.add(handshake := self._loop.create_task(self._connect(listening_socket.accept()[0])))
+                handshake.add_done_callback(self._handshakes.discard)
+        except BlockingIOError, ConnectionAbortedError:
+            pass
+        except OSError as error:
+            LOG.warning("a connection cannot be accepted (%s): raise the limit of open files", error.strerror)
+            self._loop.remove_reader(listening_socket)
+            self._loop.call_later(ACCEPT_PAUSE_S, self._watch, listening_socket)
+
+    async def _connect(self, connection: socket.socket) -> None:
+        protocol, tls = LimitedProtocol(self.config, self.server_state, self.lifespan.state), self.config.ssl
+        with suppress(OSError):  # The caller has left, or its TLS handshake has failed.
+            await self._loop.connect_accepted_socket(
+                lambda: protocol, connection, ssl=tls, ssl_handshake_timeout=STALL_S_MAX if tls else None
+            )
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:

@@ -5,12 +5,13 @@ import json
 import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import AsyncMock
 
 import pytest
+import uvloop
 from click.testing import CliRunner
 
 from apps.gateway import protocol, server
@@ -150,6 +151,48 @@ async def test_gateway_returns_429_to_connections_beyond_its_limit(
 ) -> None:
     monkeypatch.setattr(protocol, "CONNECTIONS_MAX", 0)
     assert (await gateway.exchange(b"")).startswith(b"HTTP/1.1 429")
+
+
+def test_a_burst_of_connections_needs_fewer_iterations_of_the_event_loop_than_it_has_connections(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def count_served(connection_count: int, iteration_count: int) -> int:
+        async with running_gateway() as gateway:
+            await gateway.post()
+            served = list[bytes]()
+            monkeypatch.setattr(protocol.LimitedProtocol, "data_received", lambda _, data: served.append(data))
+            with ExitStack() as connections:
+                for _ in range(connection_count):
+                    connections.enter_context(socket.create_connection(("127.0.0.1", gateway.port))).sendall(b"GET")
+                for _ in range(iteration_count):
+                    await asyncio.sleep(0)
+                return len(served)
+
+    assert uvloop.run(count_served(100, 20)) == 100
+
+
+@pytest.mark.parametrize("ending", ["stall", "reset", "shutdown"])
+def test_a_caller_that_never_reads_is_dropped_without_a_logged_error(
+    ending: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def pipeline_without_reading() -> None:
+        is_blocked, pause_writing = asyncio.Event(), protocol.LimitedProtocol.pause_writing
+        monkeypatch.setattr(
+            protocol.LimitedProtocol, "pause_writing", lambda self: (pause_writing(self), is_blocked.set())
+        )
+        with socket.socket() as connection:
+            async with running_gateway() as gateway, asyncio.timeout(WAIT_S_MAX):
+                connection.connect(("127.0.0.1", gateway.port))
+                connection.sendall(b"GET /docs HTTP/1.1\r\nHost: localhost\r\n\r\n" * protocol.PIPELINED_REQUESTS_MAX)
+                await is_blocked.wait()
+                if ending == "stall":
+                    monkeypatch.setattr(protocol, "STALL_S_MAX", 0.0)
+                elif ending == "reset":
+                    connection.close()
+
+    monkeypatch.setattr(server, "HOUSEKEEPING_INTERVAL_S", 0.01)
+    uvloop.run(pipeline_without_reading())
+    assert not [record.message for record in caplog.records if record.levelname == "ERROR"]
 
 
 async def test_a_connection_that_pipelines_too_many_requests_is_dropped(gateway: RunningGateway) -> None:
