@@ -38,6 +38,7 @@ from apps.gateway.resources import (
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
 from apps.gateway.values import NAMED_PREFIXES
 from postingengine import Fault, NotAllowed
+from postingengine.common.spelling import MisspelledField
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -240,7 +241,7 @@ async def _run_handler(operation: Operation, session: Session, request: Incoming
         error = problem_error
     if error.problem.status == HTTPStatus.NOT_FOUND:
         # The message has only a UUID, which a caller who sent a name has never seen.
-        sent_id = next(map(unquote, request.scope["path_params"].values()), getattr(fields, "account", None))
+        sent_id = call.path_text or getattr(fields, "account", None)
         if isinstance(sent_id, str) and sent_id.startswith(NAMED_PREFIXES):
             error.problem.detail = f"{quote_value(sent_id)} was not found: {error.problem.detail}"
         if operation.method == "POST":  # Only the gateway's lookup failed, so the engine has stored no refusal.
@@ -271,6 +272,8 @@ def _error_reply(error: Exception, request: IncomingRequest, target: Operation |
     headers: dict[str, str] = {}
     if isinstance(error, ProblemError):
         problem, headers = error.problem, dict(error.headers)
+    elif isinstance(error, MisspelledField):
+        problem = problems.get_problem(error)
     elif isinstance(error, Fault):
         problem = problems.problem_of_fault(error)
     else:

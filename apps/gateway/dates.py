@@ -10,9 +10,10 @@ from apps.gateway import outputs
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.schema_types import DATE_PATTERN, CalendarName
 from apps.gateway.sessions import Session
-from apps.gateway.values import format_time, parse_date, parse_time
+from apps.gateway.values import parse_date
 from operations.common.report_calendar import ReportCalendar
 from postingengine import parse_period
+from postingengine.common.spelling import format_time, parse_time
 
 DATE_MIN: Final = date(1970, 1, 3)
 DATE_MAX: Final = date(2261, 12, 31)

@@ -1,7 +1,7 @@
 """Reads a request's JSON body or query string into a type from `inputs`, with errors that name the field.
 
 The input types also limit nesting. None of them is recursive or accepts arbitrary JSON, so the decoder stops at the
-first bracket that the type does not expect, at a depth of four at most. Only the search for an invalid metadata
+first bracket that the type does not expect, at a depth of five at most. Only the search for an invalid metadata
 value skips over deeper JSON, within Python's recursion limit.
 """
 
@@ -30,9 +30,18 @@ _METADATA_VALUE_ERROR: Final = re.compile(r" - at `\$\.([\w.\[\]]*metadata)\[\.\
 _RAW_MEMBERS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _RAW_ITEMS: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _CHOICE_ERROR: Final = "Invalid enum value "
-_AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max", "share", "refunded_before")
+_AMOUNT_FIELD_ENDINGS: Final = (
+    "amount",
+    "overdraft_limit",
+    "_max",
+    "share",
+    "percent",
+    "cap",
+    "fixed",
+    "refunded_before",
+)
 _NULL_ADVICE: Final = {
-    ("amount",): 'send an amount. Only the commit of a hold and the reversal of a transfer also take "all"',
+    ("amount",): 'send an amount. Only a commit, a reversal and a refund also take "all"',
     ("_block", "_max"): "send a value or leave the field out. To remove the setting, name it in an update's `remove`",
 }
 """What to send in place of null, by the ending of the field's name."""

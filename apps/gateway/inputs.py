@@ -31,14 +31,11 @@ from apps.gateway.schema_types import (
     TimeOrDate,
     Unsigned32,
 )
-from postingengine import DESTINATIONS_MAX
 
 TRANSFERS_PER_REQUEST_MAX: Final = 1000
 """Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
 ACCOUNTS_PER_REQUEST_MAX: Final = 1000
 CONDITIONS_MAX: Final = 100
-OTHER_CHAINS_MAX: Final = 15
-"""Most further chains in one refund, because each costs a lookup."""
 PAGE_ITEMS_MAX: Final = 1000
 STREAM_S_MAX: Final = 86_400
 FLAG_MEANINGS: Final[dict[FlagName, str]] = {
@@ -57,7 +54,7 @@ FLAG_MEANINGS: Final[dict[FlagName, str]] = {
 
 _REVERSAL_FLAGS: Final[tuple[FlagName, ...]] = ("force", "late")
 _HOLD_FLAGS: Final[tuple[FlagName, ...]] = ("balancing_debit", "balancing_credit", *_REVERSAL_FLAGS)
-_POST_FLAGS: Final[tuple[FlagName, ...]] = (*_HOLD_FLAGS, "limit_exempt")
+POST_FLAGS: Final[tuple[FlagName, ...]] = (*_HOLD_FLAGS, "limit_exempt")
 
 
 class Input(Struct, forbid_unknown_fields=True):
@@ -75,7 +72,27 @@ class LimitsInput(Input):
     """Largest total per month."""
 
 
-class NewAccount(Input, kw_only=True):
+class AccountSettings(Input, kw_only=True):
+    """The settings that both a new account and an update can have."""
+
+    overdraft_limit: Amount | None = None
+    """How far the account may go beyond its `limit`. If it is positive, a new account's default is `debits`."""
+    name: Text | None = None
+    """Display name. If a new account's id is `name:TEXT`, the default is TEXT."""
+    description: Text | None = None
+    """One line of free text."""
+    metadata: Metadata | None = None
+    """Your own searchable pairs of strings: 1024 bytes in all. A key has up to 40 bytes and no `=`. In an update, they
+    replace all current pairs."""
+    debit_limits: LimitsInput | None = None
+    """Velocity limits on money leaving the account."""
+    credit_limits: LimitsInput | None = None
+    """Velocity limits on money entering the account."""
+    limits_time_zone: Text | None = None
+    """The zone in which the velocity limits count days, such as `Europe/Berlin`, or `business` for business days."""
+
+
+class NewAccount(AccountSettings, kw_only=True):
     """An account to create."""
 
     id: Id | None = None
@@ -84,26 +101,12 @@ class NewAccount(Input, kw_only=True):
     """The currency or asset."""
     limit: BalanceLimit | None = None
     """`debits` keeps the account from spending more than it has. `credits` keeps its balance from exceeding zero."""
-    overdraft_limit: Amount | None = None
-    """How far the account may go beyond its `limit`. Without a `limit`, a positive value implies `debits`."""
     code: Code = 0
     """A category from your chart of accounts."""
     code_number: AccountNumber | None = None
     """The code's account number in the chart, in place of `code`."""
-    name: Text | None = None
-    """Display name. If the id is `name:TEXT`, the default is TEXT."""
     reference: Reference | None = None
     """Your searchable business key, such as a customer number."""
-    description: Text | None = None
-    """One line of free text."""
-    metadata: Metadata | None = None
-    """Your own searchable pairs of strings: 1024 bytes in all. A key has up to 40 bytes and no `=`."""
-    debit_limits: LimitsInput | None = None
-    """Velocity limits on money leaving the account."""
-    credit_limits: LimitsInput | None = None
-    """Velocity limits on money entering the account."""
-    limits_time_zone: Text | None = None
-    """The zone in which the velocity limits count days, such as `Europe/Berlin`, or `business` for business days."""
     debit_block: BlockReason | None = None
     """The reason to block debits. Commits of earlier holds and transfers with `force` pass a block."""
     credit_block: BlockReason | None = None
@@ -121,7 +124,7 @@ class NewAccounts(Input):
     """The accounts to create. Each needs an `id`."""
 
 
-class NewAccountUpdate(Input, kw_only=True):
+class NewAccountUpdate(AccountSettings, kw_only=True):
     """A change to an account. Omitted settings stay as they are."""
 
     id: Id | None = None
@@ -130,24 +133,10 @@ class NewAccountUpdate(Input, kw_only=True):
     """The `version` that you read. The update is refused if the account has changed since."""
     frozen: bool | None = None
     """Whether the account refuses transfers after the update."""
-    overdraft_limit: Amount | None = None
-    """The overdraft limit after the update. A new value above zero needs an account with a `limit`."""
     closed: bool = False
     """Close the account permanently. Its balance must be zero, with nothing reserved."""
     ledger: LedgerCode | None = None
     """The account's ledger. If omitted, it is looked up, which needs the `read` role."""
-    name: Text | None = None
-    """The new display name."""
-    description: Text | None = None
-    """The new description."""
-    metadata: Metadata | None = None
-    """The new metadata, which replaces all current pairs. An empty object removes them."""
-    debit_limits: LimitsInput | None = None
-    """New velocity limits on money leaving the account."""
-    credit_limits: LimitsInput | None = None
-    """New velocity limits on money entering the account."""
-    limits_time_zone: Text | None = None
-    """The new zone in which the velocity limits count days."""
     debit_block: BlockReason | UnsetType = UNSET
     """The reason to block debits. To lift the block, use `remove`."""
     credit_block: BlockReason | UnsetType = UNSET
@@ -235,7 +224,7 @@ class TransferWithAccounts(TransferInput, kw_only=True):
 class NewTransfer(TransferWithAccounts, kw_only=True):
     """A transfer that moves money immediately."""
 
-    offered_flags = _POST_FLAGS
+    offered_flags = POST_FLAGS
 
     amount: Amount
     """The amount as a decimal string. A JSON number is rejected, because parsers round numbers."""
@@ -342,118 +331,6 @@ class NewTransfers(Input):
     always keeps its order."""
     conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
     """The balances that a chain requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
-
-
-class DerivedChainInput(TransferInput, kw_only=True):
-    """A request whose legs the gateway builds."""
-
-    keyed_legs: bool = False
-    """Whether every leg gets the placement key of `id`, such as `key:alice~order-17`, so that the payer's group can
-    check all ids. A retry must repeat this field."""
-    conditions: Annotated[list[Condition], Meta(max_length=CONDITIONS_MAX)] = []
-    """The balances that the request requires, or else it is refused with CONDITION_FAILED. A retry must repeat them."""
-
-
-class NewPayment(DerivedChainInput, kw_only=True):
-    """A payment or hold that takes its amount from several accounts in order. The other fields apply to every leg."""
-
-    offered_flags = _POST_FLAGS
-
-    sources: Annotated[list[Id], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
-    """The accounts that pay, in order. Each pays at most its available balance, even if it has no `limit`. The last
-    source pays the rest, so it goes below zero unless it has a `limit`."""
-    credit: Id
-    """The account that receives."""
-    amount: Amount
-    """The amount that the sources pay together."""
-    ledger: LedgerCode
-    """The ledger of all accounts."""
-    kind: Literal["post", "reserve"] = "post"
-    """The operation. `reserve` creates one hold per source."""
-    expires_after_s: Unsigned32 = 0
-    """For `reserve`: seconds until the holds expire. 0 means never."""
-
-
-class NewPaymentRelease(DerivedChainInput, kw_only=True):
-    """A request to end a hold from several accounts. The fields apply to every leg."""
-
-
-class NewPaymentCommit(NewPaymentRelease, kw_only=True):
-    """A request to move all or part of the money that a hold from several accounts reserves."""
-
-    offered_flags = ("force", "late")
-
-    amount: AmountOrAll | UnsetType = UNSET
-    """The amount to move. The default is `all`, which is the whole hold."""
-    keep_rest: bool = False
-    """Keep the remaining amount reserved for further commits, instead of releasing it."""
-
-
-class Destination(Input):
-    """An account that receives a part of a payment."""
-
-    credit: Id
-    """The account."""
-    cap: Amount | UnsetType = UNSET
-    """The most that the account receives, whatever its balance is. Without a cap, it receives at most its debt."""
-
-
-class NewAllocation(DerivedChainInput, kw_only=True):
-    """A payment that fills several accounts in order. The other fields apply to every leg."""
-
-    offered_flags = _POST_FLAGS
-
-    debit: Id
-    """The account that pays."""
-    destinations: Annotated[list[Destination], Meta(min_length=1, max_length=DESTINATIONS_MAX)]
-    """The accounts that receive, in order. The last one receives the rest, and must not have a cap."""
-    amount: Amount
-    """The amount that the destinations receive together."""
-    ledger: LedgerCode
-    """The ledger of all accounts."""
-
-
-class SplitPart(Input):
-    """One recipient of a split payment."""
-
-    credit: Id
-    """The account that receives the part."""
-    share: Amount
-    """The recipient's weight or percentage, as a decimal string."""
-
-
-class NewSplit(DerivedChainInput, kw_only=True):
-    """A payment that is divided among several accounts. The other fields apply to every part."""
-
-    offered_flags = _POST_FLAGS
-
-    debit: Id
-    """The account that pays."""
-    amount: Amount
-    """The amount to divide."""
-    ledger: LedgerCode
-    """The ledger of all accounts."""
-    parts: Annotated[list[SplitPart], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
-    """The recipients. A retry must list them in the same order."""
-    by: Literal["shares", "percentages"] = "shares"
-    """Whether each `share` is a relative weight or a percentage."""
-    remainder_to: Id | None = None
-    """The account that receives the rest if the percentages add up to less than 100."""
-
-
-class NewRefund(DerivedChainInput, kw_only=True):
-    """A request to reverse a part of the legs of a chain. The other fields apply to every reversal."""
-
-    offered_flags = _REVERSAL_FLAGS
-
-    amount: AmountOrAll
-    """The part to refund of the money that entered the chain, or `all` that has not been refunded yet."""
-    refunded_before: Amount = "0"
-    """Ignored, because the server reads the sum of the earlier refunds from the ledger."""
-    other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []
-    """The first leg of each further chain of the same order, such as the split that followed a capture."""
-    backwards: bool = False
-    """Whether to reverse the last part first, such as the last instalment, instead of every leg in proportion."""
 
 
 class ReadQuery(Input, kw_only=True):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from apps.gateway import inputs, outputs, payment_outputs, problems, proposal_types
+from apps.gateway import inputs, outputs, payment_types, problems, proposal_types
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, IDEMPOTENCY_KEY, Operation
 from apps.gateway.problem_codes import PROBLEM_CODES
@@ -23,23 +23,6 @@ Json = dict[str, Any]
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 SCHEMA_PREFIX: Final = "#/components/schemas/"
-TAGS: Final = (
-    "accounts",
-    "transfers",
-    "holds",
-    "chains",
-    "payments",
-    "allocations",
-    "splits",
-    "dry-runs",
-    "batches",
-    "events",
-    "totals",
-    "days",
-    "books",
-    "proposals",
-    "ledgers",
-)
 INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 
@@ -57,7 +40,7 @@ takes effect once, and the response says `replayed` if it is the stored outcome.
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
 _WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
-_TYPE_MODULES: Final = {module.__name__: module for module in (inputs, outputs, payment_outputs, proposal_types)}
+_TYPE_MODULES: Final = {module.__name__: module for module in (inputs, outputs, payment_types, proposal_types)}
 _EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
 _EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
@@ -84,10 +67,10 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "create_payment": {
         "id": "name:sale-5",
         "sources": ["name:dana-promo", "name:dana"],
-        "credit": "name:bakery",
+        "destinations": [{"account": "name:bakery"}],
         "amount": "12.50",
         "ledger": "EUR",
-        "kind": "reserve",
+        "reserve": True,
     },
     "commit_payment": {"id": "name:sale-5-capture", "amount": "10.00"},
     "release_payment": {"id": "name:sale-6-cancel"},
@@ -107,6 +90,8 @@ _EXAMPLES: Final[dict[str, Json]] = {
         "parts": [{"credit": "name:bakery-fees", "share": "2.9"}],
         "remainder_to": "name:bakery",
     },
+    "adjust_payment": {"id": "name:sale-6-tip", "amount": "14.00"},
+    "refund_payment": {"id": "name:sale-5-refund", "amount": "4.00"},
     "refund_chain": {"id": "name:sale-1-refund-2", "amount": "1.00"},
     "create_proposal": {
         "id": "name:proposal-1",
@@ -128,7 +113,10 @@ _EXAMPLE_PATH_IDS: Final = {
     "proposal": "name:proposal-1",
 }
 _EXAMPLE_PARAMETERS: Final[dict[str, Json]] = {
+    "adjust_payment": {"payment": "name:sale-6"},
     "release_payment": {"payment": "name:sale-6"},
+    "list_payments": {"limit": 1},
+    "list_statement_lines": {"one_line_per_payment": "true", "limit": 1},
     "stream_events": {"from": "2026-01-30T00:00:00Z", "kind": ["reverse"]},
 }
 """The parameters that an operation's example needs in addition to, or instead of, the examples of their types."""
@@ -149,7 +137,7 @@ def build_document(operations: Sequence[Operation], *, needs_tokens: bool) -> Js
         "openapi": "3.1.0",
         "info": {"title": "Posting engine", "version": version("posting-engine"), "description": INTRODUCTION},
         "servers": [{"url": "/"}],
-        "tags": [{"name": tag} for tag in TAGS],
+        "tags": [{"name": tag} for tag in sorted({path.split("/")[2] for path in paths})],
         "security": [{"token": []}] if needs_tokens else [{}, {"token": []}],
         "paths": paths,
         "components": {
@@ -262,17 +250,14 @@ def _build_schemas(types: list[type[msgspec.Struct]]) -> dict[str, Json]:
     """Return the JSON schemas of the types and of all types that they contain, with descriptions of their fields."""
     _, schemas = msgspec.json.schema_components(types, ref_template=SCHEMA_PREFIX + "{name}")
     for name, schema in schemas.items():
-        struct = next(getattr(module, name) for module in _TYPE_MODULES.values() if hasattr(module, name))
-        descriptions = {
-            field: text
-            for base in struct.__mro__
-            if base.__module__ in _TYPE_MODULES
-            for field, text in _read_field_docstrings(base.__module__)[base.__name__].items()
-        }
-        for field in msgspec.structs.fields(struct):
-            described = schema["properties"][field.encode_name]
-            described["description"] = descriptions[field.name]
-            _simplify(described)
+        struct: Any = next((vars(module)[name] for module in _TYPE_MODULES.values() if name in vars(module)), object)
+        for base in reversed(struct.__mro__):  # A field from payment.proto has its description already.
+            if base.__module__ in _TYPE_MODULES:
+                texts = _read_field_docstrings(base.__module__)[base.__name__]
+                for field, key in zip(struct.__struct_fields__, struct.__struct_encode_fields__, strict=True):
+                    schema["properties"][key] |= {"description": texts[field]} if field in texts else {}
+        for field_schema in schema["properties"].values():
+            _simplify(field_schema)
         if issubclass(struct, inputs.TransferInput):
             flags = schema["properties"]["flags"]
             flags["items"]["enum"] = sorted(struct.offered_flags)

@@ -10,9 +10,9 @@ from msgspec import Struct
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.sessions import Session
-from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES, parse_id
+from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES
 from postingengine import Id, leg_id, parse_named_id
-from postingengine.common.spelling import UUID_PATTERN
+from postingengine.common.spelling import UUID_PATTERN, format_id, parse_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 FAIL_FAST: Final = "Fail-Fast"
@@ -30,31 +30,49 @@ class Call(NamedTuple):
     path_id: bytes
     """The id in the path, or empty if the path has none."""
 
-    def choose_id(self, body_id: str | None, index: int = 0) -> bytes:
-        """Return the id of a write, from its `id` field or from the `Idempotency-Key` header.
+    @property
+    def path_text(self) -> str:
+        """The id in the path as the caller has spelled it, or empty if the path has none."""
+        return next(map(unquote, self.request.scope["path_params"].values()), "")
 
-        `index` is the position of the transfer in a chain. Raises `ProblemError`.
+    def choose_id(self, body_id: str | None, index: int = 0) -> bytes:
+        """Return the id of a write as 16 bytes. The arguments and errors are those of `choose_id_text`."""
+        return parse_id(self.choose_id_text(body_id, index), "id")
+
+    def choose_id_text(self, body_id: str | None, index: int = 0) -> str:
+        """Return the id of a write, from its `id` field or from the `Idempotency-Key` header, by name if it has one.
+
+        `index` is the position of the transfer in a chain. The first transfer gets the key itself, so that the key
+        conflicts if it is reused for another request. Raises `ProblemError`.
         """
-        key = self.request.header(b"idempotency-key")
-        if key is None:
+        if (key := self.request.header(b"idempotency-key")) is None:
             if body_id is None:
                 message = f"is required, so that the request is safe to resend: send it or the {IDEMPOTENCY_KEY} header"
                 raise invalid_field("id", message, "FIELD_MISSING")
-            return parse_id(body_id, "id")
-        id = derive_leg_id(parse_id(_expand_key(key), IDEMPOTENCY_KEY), index)
+            return body_id
+        id = parse_id(text := _expand_key(key), IDEMPOTENCY_KEY)
+        if index:
+            text = format_id(id := leg_id(id, str(index)).bytes)
         # The gateway stores nothing, so it can honor only one of the two. Ignoring either could post a retry twice.
         if body_id is not None and parse_id(body_id, "id") != id:
-            message = f"and the {IDEMPOTENCY_KEY} header name different ids: send only one of them"
-            raise invalid_field("id", message)
-        return id
+            raise invalid_field("id", f"and the {IDEMPOTENCY_KEY} header name different ids: send only one of them")
+        return body_id if body_id and body_id.startswith(NAMED_PREFIXES) else text
+
+    def require_own_ids(self, ids: list[str | None], items: str) -> None:
+        """Raise `ProblemError` unless each element of the batch `items` has its own id."""
+        # An id that depends on the position would pay a transfer again if the batch were resent with a row inserted.
+        if self.request.header(b"idempotency-key") is not None:
+            raise invalid_field(
+                IDEMPOTENCY_KEY, f"cannot identify the {items} of a batch: give each its own id instead"
+            )
+        if None in ids:
+            message = "is required, so that the batch is safe to resend"
+            raise invalid_field(f"{items}[{ids.index(None)}].id", message, "FIELD_MISSING")
 
     def choose_account_id(self, body_id: str | None) -> Id:
         """Return a new account's id like `choose_id`. An id that comes from a name carries the default name."""
-        id, key = self.choose_id(body_id), self.request.header(b"idempotency-key")
-        for text in (body_id, key and _expand_key(key)):
-            if text and text.startswith(NAMED_PREFIXES):
-                return parse_named_id(text)
-        return id
+        id = parse_id(text := self.choose_id_text(body_id), "id")
+        return parse_named_id(text) if text.startswith(NAMED_PREFIXES) else id
 
 
 def parse_path_id(request: IncomingRequest) -> bytes:
@@ -67,14 +85,6 @@ def parse_path_id(request: IncomingRequest) -> bytes:
         except UnicodeDecodeError:
             raise invalid_field(name, f"must be percent-encoded UTF-8; got {quote_value(encoded_id)}") from None
     return b""
-
-
-def derive_leg_id(request_id: bytes, index: int) -> bytes:
-    """Return the id of a chain's transfer by position.
-
-    The first transfer gets the request's own id, so that the id conflicts if it is reused for another request.
-    """
-    return leg_id(request_id, str(index)).bytes if index else request_id
 
 
 def _expand_key(header: str) -> str:
@@ -106,6 +116,8 @@ class Operation(NamedTuple):
     """Whether a POST accepts the `Idempotency-Key` header."""
     own_role: str = ""
     """The role that the operation needs, if its method and path do not determine it."""
+    translate: Callable[[Call, Any], Awaitable[Any]] | None = None
+    """For a payment, the part of `handler` that converts the request to a message of gRPC."""
 
     @property
     def role(self) -> str:

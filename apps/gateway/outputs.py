@@ -558,6 +558,10 @@ class Entry(Struct):
     """The transfer's pairs of strings."""
     original: Uuid | None
     """The hold or transfer that was committed or reversed."""
+    request_id: Uuid | None
+    """The payment, commit or refund that the transfer is a leg of."""
+    payment_id: Uuid | None
+    """The payment that the transfer belongs to, commits or refunds."""
     booked_at: Time
     """The booking time."""
     effective_at: Time
@@ -622,6 +626,10 @@ class Transfer(Struct):
     """The options of the request."""
     original: Uuid | None
     """The hold or transfer that this transfer commits, releases, adjusts or reverses."""
+    request_id: Uuid | None
+    """Only in a list: the payment, commit, release, adjustment or refund that the transfer is a leg of."""
+    payment_id: Uuid | None
+    """Only in a list: the payment that the transfer belongs to or changes."""
     hold: HoldState | None
     """The state of the hold, if this transfer created one."""
     caller: str | None
@@ -784,6 +792,10 @@ class Event(Struct):
     """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None
     """The hold or transfer that was committed, released, adjusted, reversed, annotated or redacted."""
+    request_id: Uuid | None
+    """The payment, commit, release, adjustment or refund that a transfer is a leg of. Null for an expiry."""
+    payment_id: Uuid | None
+    """The payment that a transfer or an expiry belongs to or changes."""
     annotation: AnnotationChange | None
     """The change that an `annotate` made."""
     caller: str | None

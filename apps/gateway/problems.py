@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from apps.gateway.outputs import Problem
 from operations.common.output import read_member_docstrings
 from postingengine import DeadlineExceeded, Fault, NotAdmitted, NotAllowed, NotFound, Outcome, Result
+from postingengine.common.spelling import MisspelledField
 from postingengine.common.spelling import quote_value as quote_value  # noqa: PLC0414
 
 MEDIA_TYPE: Final = "application/problem+json"
@@ -59,7 +60,9 @@ _FIELD_BY_ENGINE_FIELD: Final = {
     "begin": "after",
     "groups": "after",
     "from_time": "from",
+    "start_time": "from",
     "to_time": "to",
+    "end_time": "to",
     "date": "day",
     "add_balance_limit": "limit",
     "statuses": "status",
@@ -136,6 +139,13 @@ def invalid_field(field: str, detail: str, code: str = "FIELD_INVALID") -> Probl
     return request_error(400, code, f"{field} {detail}", field)
 
 
+def get_problem(error: ProblemError | MisspelledField) -> Problem:
+    """Return the problem of an error in a request."""
+    return (
+        error.problem if isinstance(error, ProblemError) else build_problem(400, error.reason, str(error), error.field)
+    )
+
+
 def locate_in_item(problem: Problem, index: int, items: str = "transfers") -> Problem:
     """Make a problem's field refer to the element at `index` of the request's list `items`."""
     problem.field = f"{items}[{index}].{problem.field}" if problem.field else f"{items}[{index}]"
@@ -204,5 +214,6 @@ def _outcome_explanations() -> dict[str, str]:
 
 def _use_api_names(text: str) -> str:
     """Replace the names of the gRPC API in one of the engine's messages with the names of this API."""
-    text = _PAGE_TOKEN.sub("cursor", text).replace("`followed`", "`original`")
+    text = _PAGE_TOKEN.sub("cursor", text).replace("`followed`", "`original`").replace("start_time", "`from`")
+    text = text.replace("end_time", "`to`").replace("filters side and open_holds require", "filter `side` requires")
     return _ENGINE_CONSTANT.sub(lambda constant: f"`{constant[0].lower()}`", text)

@@ -39,18 +39,7 @@ Metadata: TypeAlias = Annotated[dict[str, str], Meta(max_length=20, examples=[{"
 
 KindName: TypeAlias = Literal["post", "reserve", "commit", "release", "reverse", "adjust"]
 EventKindName: TypeAlias = Literal[
-    "post",
-    "reserve",
-    "commit",
-    "release",
-    "reverse",
-    "adjust",
-    "expire",
-    "create_account",
-    "update_account",
-    "settings",
-    "annotate",
-    "redact",
+    KindName, "expire", "create_account", "update_account", "settings", "annotate", "redact"
 ]
 FlagName: TypeAlias = Literal[
     "balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt", "or_prevent", "up_to_available"

@@ -1,61 +1,26 @@
-"""Converts ids, amounts, references and times between JSON strings and the client's types, without rounding.
-
-Each parser takes the name of the field, and raises `ProblemError` with that name if the text is invalid.
-"""
+"""Converts the optional values, dates and filters that only HTTP has. `spelling` converts all others, also for gRPC."""
 
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import date
-from functools import wraps
-from typing import Final
+from typing import Final, cast
 
 from apps.gateway.problems import invalid_field
 from apps.gateway.schema_types import DATE_PATTERN, KindName
 from postingengine import Flag, IdBytes, Kind
-from postingengine.common import spelling
-from postingengine.common.spelling import format_amount as format_amount  # noqa: PLC0414
-from postingengine.common.spelling import format_id as format_id  # noqa: PLC0414
-from postingengine.common.spelling import format_time as format_time  # noqa: PLC0414
-from postingengine.common.spelling import quote_value
+from postingengine.common.spelling import format_amount, format_id, quote_value
 
 NAME_PREFIX: Final = "name:"
 NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")
 NO_ID: Final = bytes(16)
-KIND_NAMES: Final[dict[Kind, KindName]] = {
-    Kind.POST: "post",
-    Kind.RESERVE: "reserve",
-    Kind.COMMIT: "commit",
-    Kind.RELEASE: "release",
-    Kind.REVERSE: "reverse",
-    Kind.ADJUST: "adjust",
-}
+KIND_NAMES: Final = {kind: cast(KindName, kind.name.lower()) for kind in Kind}
 
 _DATE: Final = re.compile(DATE_PATTERN)
 
 
-def _raise_problems[**Arguments, Value](parse: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
-    @wraps(parse)
-    def parse_field(*arguments: Arguments.args, **options: Arguments.kwargs) -> Value:
-        try:
-            return parse(*arguments, **options)
-        except spelling.MisspelledField as error:
-            raise invalid_field(error.field, error.detail, error.reason) from None
-
-    return parse_field
-
-
-parse_id: Final = _raise_problems(spelling.parse_id)
-parse_amount: Final = _raise_problems(spelling.parse_amount)
-parse_balance: Final = _raise_problems(spelling.parse_balance)
-parse_decimal: Final = _raise_problems(spelling.parse_decimal)
-parse_reference: Final = _raise_problems(spelling.parse_reference)
-parse_time: Final = _raise_problems(spelling.parse_time)
-
-
-def format_optional_id(id: bytes) -> str | None:
-    """Format 16 bytes as a UUID, or return None if they are all zeros."""
-    return format_id(id) if id.strip(b"\0") else None
+def format_optional_id(id: bytes | None) -> str | None:
+    """Format 16 bytes as a UUID, or return None if they are missing or all zeros."""
+    return format_id(id) if id and id.strip(b"\0") else None
 
 
 def format_optional_amount(minor_units: int | None, scale: int) -> str | None:

@@ -154,9 +154,10 @@ def list_rpc_reads() -> Iterator[Read]:
 
 def list_http_reads() -> Iterator[Read]:
     for account in ACCOUNTS:
-        for path in ("", "/statement", "/history"):
+        for path in ("", "/statement", "/statement/lines", "/history"):
             yield Read(f"/v1/accounts/{{account}}{path}", {"account": UUID(bytes=account)})
         yield Read("/v1/holds", {"account": UUID(bytes=account)})
+        yield Read("/v1/payments", {"account": UUID(bytes=account)})
         yield Read("/v1/transfers", {"account": UUID(bytes=account), "refusals": True})
     yield Read("/v1/accounts/{account}/balance", {"account": UUID(bytes=CUSTOMERS[0]), "at": "2020-01-01T00:00:00Z"})
     for id in SAMPLE_IDS:

@@ -35,12 +35,21 @@ REQUESTS: Final = {
 OPERATIONS_BY_TIME: Final = {
     datetime(2026, 1, 30, 9, tzinfo=UTC): (
         *("list_ledgers", "create_account", "list_accounts", "create_accounts"),
-        *("create_transfer", "list_transfers", "get_chain", "get_statement", "get_account"),
+        *(
+            "create_transfer",
+            "list_transfers",
+            "get_chain",
+            "get_statement",
+            "list_statement_lines",
+            "list_payments",
+            "get_account",
+        ),
         *("reverse_transfer", "stream_events", "annotate_transfer", "get_transfer", "get_transfer_history"),
         *("dry_run_refund_chain", "refund_chain", "redact_transfer"),
-        *("create_hold", "list_holds", "adjust_hold", "commit_hold", "get_hold", "release_hold"),
+        *("create_hold", "list_holds", "dry_run_adjust_hold", "adjust_hold", "commit_hold", "get_hold", "release_hold"),
         *("create_chain", "create_batch", "dry_run_create_split", "create_split"),
         *("dry_run_create_payment", "create_payment", "dry_run_commit_payment", "commit_payment", "get_payment"),
+        *("dry_run_refund_payment", "refund_payment", "dry_run_adjust_payment", "adjust_payment"),
         *("dry_run_release_payment", "release_payment", "dry_run_create_allocation"),
         *("create_allocation", "get_totals", "update_account", "get_account_history"),
     ),
@@ -103,8 +112,8 @@ def test_example_requests_get_the_documented_responses(tmp_path: Path) -> None:
             cluster.restart_at(now)
             for name in names:
                 if (
-                    name == "dry_run_release_payment"
-                ):  # The commit has ended the first payment, so this example has its own.
+                    name == "dry_run_adjust_payment"
+                ):  # The commit has ended the first payment, so the next examples have their own.
                     request, status = REQUESTS["create_payment"]
                     send(request.replace("name:sale-5", "name:sale-6"), status, cluster)
                 responses[name] = (read_first_event if name == "stream_events" else send)(*REQUESTS[name], cluster)

@@ -9,10 +9,11 @@ from msgspec import UNSET
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
 from apps.gateway.dates import RequestDates
-from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
+from apps.gateway.operations import Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import (
     ProblemError,
+    get_problem,
     invalid_field,
     locate_in_item,
     request_error,
@@ -23,16 +24,10 @@ from apps.gateway.schema_types import BalanceLimit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
-    format_amount,
-    format_id,
     format_optional_amount,
     format_optional_id,
     format_reference,
-    format_time,
-    parse_amount,
-    parse_balance,
     parse_metadata_filter,
-    parse_reference,
 )
 from operations.common.account_changes import list_changes, name_balance_limit
 from postingengine import (
@@ -59,6 +54,15 @@ from postingengine import (
     as_id,
     list_all_controls,
 )
+from postingengine.common.spelling import (
+    MisspelledField,
+    format_amount,
+    format_id,
+    format_time,
+    parse_amount,
+    parse_balance,
+    parse_reference,
+)
 
 _FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
     None: AccountFlag.NONE,
@@ -72,7 +76,9 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
 
     Creating the same account again succeeds, and the response says `replayed`.
     """
-    account = await _parse_account(call, body, await _read_codes(call, body))
+    account = await _parse_account(
+        call, body, await resolve_numbers(call, [body.code_number] if body.code_number else [])
+    )
     result = await call.session.client.create_account(account)
     if result.refused:
         (problem,) = await describe_refused_accounts(call.session.client, [(account, result)])
@@ -88,17 +94,14 @@ async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.Accou
     own `id`, and the `Idempotency-Key` header is rejected. One malformed account rejects the whole batch with status
     400.
     """
-    if call.request.header(b"idempotency-key") is not None:
-        raise invalid_field(IDEMPOTENCY_KEY, "cannot identify the accounts of a batch: give each its own id instead")
+    call.require_own_ids([account.id for account in body.accounts], "accounts")
     accounts = list[Account]()
-    codes = await _read_codes(call, *body.accounts)
+    codes = await resolve_numbers(call, [fields.code_number for fields in body.accounts if fields.code_number])
     try:
         for fields in body.accounts:
-            if fields.id is None:
-                raise invalid_field("id", "is required, so that the batch is safe to resend", "FIELD_MISSING")
             accounts.append(await _parse_account(call, fields, codes))
-    except ProblemError as error:
-        raise ProblemError(locate_in_item(error.problem, len(accounts), "accounts")) from None
+    except (ProblemError, MisspelledField) as error:
+        raise ProblemError(locate_in_item(get_problem(error), len(accounts), "accounts")) from None
     try:
         results = list(await call.session.client.create_accounts(accounts))
     except Fault as fault:
@@ -119,11 +122,6 @@ async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.Accou
     return outputs.AccountBatchReceipt(items)
 
 
-async def _read_codes(call: Call, *bodies: inputs.NewAccount) -> dict[str, int]:
-    """Return the code of each account number that the new accounts name."""
-    return await resolve_numbers(call, [body.code_number for body in bodies if body.code_number])
-
-
 async def _parse_account(call: Call, body: inputs.NewAccount, codes: Mapping[str, int]) -> Account:
     if body.code and body.code_number:
         raise invalid_field("code_number", "cannot be combined with code: send only one of them")
@@ -139,11 +137,7 @@ async def _parse_account(call: Call, body: inputs.NewAccount, codes: Mapping[str
         description=body.description or "",
         metadata=body.metadata or {},
         name=body.name or "",
-        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits"),
-        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits"),
-        limits_time_zone=body.limits_time_zone or "",
-        **_parse_controls(body, ledger),
-        owner=body.owner or "",
+        **_parse_settings(body, ledger),
     )
 
 
@@ -168,13 +162,9 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         name=body.name,
         description=body.description,
         metadata=body.metadata,
-        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", removed),
-        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", removed),
-        limits_time_zone=body.limits_time_zone or "",
-        **_parse_controls(body, ledger, removed),
+        **_parse_settings(body, ledger, removed),
         add_balance_limit=_FLAG_BY_LIMIT[body.limit],
         redact=body.redact,
-        owner=body.owner or "",
     )
     result = await session.client.update_account(update)
     if result.refused:
@@ -276,6 +266,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
         to_time=dates.parse_bound(query.to_time, "to"),
         newest_first=query.newest_first,
         omit_zero=query.omit_zero,
+        payments=True,
         page_entries=query.limit,
         consistency=Consistency(query.consistency),
         cursor=query.cursor,
@@ -316,7 +307,7 @@ def _check_removals(update: inputs.NewAccountUpdate) -> Collection[str]:
 
 
 def _parse_limits(
-    limits: inputs.LimitsInput | None, ledger: Ledger, side: str, removed: Collection[str] = ()
+    limits: inputs.LimitsInput | None, ledger: Ledger, side: str, removed: Collection[str]
 ) -> Limits | None:
     """Convert the velocity limits of one side to minor units, or return None if the request names none."""
     amounts = dict[str, int]()
@@ -328,11 +319,13 @@ def _parse_limits(
     return Limits(**amounts) if amounts else None
 
 
-def _parse_controls(
+def _parse_settings(
     body: inputs.NewAccount | inputs.NewAccountUpdate, ledger: Ledger, removed: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Return the controls that a request sets or removes, as arguments for the client."""
-    controls = dict[str, Any]()
+    """Return the limits, the controls and the owner that a request sets or removes, as arguments for the client."""
+    controls: dict[str, Any] = {"limits_time_zone": body.limits_time_zone or "", "owner": body.owner or ""}
+    for side in ("debit_limits", "credit_limits"):
+        controls[side] = _parse_limits(getattr(body, side), ledger, side, removed)
     for setting in CONTROLS:
         if setting.name in removed:
             controls[setting.name] = setting.empty
@@ -423,6 +416,8 @@ def _render_entry(entry: Entry, ledger: Ledger) -> outputs.Entry:
         description=entry.description or None,
         metadata=dict(entry.metadata),
         original=format_optional_id(entry.followed),
+        request_id=format_optional_id(entry.request_id),
+        payment_id=format_optional_id(entry.payment_id),
         booked_at=format_time(entry.timestamp),
         effective_at=format_time(entry.effective_at or entry.timestamp),
     )

@@ -7,9 +7,9 @@ from msgspec import UNSET
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, build_problem
-from apps.gateway.values import format_id, format_time
 from operations.common.annotations import explain_refusal
 from postingengine import AnnotationOutcome, AnnotationResult, AnnotationRevision
+from postingengine.common.spelling import format_id, format_time
 
 _FIELD_BY_OUTCOME: Final = {
     AnnotationOutcome.VERSION_DIFFERS: "expected_version",

@@ -3,18 +3,18 @@
 import asyncio
 from collections.abc import Sequence
 from typing import Final
-from urllib.parse import unquote
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import DAY_PARAMETER, Call, Operation
 from apps.gateway.problems import request_error
-from apps.gateway.values import KIND_NAMES, format_amount, format_id, format_time, parse_date
+from apps.gateway.resources.books import DEFAULT_AUTHOR
+from apps.gateway.values import KIND_NAMES, parse_date
 from postingengine import BusinessDay, LateTransfer, TrialBalanceLine
+from postingengine.common.spelling import format_amount, format_id, format_time
 
 REPORT_TIMEOUT_S: Final = 120.0
 CONCURRENT_REPORTS_MAX: Final = 2
 """Day reports that one gateway reads at once, because each can list thousands of late transfers."""
-DEFAULT_CLOSED_BY: Final = "HTTP gateway"
 
 _turns: Final = asyncio.Semaphore(CONCURRENT_REPORTS_MAX)
 
@@ -34,7 +34,8 @@ async def close_day(call: Call, body: inputs.DayClosing) -> outputs.Day:
     request needs no id, because closing a day again changes nothing. If a group is unavailable, the status is 503:
     resend the request to finish the close. The request needs the `operate` role.
     """
-    return _render_day(await call.session.client.close_day(_path_day(call), by=body.closed_by or DEFAULT_CLOSED_BY))
+    day = parse_date(call.path_text, DAY_PARAMETER)
+    return _render_day(await call.session.client.close_day(day, by=body.closed_by or DEFAULT_AUTHOR))
 
 
 async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.DayReport:
@@ -43,7 +44,8 @@ async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.Da
     The report never changes. A day that is not closed gets status 400 with the code `DAY_NOT_CLOSED`. The request needs
     the `audit` role in all ledgers.
     """
-    day, known_at = _path_day(call), None if query.known_at is None else parse_date(query.known_at, "known_at")
+    day = parse_date(call.path_text, DAY_PARAMETER)
+    known_at = None if query.known_at is None else parse_date(query.known_at, "known_at")
     if _turns.locked():
         raise request_error(
             429,
@@ -71,10 +73,6 @@ async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.Da
         restating=await _render_late_transfers(report.later),
         groups=[outputs.GroupCutoff(group, index, state_hash.hex()) for group, index, state_hash in report.groups],
     )
-
-
-def _path_day(call: Call) -> str:
-    return parse_date(unquote(call.request.scope["path_params"][DAY_PARAMETER]), DAY_PARAMETER)
 
 
 def _render_day(day: BusinessDay) -> outputs.Day:

@@ -28,16 +28,7 @@ from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
 from apps.gateway.resources.annotations import render_change
 from apps.gateway.sessions import Session
-from apps.gateway.values import (
-    format_amount,
-    format_flags,
-    format_id,
-    format_optional_id,
-    format_reference,
-    format_time,
-    parse_id,
-    parse_time,
-)
+from apps.gateway.values import format_flags, format_optional_id, format_reference
 from operations.common.account_changes import name_balance_limit
 from operations.common.event_stream import ANNOTATION_EVENT_KINDS
 from postingengine import (
@@ -50,11 +41,13 @@ from postingengine import (
     EventKind,
     Fault,
     Flag,
+    Kind,
     Limits,
     Outcome,
     Side,
     list_changed_controls,
 )
+from postingengine.common.spelling import format_amount, format_id, format_time, parse_id, parse_time
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
@@ -68,17 +61,7 @@ EVENTS_PER_WRITE: Final = 64
 STALLED_WRITE_S: Final = 1.0
 """Time after which a blocked write closes the stream from the cluster, so that a stalled caller holds no backlog."""
 
-_TRANSFER_EVENT_KINDS: Final = frozenset(
-    (
-        EventKind.POST,
-        EventKind.RESERVE,
-        EventKind.COMMIT,
-        EventKind.RELEASE,
-        EventKind.REVERSE,
-        EventKind.ADJUST,
-        EventKind.EXPIRE,
-    )
-)
+_TRANSFER_EVENT_KINDS: Final = frozenset({EventKind.EXPIRE, *(EventKind[kind.name] for kind in Kind)})
 _ACCOUNT_EVENT_KINDS: Final = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 _HEADERS: Final = [
     (b"content-type", CONTENT_TYPE.encode()),
@@ -193,6 +176,7 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
         owners=query.owner,
         refusals=query.refusals,
         entries=query.entries,
+        payments=True,
         wait_s=RECONNECT_S_MAX,
     )
     last_event_id = call.request.header(b"last-event-id")
@@ -292,6 +276,8 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         owner=event.owner or None,
         adjusted_by=format_amount(event.adjusted_by, ledger.scale) if event.kind is EventKind.ADJUST else None,
         original=format_optional_id(event.followed) if names_transfer else None,
+        request_id=format_optional_id(event.request_id),
+        payment_id=format_optional_id(event.payment_id),
         annotation=None if event.annotation is None else render_change(event.annotation),
         caller=event.asked_by or None,
         booked_at=format_time(event.timestamp),

@@ -1,327 +1,266 @@
-"""Operations on whole payments. Each converts its request to a `Payment`, whose legs the server builds."""
+"""Operations on whole payments. Each copies its request into a message of gRPC, which the server checks and plans."""
 
+import re
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
-from decimal import Decimal
-from typing import Any, Final, cast
+from functools import partial
+from typing import Any, Final
 
-from msgspec import UNSET, UnsetType
-from msgspec.structs import asdict
+from msgspec import UNSET
 
-from apps.gateway import inputs, outputs, payment_outputs
+from apps.gateway import payment_types as types
 from apps.gateway.conflicts import describe_refused_transfers
+from apps.gateway.inputs import Input
+from apps.gateway.message_types import fill_message, render_message
 from apps.gateway.operations import Call, Operation
+from apps.gateway.outputs import Problem
 from apps.gateway.problems import ProblemError, invalid_field
-from apps.gateway.resources.posting import find_cause, parse_conditions, parse_flags
-from apps.gateway.sessions import Session
-from apps.gateway.values import (
-    KIND_NAMES,
-    NO_ID,
-    format_id,
-    format_time,
-    parse_amount,
-    parse_decimal,
-    parse_id,
-    parse_reference,
-    parse_time,
-)
-from postingengine import (
-    AMOUNT_ALL,
-    Amount,
-    Commit,
-    Destination,
-    Flag,
-    InvalidItem,
-    Ledger,
-    Outcome,
-    Part,
-    Pay,
-    Payment,
-    PaymentLeg,
-    PaymentResult,
-    Refund,
-    Release,
-    Result,
-    Transfer,
-    as_id,
-)
-from postingengine.common.spelling import ALL
+from apps.gateway.values import NO_ID, parse_metadata_filter
+from postingengine import Flag, IdBytes, InvalidRequest, Outcome, Result, Transfer
+from postingengine.common.spelling import ALL, format_id, parse_id
+from postingengine.v1 import payment_pb2 as api
 
-type _Parse = Callable[[Call, Any], Awaitable[Payment]]
-"""A function that converts a request to a payment without conditions. Its name and docstring describe the operation."""
+type _Translate = Callable[[Call, Any], Awaitable[api.Payment]]
+"""A function that converts a request to a payment. Its name and docstring describe the operation."""
+
+_LEG_FIELDS: Final = {"debit": "sources"} | dict.fromkeys(("credit", "shares", "percentages"), "destinations")
+"""The field of a payment that stands for a field of its legs."""
 
 
-async def create_payment(call: Call, body: inputs.NewPayment) -> Payment:
-    """Pay or reserve from several accounts in order.
+def _build_payment(call: Call, body: types.PaymentInput, action: str) -> api.Payment:
+    """Return a request as a message. `action` names the field that gets the request's other fields."""
+    fill_message(payment := api.Payment(), body)
+    payment.id = call.choose_id_text(body.id)
+    fill_message(getattr(payment, action), body)
+    if isinstance(body, types.PayInput):
+        payment.pay.reserve |= body.kind == "reserve"
+    else:
+        getattr(payment, action).payment = format_id(call.path_id)
+    if isinstance(body, types.SinglePayerInput):
+        payment.pay.sources.append(body.debit)
+    return payment
+
+
+async def create_payment(call: Call, body: types.NewPayment) -> api.Payment:
+    """Pay or reserve.
 
     Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
-    balance limit refuses the whole payment. The response has one transfer per source, whose amount may be zero. The
-    first transfer gets the request's id.
+    balance limit refuses the whole payment. All transfers take effect or none does. The first has the request's id.
     """
-    id, credit = call.choose_id(body.id), parse_id(body.credit, "credit")
-    sources = [parse_id(source, f"sources[{index}]") for index, source in enumerate(body.sources)]
-    if credit in sources:
-        raise invalid_field("credit", "must differ from all accounts in `sources`")
-    ledger = await call.session.ledger_by_code(body.ledger)
-    pay = Pay(sources, [credit], reserve=body.kind == "reserve", expires_after_s=body.expires_after_s)
-    return _build_payment(id, pay, _parse_total(body.amount, ledger), ledger, body)
+    payment = _build_payment(call, body, "pay")
+    if body.credit is not UNSET:
+        if payment.pay.destinations:
+            raise invalid_field("credit", "cannot be combined with destinations: send only one of them")
+        payment.pay.destinations.add(account=body.credit)
+    return payment
 
 
-async def create_allocation(call: Call, body: inputs.NewAllocation) -> Payment:
-    """Pay to several accounts in order.
+async def commit_payment(call: Call, body: types.NewPaymentCommit) -> api.Payment:
+    """Commit a reserved payment.
 
-    Each destination receives at most its debt or its cap, and the last one receives the rest. An account with a
-    maximum balance, or with an overdraft limit on credits, needs a cap. Without caps, the response has one transfer per
-    destination, whose amount may be zero. With caps, a destination may have no transfer or several. The first transfer
-    gets the request's id.
+    The sources pay in their original order. A source whose hold has ended is skipped, but the commit is refused if it
+    needs money that expired or was released. The request also needs the `read` role.
     """
-    id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
-    ledger, destinations = await call.session.ledger_by_code(body.ledger), []
-    for index, item in enumerate(body.destinations):
-        cap = None if item.cap is UNSET else parse_amount(item.cap, ledger, f"destinations[{index}].cap")
-        destinations.append(Destination(parse_id(item.credit, f"destinations[{index}].credit"), cap))
-    return _build_payment(id, Pay([debit], destinations), _parse_total(body.amount, ledger), ledger, body)
+    payment = _build_payment(call, body, "commit")
+    if not (payment.amount or payment.commit.destinations):
+        payment.amount = ALL
+    return payment
 
 
-async def create_split(call: Call, body: inputs.NewSplit) -> Payment:
-    """Divide a payment among several accounts.
-
-    The parts add up to the amount exactly, and are posted as one chain. Each part is rounded down, and the remaining
-    minor units go to the parts that lost the most, or to the earlier part if two lost the same. A part of zero is
-    omitted. The first transfer gets the request's id, from which the other ids derive.
-    """
-    id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
-    ledger, parts = await call.session.ledger_by_code(body.ledger), dict[bytes, Part]()
-    amount = _parse_total(body.amount, ledger)
-    for index, part in enumerate(body.parts):
-        credit, field = parse_id(part.credit, f"parts[{index}].credit"), f"parts[{index}]"
-        if credit == debit or credit in parts:
-            message = "must differ from the debit account and from the accounts of the other parts"
-            raise invalid_field(f"{field}.credit", message)
-        number = parse_decimal(part.share, f"{field}.share")
-        parts[credit] = Part(credit, share=number) if body.by == "shares" else Part(credit, percent=number)
-    rest = [] if body.remainder_to is None else [parse_id(body.remainder_to, "remainder_to")]
-    if debit in rest:
-        raise invalid_field("remainder_to", "must differ from debit")
-    if rest and body.by != "percentages":
-        raise invalid_field("remainder_to", 'is allowed only if the request has "by": "percentages"')
-    return _build_payment(id, Pay([debit], [*parts.values(), *rest]), amount, ledger, body)
-
-
-async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> Payment:
-    """Commit a hold from several accounts.
-
-    The sources pay in their original order, and the rest is released. A source whose hold has ended is skipped, but the
-    commit is refused if it needs money that expired or was released. The captured amount is the sum of the transfers
-    of the kind `commit`. The request also needs the `read` role.
-    """
-    return _build_payment(
-        call.choose_id(body.id), Commit(call.path_id, body.keep_rest), _parse_part(body.amount), None, body
-    )
-
-
-async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> Payment:
-    """Release a hold from several accounts.
+async def release_payment(call: Call, body: Any) -> api.Payment:
+    """Release a reserved payment.
 
     A source whose hold has ended is skipped. The request also needs the `read` role.
     """
-    return _build_payment(call.choose_id(body.id), Release(call.path_id), None, None, body)
+    if body.destinations and body.or_prevent:
+        raise invalid_field("or_prevent", "cannot be combined with destinations: send only one of them")
+    return _build_payment(call, body, "partial_release" if body.destinations else "release")
 
 
-async def refund_chain(call: Call, body: inputs.NewRefund) -> Payment:
-    """Refund a payment or a chain.
+async def adjust_payment(call: Call, body: types.NewPaymentAdjustment) -> api.Payment:
+    """Raise or lower a reserved payment.
 
-    The id in the path is that of a payment, of a chain's first leg, or of a hold with commits. Every leg is reversed in
-    the same proportion, atomically and in reverse order. If the order was paid and split in separate steps, name the
-    other steps in `other_chains`. The first reversal gets the request's id, from which the other ids derive. The
-    request also needs the `read` role. If earlier reversals have left a leg too little for its share, the refund is in
-    proportion to the remaining amounts. With `backwards`, the last part is instead reversed in full before the part
-    that precedes it.
+    The payment must have one destination. Its last source takes the difference. The request also needs the `read` role.
     """
-    others = [parse_id(text, f"other_chains[{index}]") for index, text in enumerate(body.other_chains)]
-    refund = Refund(call.path_id, body.backwards, others)
-    return _build_payment(call.choose_id(body.id), refund, _parse_part(body.amount), None, body)
+    return _build_payment(call, body, "adjust")
 
 
-def _parse_total(text: str, ledger: Ledger) -> int:
-    if not (amount := parse_amount(text, ledger, "amount")):
-        raise invalid_field("amount", "must be more than zero")
-    return amount
+async def refund_payment(call: Call, body: types.NewPaymentRefund) -> api.Payment:
+    """Refund a payment.
+
+    Every leg is reversed in the same proportion, unless the request has `destinations` or `backwards`. The refund of a
+    reserved payment covers its commits. The request also needs the `read` role.
+    """
+    return _build_payment(call, body, "refund")
 
 
-def _parse_part(text: str | UnsetType) -> Amount:
-    return AMOUNT_ALL if text is UNSET or text == ALL else parse_decimal(text, "amount")
+async def refund_chain(call: Call, body: types.NewRefund) -> api.Payment:
+    """Refund a chain.
+
+    This is another spelling of `/v1/payments/ID/refunds`. The id in the path is that of the chain's first leg.
+    """
+    return _build_payment(call, body, "refund")
 
 
-def _build_payment(
-    id: bytes,
-    action: Pay | Commit | Release | Refund,
-    amount: Amount | None,
-    ledger: Ledger | None,
-    body: inputs.DerivedChainInput,
-) -> Payment:
-    return Payment(
-        action,
-        amount,
-        None if ledger is None else ledger.ledger,
-        id=id,
-        flags=parse_flags(body),
-        code=body.code,
-        reference=None if body.reference is None else parse_reference(body.reference),
-        description=body.description or "",
-        metadata=body.metadata or {},
-        effective_at=parse_time(body.effective_at, "effective_at"),
-        keyed_legs=body.keyed_legs,
-    )
+async def adjust_hold(call: Call, body: types.NewPaymentAdjustment) -> api.Payment:
+    """Raise or lower a hold."""
+    if len((await call.session.client.payment(call.path_id)).legs) > 1:
+        raise invalid_field("hold", "is one of several legs: predict the whole payment under /v1/dry-runs/payments")
+    return _build_payment(call, body, "adjust")
 
 
-def _describe_invalid(call: Call, fault: InvalidItem, body: inputs.DerivedChainInput) -> ProblemError:
-    """Describe the fault of an invalid payment with the names that the request has for its fields."""
-    if fault.field == "id" and body.keyed_legs:
-        return invalid_field("id", "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME")
-    if isinstance(body, inputs.NewSplit) and fault.field in ("shares", "percentages"):
-        return invalid_field("parts", f"cannot be used: {fault.message}")
-    name = fault.field.replace("others", "other_chains")
-    if isinstance(body, inputs.NewRefund) and name == "payment":
-        name = "transfer"
-    if fault.field.startswith(("payment", "others")) and fault.message.startswith(f"{fault.field} "):
-        return invalid_field(name, fault.message.removeprefix(f"{fault.field} "))
-    return ProblemError(call.session.describe_fault(fault))
+async def create_allocation(call: Call, body: types.NewAllocation) -> api.Payment:
+    """Pay to several accounts in order.
+
+    This is another spelling of `/v1/payments` with debts and caps. The last destination receives the rest.
+    """
+    payment = _build_payment(call, body, "pay")
+    for destination, item in zip(payment.pay.destinations, body.destinations, strict=True):
+        destination.account = item.credit
+        if item.cap is UNSET and item is not body.destinations[-1]:
+            destination.debt = True
+    return payment
 
 
-async def add_ledger(session: Session, payment: Payment) -> tuple[Payment, Ledger]:
-    """Return a payment that names its ledger, and that ledger. A later request reads the earlier payment for it."""
-    if isinstance(payment.action, Pay):
-        number = payment.ledger
-    else:
-        id = payment.action.payment
-        number = next(leg.transfer.ledger for leg in await session.client.chain(id) if leg.transfer.id == id)
-    ledger = await session.ledger_by_number(cast(int, number))
-    return replace(payment, ledger=ledger.ledger), ledger
+async def create_split(call: Call, body: types.NewSplit) -> api.Payment:
+    """Divide a payment among several accounts.
+
+    This is another spelling of `/v1/payments` with shares or percentages.
+    """
+    payment = _build_payment(call, body, "pay")
+    for part in body.parts:
+        payment.pay.destinations.add(account=part.credit, **{"share" if body.by == "shares" else "percent": part.share})
+    if body.remainder_to is not None:
+        if body.by != "percentages":
+            raise invalid_field("remainder_to", 'is allowed only if the request has "by": "percentages"')
+        payment.pay.destinations.add(account=body.remainder_to)
+    return payment
 
 
-async def _send(call: Call, payment: Payment, body: inputs.DerivedChainInput, *, is_dry_run: bool) -> PaymentResult:
-    """Give a payment the conditions of its request, and post or predict it."""
-    if body.conditions:
-        payment, ledger = await add_ledger(call.session, payment)
-        payment = replace(payment, conditions=parse_conditions(body.conditions, ledger))
-    try:
-        return await call.session.client.post_payment(payment, dry_run=is_dry_run, balances=body.balances)
-    except InvalidItem as fault:
-        raise _describe_invalid(call, fault, body) from None
-
-
-async def _describe_refusal(
-    call: Call, payment: Payment, result: PaymentResult, body: inputs.DerivedChainInput
-) -> ProblemError:
-    """Describe a refusal or a conflict, with the field of the request that has caused it."""
-    condition_count, flags = len(result.condition_legs), int(result.replayed)
-    legs = (*result.condition_legs, *result.legs)
-    results = [Result(leg.id, leg.outcome or result.outcome, leg.timestamp, leg.group, 0, flags) for leg in legs]
-    index = find_cause(results, condition_count) if result.legs else 0
-    if not result.legs or (cause := results[index]).outcome is Outcome.CHAIN_FAILED:
-        cause = Result(result.id, result.outcome, 0, 0, 0, flags)
-    keep_rest = Flag.KEEP_REST if isinstance(payment.action, Commit) and payment.action.keep_rest else Flag.NONE
-    sent = Transfer(NO_ID, NO_ID, 0, 0, flags=keep_rest, description=payment.description, metadata=payment.metadata)
-    (problem,) = await describe_refused_transfers(call.session.client, [(sent, cause)])
-    if index < condition_count:
-        problem.field = f"conditions[{index}]" if index < len(body.conditions) else "amount"
-    elif isinstance(body, inputs.NewPayment) and problem.field == "debit":
-        problem.field = f"sources[{index - condition_count}]"
+def respell_field(problem: Problem, body: Input | None) -> ProblemError:
+    """Return a problem with a field of the message as an error with the field that the request has in its place."""
+    old = problem.field or ""
+    replacements = {"others": "other_chains", "payment$": "transfer"} if isinstance(body, types.NewRefund) else {}
+    if isinstance(body, types.NewSplit):
+        replacements = {rf"destinations\[{len(body.parts)}].*": "remainder_to", "destinations": "parts"}
+    if isinstance(body, types.SinglePayerInput):
+        replacements |= {"sources.*": "debit", r"(?!conditions)(.*)account": r"\1credit", "(.*)percent": r"\1share"}
+    elif isinstance(body, types.NewPayment) and body.credit is not UNSET:
+        replacements = {"destinations.*": "credit"}
+    new = _LEG_FIELDS.get(old, old) if isinstance(body, types.PayInput) else old
+    for pattern, replacement in replacements.items():
+        new = re.sub(f"^{pattern}", replacement, new)
+    if old and problem.detail.startswith(f"{old} "):
+        problem.detail = new + problem.detail.removeprefix(old)
+    problem.field = new or None
     return ProblemError(problem)
 
 
-def _build_receipt(leg: PaymentLeg, result: PaymentResult) -> outputs.Receipt:
-    return outputs.Receipt(
-        **asdict(_format_leg(leg)),
-        outcome=result.outcome.name,
-        replayed=result.replayed,
-        booked_at=format_time(leg.timestamp),
-        debit_balance=_format_optional_amount(leg.debit_balance),
-        credit_balance=_format_optional_amount(leg.credit_balance),
-        balances_error=None if leg.balances_fault is None else leg.balances_fault.message,
-    )
+async def _describe_refusal(call: Call, payment: api.Payment, result: api.PaymentResult) -> Problem:
+    """Describe a refusal or a conflict, with the field of the message that has caused it."""
+    # A changed payment changes its conditions too, so the payment's own leg has the more useful field.
+    leg = next((leg for leg in (*result.legs, *result.condition_legs) if leg.outcome == result.outcome), None)
+    cause = Result(IdBytes(parse_id((leg or result).id, "id")), Outcome(result.outcome), 0, 0, 0, int(result.replayed))
+    flags = Flag.KEEP_REST if payment.commit.keep_rest else Flag.NONE
+    sent = Transfer(NO_ID, NO_ID, 0, 0, flags=flags, description=payment.description, metadata=dict(payment.metadata))
+    (problem,) = await describe_refused_transfers(call.session.client, [(sent, cause)])
+    if leg and leg in (conditions := result.condition_legs[:]):
+        problem.field = (
+            f"conditions[{index}]" if (index := conditions.index(leg)) < len(payment.conditions) else "amount"
+        )
+    elif leg and problem.field in ("debit", "credit"):
+        problem.field = _locate_account(payment.pay, getattr(leg, problem.field)) or problem.field
+    return problem
 
 
-def _format_optional_amount(amount: Decimal | None) -> str | None:
-    return None if amount is None else f"{amount:f}"
+def _locate_account(pay: api.Payment.Pay, account: str) -> str | None:
+    """Return the first field of a payment that names an account, which is given as a UUID."""
+    texts = {f"sources[{index}]": text for index, text in enumerate(pay.sources)} | {"via": pay.via}
+    for index, item in enumerate(pay.destinations):
+        texts[f"destinations[{index}].account"] = item.account
+        texts |= {f"destinations[{index}].fees[{number}].account": fee.account for number, fee in enumerate(item.fees)}
+    return next((field for field, text in texts.items() if text and format_id(parse_id(text, field)) == account), None)
 
 
-def _build_operations(
-    path: str, parse: _Parse, input_type: type[inputs.DerivedChainInput]
-) -> tuple[Operation, Operation]:
+def _build_operations(path: str, translate: _Translate, input_type: type[types.PaymentInput]) -> list[Operation]:
     """Return the operation that posts a kind of payment, and the operation of its dry run."""
 
-    async def post(call: Call, body: inputs.DerivedChainInput) -> outputs.ChainReceipt:
-        payment = await parse(call, body)
-        if not (result := await _send(call, payment, body, is_dry_run=False)).posted:
-            raise await _describe_refusal(call, payment, result, body)
-        return outputs.ChainReceipt([_build_receipt(leg, result) for leg in result.legs], result.replayed)
+    async def send(call: Call, body: types.PaymentInput, *, is_dry_run: bool) -> api.PaymentResult:
+        payment, client = await translate(call, body), call.session.client
+        try:
+            result = await client.post_payment_message(payment, dry_run=is_dry_run, balances=body.balances)
+        except InvalidRequest as fault:
+            raise respell_field(call.session.describe_fault(fault), body) from None
+        if not is_dry_run and Outcome(result.outcome) is not Outcome.POSTED:
+            raise respell_field(await _describe_refusal(call, payment, result), body)
+        return result
 
-    async def predict(call: Call, body: inputs.DerivedChainInput) -> payment_outputs.Prediction:
-        result = await _send(call, await parse(call, body), body, is_dry_run=True)
-        legs = list(map(_format_leg, result.legs))
-        return payment_outputs.Prediction(
-            result.outcome.name, result.replayed, f"{result.amount:f}", result.ledger, legs, result.failed_condition
-        )
+    async def post(call: Call, body: types.PaymentInput) -> types.PaymentReceipt:
+        result = await send(call, body, is_dry_run=False)
+        render_leg = partial(render_message, types.LegReceipt, replayed=result.replayed)
+        legs = [render_leg(leg, balances_error=leg.balances_fault.message or None) for leg in result.legs[:]]
+        return render_message(types.PaymentReceipt, result, legs=legs)
 
-    summary = str(parse.__doc__).splitlines()[0].removesuffix(".")
-    post.__name__, post.__doc__ = parse.__name__, parse.__doc__
-    predict.__name__ = f"dry_run_{parse.__name__}"
+    async def predict(call: Call, body: types.PaymentInput) -> types.Prediction:
+        result = await send(call, body, is_dry_run=True)
+        return render_message(types.Prediction, result, is_retry=result.replayed)
+
+    summary = str(translate.__doc__).splitlines()[0].removesuffix(".")
+    post.__name__, post.__doc__ = translate.__name__, translate.__doc__
+    predict.__name__ = f"dry_run_{translate.__name__}"
     predict.__doc__ = (
         f"Dry run: {summary[0].lower()}{summary[1:]}.\n\nThe response has the outcome and the amounts that the request "
         "would have now, also for a refusal. Nothing is stored. It also needs the `read` role for every account."
     )
-    return (
-        Operation("POST", f"/v1/{path}", post, input_type, outputs.ChainReceipt, 201),
-        Operation("POST", f"/v1/dry-runs/{path}", predict, input_type, payment_outputs.Prediction),
-    )
+    return [
+        Operation("POST", f"/v1/{path}", post, input_type, types.PaymentReceipt, 201, translate=translate),
+        Operation("POST", f"/v1/dry-runs/{path}", predict, input_type, types.Prediction),
+    ]
 
 
-async def get_payment(call: Call, _: inputs.Input) -> payment_outputs.Payment:
+async def get_payment(call: Call, _: Input) -> types.Payment:
     """Read a payment.
 
     The id in the path can be that of any leg. The response has the payment's state as a whole, and its later commits,
     releases, adjustments and refunds.
     """
-    payment = await call.session.client.payment(call.path_id)
-    changes = [
-        payment_outputs.PaymentChange(
-            format_id(change.id), KIND_NAMES[change.kind], f"{change.amount:f}", format_time(change.timestamp)
-        )
-        for change in payment.changes
-    ]
-    return payment_outputs.Payment(
-        format_id(as_id(payment.id)),
-        cast(Any, payment.status.name.lower()),
-        None if payment.outcome is None else payment.outcome.name,
-        payment.ledger,
-        amount=f"{payment.amount:f}",
-        reserved=f"{payment.reserved:f}",
-        posted=f"{payment.posted:f}",
-        released=f"{payment.released:f}",
-        refunded=f"{payment.refunded:f}",
-        refundable=f"{payment.refundable:f}",
-        transfers=list(map(_format_leg, payment.legs)),
-        changes=changes,
-        has_more_changes=payment.has_more_changes,
-        requested_amount=_format_optional_amount(payment.requested_amount),
-    )
+    request = api.GetPaymentRequest(id=call.path_text)
+    return render_message(types.Payment, await call.session.client.read_service(request))
 
 
-def _format_leg(leg: PaymentLeg) -> payment_outputs.PaymentLeg:
-    debit, credit, original = format_id(leg.debit), format_id(leg.credit), leg.original and format_id(leg.original)
-    return payment_outputs.PaymentLeg(
-        format_id(leg.id), KIND_NAMES[leg.kind], debit, credit, f"{leg.amount:f}", leg.ledger, original or None
-    )
+async def list_payments(call: Call, query: types.PaymentQuery) -> types.PaymentList:
+    """Search for payments, newest first.
+
+    Commits, releases, adjustments and refunds are listed as the `changes` of their payments. Each page examines a
+    bounded number of legs, so it may be empty although `has_more` is true.
+    """
+    fill_message(request := api.ListPaymentsRequest(metadata=parse_metadata_filter(query.metadata_pairs)), query)
+    page = await call.session.client.read_service(request)
+    payments = [render_message(types.Payment, payment) for payment in page.payments]
+    return types.PaymentList(bool(page.next_page_token), page.next_page_token or None, payments)
+
+
+async def list_statement_lines(call: Call, query: types.LineQuery) -> types.LineList:
+    """Read an account's statement by payment.
+
+    Each line has a signed amount, the name of the other account and the id of its payment.
+    """
+    fill_message(request := api.ListStatementLinesRequest(account=call.path_text), query)
+    page = await call.session.client.read_service(request)
+    lines = [render_message(types.StatementLine, line) for line in page.lines]
+    return types.LineList(bool(page.next_page_token), page.next_page_token or None, lines, page.ledger or None)
 
 
 OPERATIONS: Final = (
-    *_build_operations("payments", create_payment, inputs.NewPayment),
-    *_build_operations("allocations", create_allocation, inputs.NewAllocation),
-    *_build_operations("splits", create_split, inputs.NewSplit),
-    *_build_operations("payments/{payment}/commit", commit_payment, inputs.NewPaymentCommit),
-    *_build_operations("payments/{payment}/release", release_payment, inputs.NewPaymentRelease),
-    *_build_operations("transfers/{transfer}/refunds", refund_chain, inputs.NewRefund),
-    Operation("GET", "/v1/payments/{payment}", get_payment, inputs.Input, payment_outputs.Payment),
+    *_build_operations("payments", create_payment, types.NewPayment),
+    *_build_operations("payments/{payment}/commit", commit_payment, types.NewPaymentCommit),
+    *_build_operations("payments/{payment}/release", release_payment, types.NewPaymentRelease),
+    *_build_operations("payments/{payment}/adjust", adjust_payment, types.NewPaymentAdjustment),
+    *_build_operations("payments/{payment}/refunds", refund_payment, types.NewPaymentRefund),
+    *_build_operations("allocations", create_allocation, types.NewAllocation),
+    *_build_operations("splits", create_split, types.NewSplit),
+    *_build_operations("transfers/{transfer}/refunds", refund_chain, types.NewRefund),
+    _build_operations("holds/{hold}/adjust", adjust_hold, types.NewPaymentAdjustment)[1],  # `posting` has the write.
+    Operation("GET", "/v1/payments", list_payments, types.PaymentQuery, types.PaymentList),
+    Operation("GET", "/v1/payments/{payment}", get_payment, Input, types.Payment),
+    Operation("GET", "/v1/accounts/{account}/statement/lines", list_statement_lines, types.LineQuery, types.LineList),
 )

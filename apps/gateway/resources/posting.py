@@ -4,36 +4,25 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.problems import (
     ProblemError,
+    get_problem,
     invalid_field,
     locate_in_item,
     problem_of_refusal,
     require_finished,
 )
 from apps.gateway.resources.transfers import read_transfer
-from apps.gateway.values import (
-    KIND_NAMES,
-    NO_ID,
-    format_id,
-    format_optional_amount,
-    format_optional_id,
-    format_time,
-    parse_amount,
-    parse_balance,
-    parse_id,
-    parse_reference,
-    parse_time,
-)
+from apps.gateway.values import KIND_NAMES, NO_ID, format_optional_amount, format_optional_id
 from postingengine import (
     AMOUNT_ALL,
     Condition,
@@ -56,7 +45,17 @@ from postingengine import (
     second_source_id,
     with_conditions,
 )
-from postingengine.common.spelling import ALL
+from postingengine.common.spelling import (
+    ALL,
+    MisspelledField,
+    format_id,
+    format_time,
+    parse_amount,
+    parse_balance,
+    parse_id,
+    parse_reference,
+    parse_time,
+)
 
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
@@ -71,43 +70,11 @@ class Parties(NamedTuple):
 
 
 class Posting(NamedTuple):
-    """A validated transfer, with its amount in minor units."""
+    """A validated transfer, whose ids are bytes and whose amount is in minor units."""
 
-    id: bytes
-    kind: Kind
-    parties: Parties
-    amount: int
-    flags: Flag
-    original: bytes
-    reference: bytes | str
-    code: int
-    expires_after_s: int
-    effective_at: int
-    description: str
-    metadata: Mapping[str, str]
+    transfer: Transfer
+    ledger: Ledger
     wants_balances: bool
-    expected_total: int | None = None
-
-    def to_transfer(self) -> Transfer:
-        """Return the transfer in the client's form."""
-        debit, credit, ledger = self.parties
-        return Transfer(
-            debit,
-            credit,
-            self.amount,
-            ledger.ledger,
-            self.kind,
-            self.id,
-            self.flags,
-            self.original,
-            self.reference,
-            self.code,
-            self.expires_after_s,
-            self.effective_at,
-            self.description,
-            metadata=self.metadata,
-            expected_total=self.expected_total,
-        )
 
 
 async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Receipt:
@@ -115,23 +82,23 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
 
     The money moves immediately. The response is sent after a majority of replicas has synced the transfer to disk.
     """
-    id, parties = call.choose_id(body.id), await _parse_parties(call, body)
-    posting = prepare_posting(id, Kind.POST, parties, body, body.amount)
+    posting = _prepare_posting(call.choose_id(body.id), Kind.POST, await _parse_parties(call, body), body)
     if body.conditions:
         return await _post(call, posting, body.conditions)
+    transfer = posting.transfer
     # `post` costs much less CPU time than `post_transfer`.
     result = await call.session.client.post(
-        parties.debit,
-        parties.credit,
-        posting.amount,
-        ledger=parties.ledger.ledger,
-        id=id,
-        code=posting.code,
-        reference=posting.reference,
-        description=posting.description,
-        metadata=posting.metadata,
-        effective_at=posting.effective_at,
-        flags=posting.flags,
+        transfer.debit,
+        transfer.credit,
+        transfer.amount,
+        ledger=transfer.ledger,
+        id=transfer.id,
+        code=transfer.code,
+        reference=transfer.reference,
+        description=transfer.description,
+        metadata=transfer.metadata,
+        effective_at=transfer.effective_at,
+        flags=transfer.flags,
         balances=body.balances,
     )
     return await _require_posted(call, posting, result)
@@ -142,12 +109,8 @@ async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
 
     The hold reduces the debit account's available balance until it is committed, released or expires.
     """
-    id, parties = call.choose_id(body.id), await _parse_parties(call, body)
-    return await _post(
-        call,
-        prepare_posting(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s),
-        body.conditions,
-    )
+    posting = _prepare_posting(call.choose_id(body.id), Kind.RESERVE, await _parse_parties(call, body), body)
+    return await _post(call, posting, body.conditions)
 
 
 async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
@@ -156,11 +119,7 @@ async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
     The commit moves all or part of the reserved money. It is a transfer with an id of its own: use that id, not the
     hold's, to reverse the payment.
     """
-    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    posting = prepare_posting(
-        id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest
-    )
-    return await _post(call, posting, body.conditions)
+    return await _post_dependent(call, Kind.COMMIT, body, body.conditions)
 
 
 async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
@@ -168,9 +127,7 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
 
     The remaining amount becomes available again.
     """
-    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    posting = prepare_posting(id, Kind.RELEASE, parties, body, None, original=call.path_id)
-    return await _post(call, posting, body.conditions)
+    return await _post_dependent(call, Kind.RELEASE, body, body.conditions)
 
 
 async def adjust_hold(call: Call, body: inputs.NewAdjustment) -> outputs.Receipt:
@@ -178,18 +135,7 @@ async def adjust_hold(call: Call, body: inputs.NewAdjustment) -> outputs.Receipt
 
     The hold keeps its id. An increase is checked like a new hold, and a refusal leaves the hold as it was.
     """
-    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    posting = prepare_posting(
-        id,
-        Kind.ADJUST,
-        parties,
-        body,
-        body.amount,
-        original=call.path_id,
-        expires_s=body.expires_after_s,
-        expected_text=body.expected_total,
-    )
-    return await _post(call, posting)
+    return await _post_dependent(call, Kind.ADJUST, body, [])
 
 
 async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
@@ -199,11 +145,17 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
     shows the original's `debit` and `credit`, although the money moves the other way. The id of a payment with several
     sources or parts is rejected, unless `debit` and `credit` select its first leg. Use `/refunds` for all legs.
     """
-    id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
-    posting = prepare_posting(
-        id, Kind.REVERSE, parties, body, body.amount, original=call.path_id, expected_text=body.expected_total
+    return await _post_dependent(call, Kind.REVERSE, body, body.conditions)
+
+
+async def _post_dependent(
+    call: Call, kind: Kind, body: inputs.DependentTransfer, conditions: list[inputs.Condition]
+) -> outputs.Receipt:
+    id, parties = (
+        call.choose_id(body.id),
+        await _find_parties(call, body, "transfer" if kind is Kind.REVERSE else "hold"),
     )
-    return await _post(call, posting, body.conditions)
+    return await _post(call, _prepare_posting(id, kind, parties, body, call.path_id), conditions)
 
 
 async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainReceipt:
@@ -218,9 +170,9 @@ async def _post_chain(
     call: Call, postings: list[Posting], conditions: list[inputs.Condition], *, has_listed_legs: bool
 ) -> outputs.ChainReceipt:
     """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer."""
-    transfers, balances = _convert_all(postings)
+    transfers, balances = [item.transfer for item in postings], any(item.wants_balances for item in postings)
     if conditions:
-        transfers = with_conditions(parse_conditions(conditions, postings[0].parties.ledger), transfers)
+        transfers = with_conditions(_parse_conditions(conditions, postings[0].ledger), transfers)
     try:
         all_results = await call.session.client.post_chain(transfers, balances=balances)
     except Fault as fault:
@@ -231,16 +183,16 @@ async def _post_chain(
         raise
     results = all_results[len(conditions) :]
     if not all(result.posted for result in all_results):
-        if (cause := find_cause(all_results, len(conditions))) < len(conditions):
+        if (cause := _find_cause(all_results, len(conditions))) < len(conditions):
             raise _locate_condition(problem_of_refusal(all_results[cause]), cause)
         cause -= len(conditions)
-        (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
+        (problem,) = await describe_refused_transfers(call.session.client, [(postings[cause].transfer, results[cause])])
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
-    receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
+    receipts = [_build_receipt(posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
 
 
-def find_cause(results: Sequence[Result], condition_count: int) -> int:
+def _find_cause(results: Sequence[Result], condition_count: int) -> int:
     """Return the index of the result that explains the refusal of a chain, which starts with some conditions.
 
     A conflict comes first, because it means that an earlier request with that id may have moved money.
@@ -263,19 +215,11 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     own `id`, and the `Idempotency-Key` header is rejected. One malformed transfer rejects the whole batch with status
     400, but a missing role fails only the transfers that need it.
     """
-    # An id that depends on the position would pay a transfer again if the batch were resent with a row inserted.
-    if call.request.header(b"idempotency-key") is not None:
-        raise invalid_field(
-            IDEMPOTENCY_KEY, "cannot identify the transfers of a batch: give each transfer its own id instead"
-        )
+    call.require_own_ids([leg.id for leg in body.transfers], "transfers")
     if body.conditions:
         raise invalid_field("conditions", "cannot apply to a batch, which is not atomic: send a chain instead")
-    for index, leg in enumerate(body.transfers):
-        if leg.id is None:
-            message = "is required, so that the batch is safe to resend"
-            raise invalid_field(f"transfers[{index}].id", message, "FIELD_MISSING")
     postings = await _prepare_legs(call, body.transfers)
-    transfers, balances = _convert_all(postings)
+    transfers, balances = [item.transfer for item in postings], any(leg.balances for leg in body.transfers)
     try:
         results = list(
             await call.session.client.post_batch(transfers, balances=balances, strict_order=body.strict_order)
@@ -284,22 +228,17 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
         raise _locate_fault(call, fault) from None
     require_finished(results, "transfers")
     pairs = list(zip(postings, results, strict=True))
-    refused = [(posting, result) for posting, result in pairs if isinstance(result, Result) and not result.posted]
-    refusals = iter(await _describe_refusals(call, refused))
+    refused = [(item.transfer, result) for item, result in pairs if isinstance(result, Result) and not result.posted]
+    refusals = iter(await describe_refused_transfers(call.session.client, refused))
     items = []
     for index, (posting, result) in enumerate(pairs):
-        id = format_id(posting.id)
+        id = format_id(as_id(posting.transfer.id))
         if isinstance(result, Result) and result.posted:
-            items.append(outputs.BatchItem(id, 201, _build_receipt(call, posting, result), None))
+            items.append(outputs.BatchItem(id, 201, _build_receipt(posting, result), None))
         else:
             problem = call.session.describe_fault(result) if isinstance(result, Fault) else next(refusals)
             items.append(outputs.BatchItem(id, problem.status, None, locate_in_item(problem, index)))
     return outputs.BatchReceipt(items)
-
-
-def _convert_all(postings: list[Posting]) -> tuple[list[Transfer], bool]:
-    """Return the transfers in the client's form, and whether any of them requests balances."""
-    return [posting.to_transfer() for posting in postings], any(posting.wants_balances for posting in postings)
 
 
 def _locate_fault(call: Call, fault: Fault, condition_count: int = 0) -> ProblemError:
@@ -312,18 +251,15 @@ def _locate_condition(problem: outputs.Problem, index: int) -> ProblemError:
     return ProblemError(problem)
 
 
-def parse_conditions(conditions: list[inputs.Condition], ledger: Ledger) -> list[Condition]:
+def _parse_conditions(conditions: list[inputs.Condition], ledger: Ledger) -> list[Condition]:
     """Return the conditions of a request in minor units."""
     parsed = []
-    for index, condition in enumerate(conditions):
-        field = f"conditions[{index}]"
-        at_least, at_most = (
-            None if text is None else parse_balance(text, ledger, f"{field}.{name}")
-            for name, text in (("at_least", condition.at_least), ("at_most", condition.at_most))
-        )
-        parsed.append(
-            Condition(parse_id(condition.account, f"{field}.account"), at_least, at_most, condition.available)
-        )
+    for index, item in enumerate(conditions):
+        field, texts = f"conditions[{index}]", {"at_least": item.at_least, "at_most": item.at_most}
+        bounds = {
+            name: parse_balance(text, ledger, f"{field}.{name}") for name, text in texts.items() if text is not None
+        }
+        parsed.append(Condition(parse_id(item.account, f"{field}.account"), available=item.available, **bounds))
     return parsed
 
 
@@ -370,9 +306,9 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
     is_second_source = (as_id(leg.id) == as_id(second_source_id(call.path_id)) for leg in next_legs)
     if not has_destinations and (remainders or any(is_second_source)):
         advice = (
-            f"commit or release them all under /v1/payments/{id}"
+            f"commit, release or adjust them all under /v1/payments/{id}"
             if noun == "hold"
-            else f"refund them all with /v1/transfers/{id}/refunds"
+            else f"refund them all with /v1/payments/{id}/refunds"
         )
         message = (
             f"has several sources: {advice}, or send `debit` to change only the first source."
@@ -385,7 +321,7 @@ async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, 
     has_parts = noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs)
     if has_destinations or has_parts:
         message = (
-            f"has several parts: refund them all with /v1/transfers/{id}/refunds, or send `debit` and `credit` to"
+            f"has several parts: refund them all with /v1/payments/{id}/refunds, or send `debit` and `credit` to"
             f" reverse only the first part. /v1/transfers/{id}/chain lists the ids of the other parts"
         )
         raise invalid_field(noun, message)
@@ -404,38 +340,22 @@ async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
     postings = []
     for index, leg in enumerate(legs):
         try:
-            posting = prepare_posting(
-                call.choose_id(leg.id, index),
-                Kind[leg.kind.upper()],
-                await _parse_parties(call, leg),
-                leg,
-                leg.amount,
-                original=NO_ID if leg.original is None else parse_id(leg.original, "original"),
-                keep_rest=leg.keep_rest,
-                expires_s=leg.expires_after_s,
-                expected_text=leg.expected_total,
-            )
-        except ProblemError as error:
-            if error.problem.field != IDEMPOTENCY_KEY:
-                locate_in_item(error.problem, index)
-            raise
-        postings.append(posting)
+            id, parties = call.choose_id(leg.id, index), await _parse_parties(call, leg)
+            original = NO_ID if leg.original is None else parse_id(leg.original, "original")
+            postings.append(_prepare_posting(id, Kind[leg.kind.upper()], parties, leg, original))
+        except (ProblemError, MisspelledField) as error:
+            problem = get_problem(error)
+            raise ProblemError(
+                problem if problem.field == IDEMPOTENCY_KEY else locate_in_item(problem, index)
+            ) from None
     return postings
 
 
-def prepare_posting(
-    id: bytes,
-    kind: Kind,
-    parties: Parties,
-    body: inputs.TransferInput,
-    amount_text: str | UnsetType | None,
-    *,
-    original: bytes = NO_ID,
-    keep_rest: bool = False,
-    expires_s: int = 0,
-    expected_text: str | UnsetType = UNSET,
+def _prepare_posting(
+    id: bytes, kind: Kind, parties: Parties, body: inputs.TransferInput, original: bytes = NO_ID
 ) -> Posting:
-    """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
+    """Convert a request, whose type has only some of the fields. The engine checks which of them suit the kind."""
+    amount_text, expected_text = getattr(body, "amount", UNSET), getattr(body, "expected_total", UNSET)
     if amount_text == ALL and kind in (Kind.COMMIT, Kind.REVERSE):
         amount = AMOUNT_ALL
     elif isinstance(amount_text, str):
@@ -446,64 +366,55 @@ def prepare_posting(
         raise invalid_field("amount", "is required", "FIELD_MISSING")
     else:
         amount = 0 if kind is Kind.RELEASE else AMOUNT_ALL
-    flags = parse_flags(body) | (Flag.KEEP_REST if keep_rest else Flag.NONE)
-    return Posting(
-        id,
-        kind,
-        parties,
+    flags = Flag.KEEP_REST if getattr(body, "keep_rest", False) else Flag.NONE
+    for name in body.flags:
+        flags |= Flag[name.upper()]
+    transfer = Transfer(
+        parties.debit,
+        parties.credit,
         amount,
+        parties.ledger.ledger,
+        kind,
+        id,
         flags,
         original,
         parse_reference(body.reference),
         body.code,
-        expires_s,
+        getattr(body, "expires_after_s", 0),
         parse_time(body.effective_at, "effective_at"),
         body.description or "",
         body.metadata or _NO_METADATA,
-        body.balances,
         None if expected_text is UNSET else parse_amount(expected_text, parties.ledger, "expected_total"),
     )
+    return Posting(transfer, parties.ledger, body.balances)
 
 
-def parse_flags(body: inputs.TransferInput) -> Flag:
-    """Return the flags that a request names."""
-    flags = Flag.NONE
-    for name in set(body.flags):
-        flags |= Flag[name.upper()]
-    return flags
-
-
-async def _post(call: Call, posting: Posting, conditions: list[inputs.Condition] | None = None) -> outputs.Receipt:
+async def _post(call: Call, posting: Posting, conditions: list[inputs.Condition]) -> outputs.Receipt:
     if conditions:
         return (await _post_chain(call, [posting], conditions, has_listed_legs=False)).transfers[0]
-    result = await call.session.client.post_transfer(posting.to_transfer(), balances=posting.wants_balances)
+    result = await call.session.client.post_transfer(posting.transfer, balances=posting.wants_balances)
     return await _require_posted(call, posting, result)
 
 
 async def _require_posted(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
     if not result.posted:
-        (problem,) = await _describe_refusals(call, [(posting, result)])
+        (problem,) = await describe_refused_transfers(call.session.client, [(posting.transfer, result)])
         raise ProblemError(problem)
-    return _build_receipt(call, posting, result)
+    return _build_receipt(posting, result)
 
 
-async def _describe_refusals(call: Call, refused: list[tuple[Posting, Result]]) -> list[outputs.Problem]:
-    transfers = [(posting.to_transfer(), result) for posting, result in refused]
-    return await describe_refused_transfers(call.session.client, transfers)
-
-
-def _build_receipt(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
-    debit, credit, ledger = posting.parties
+def _build_receipt(posting: Posting, result: Result) -> outputs.Receipt:
+    transfer, ledger, _ = posting
     return outputs.Receipt(
-        id=format_id(posting.id),
-        kind=KIND_NAMES[posting.kind],
+        id=format_id(as_id(transfer.id)),
+        kind=KIND_NAMES[transfer.kind],
         outcome=result.outcome.name,
         replayed=result.replayed,
-        debit=format_id(debit),
-        credit=format_id(credit),
+        debit=format_id(as_id(transfer.debit)),
+        credit=format_id(as_id(transfer.credit)),
         amount=format_optional_amount(result.moved, ledger.scale),
         ledger=ledger.code,
-        original=format_optional_id(posting.original),
+        original=format_optional_id(as_id(transfer.followed)),
         booked_at=format_time(result.timestamp),
         debit_balance=format_optional_amount(result.debit_balance, ledger.scale),
         credit_balance=format_optional_amount(result.credit_balance, ledger.scale),

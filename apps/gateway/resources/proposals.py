@@ -11,14 +11,16 @@ from typing import Any, Final, NoReturn, cast
 import msgspec
 from starlette.routing import compile_path
 
-from apps.gateway import inputs, proposal_types
+from apps.gateway import proposal_types
 from apps.gateway.decoding import decode_body
 from apps.gateway.incoming import IncomingRequest
+from apps.gateway.inputs import Input
 from apps.gateway.operations import Call, Operation, parse_path_id
-from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value
+from apps.gateway.outputs import Problem
+from apps.gateway.problems import ProblemError, build_problem, get_problem, invalid_field, quote_value
 from apps.gateway.resources import accounts, books, payments, posting
-from apps.gateway.values import format_id, format_time
-from postingengine import AsyncClient, Payment, Proposal, ProposalState, Transfer, Unlock
+from postingengine import AsyncClient, InvalidRequest, Proposal, ProposalState, Transfer, Unlock
+from postingengine.common.spelling import MisspelledField, format_id, format_time, parse_id
 
 _PROPOSABLE: Final = [
     (compile_path(operation.path)[0], operation)
@@ -26,14 +28,14 @@ _PROPOSABLE: Final = [
     for operation in module.OPERATIONS
     if operation.role in ("post", "accounts", "unlock") and not operation.path.startswith("/v1/dry-runs/")
 ]
-_READS: Final = frozenset({"accounts", "book_settings", "chain", "ledgers", "transfers"})
+_READS: Final = frozenset({"accounts", "book_settings", "chain", "ledgers", "payment", "transfers"})
 
 
 class _WriteReached(Exception):
     """Ends a handler with the write that it would have sent."""
 
-    def __init__(self, command: Any, *, is_batch: bool = False) -> None:
-        self.command, self.is_batch = command, is_batch
+    def __init__(self, command: Any, *, is_batch: bool = False, body: Input | None = None) -> None:
+        self.command, self.is_batch, self.body = command, is_batch, body
 
 
 class _StoppingClient:
@@ -61,7 +63,7 @@ class _StoppingClient:
     async def post_chain(self, command: object, **_: object) -> NoReturn:
         raise _WriteReached(command)
 
-    post_transfer = post_payment = create_account = create_accounts = update_account = post_chain
+    post_transfer = create_account = create_accounts = update_account = post_chain
 
 
 async def create_proposal(call: Call, body: proposal_types.NewProposal) -> proposal_types.Proposal:
@@ -73,16 +75,23 @@ async def create_proposal(call: Call, body: proposal_types.NewProposal) -> propo
     id = call.choose_id(body.id)
     try:
         write = await _parse_request(call, body.path, msgspec.json.encode(body.body))
-        if isinstance(write.command, Payment):  # Without its ledger, a proposal needs the roles for all ledgers.
-            write.command, _ = await payments.add_ledger(call.session, write.command)
-    except ProblemError as error:
-        if error.problem.field != "path":
-            error.problem.field = f"body.{error.problem.field}" if error.problem.field else "body"
-        raise
-    proposal = await call.session.client.propose(
-        write.command, id=id, reason=body.reason, expires_after_s=body.expires_after_s, independent=write.is_batch
-    )
+    except (ProblemError, MisspelledField) as error:
+        raise _locate_in_body(get_problem(error)) from None
+    try:
+        proposal = await call.session.client.propose(
+            write.command, id=id, reason=body.reason, expires_after_s=body.expires_after_s, independent=write.is_batch
+        )
+    except InvalidRequest as fault:
+        if fault.field in ("", *body.__struct_fields__):
+            raise
+        raise _locate_in_body(payments.respell_field(call.session.describe_fault(fault), write.body).problem) from None
     return _render_proposal(proposal)
+
+
+def _locate_in_body(problem: Problem) -> ProblemError:
+    if problem.field != "path":
+        problem.field = f"body.{problem.field}" if problem.field else "body"
+    return ProblemError(problem)
 
 
 async def _parse_request(call: Call, path: str, body: bytes) -> _WriteReached:
@@ -91,10 +100,15 @@ async def _parse_request(call: Call, path: str, body: bytes) -> _WriteReached:
             session = copy.copy(call.session)
             session.client = cast(AsyncClient, _StoppingClient(call.session.client))
             request = IncomingRequest({"headers": (), "path_params": match.groupdict()}, call.request.receive)
+            proposed, fields = Call(session, request, parse_path_id(request)), decode_body(body, operation.input_type)
+            if operation.translate is not None:
+                payment = await operation.translate(proposed, fields)
+                parse_id(payment.id, "id")  # The server's fault would seem to be about the proposal's own id.
+                if not payment.ledger:  # Without its ledger, a proposal needs the roles for all ledgers.
+                    payment.ledger = (await call.session.client.payment(proposed.path_id)).ledger
+                return _WriteReached(payment, body=fields)
             try:
-                await operation.handler(
-                    Call(session, request, parse_path_id(request)), decode_body(body, operation.input_type)
-                )
+                await operation.handler(proposed, fields)
             except _WriteReached as write:
                 return write
     advice = "must be the path of a POST that posts, changes accounts or unlocks a period, such as /v1/transfers"
@@ -110,7 +124,7 @@ async def list_proposals(call: Call, query: proposal_types.ProposalQuery) -> pro
     return proposal_types.ProposalList(list(map(_render_proposal, listed)), has_more=False)
 
 
-async def get_proposal(call: Call, _: inputs.Input) -> proposal_types.Proposal:
+async def get_proposal(call: Call, _: Input) -> proposal_types.Proposal:
     """Read a proposal with its dry run."""
     return _render_proposal(await call.session.client.proposal(call.path_id))
 
@@ -166,9 +180,7 @@ OPERATIONS: Final = (
         proposal_types.ProposalList,
         own_role="approve",
     ),
-    Operation(
-        "GET", "/v1/proposals/{proposal}", get_proposal, inputs.Input, proposal_types.Proposal, own_role="approve"
-    ),
+    Operation("GET", "/v1/proposals/{proposal}", get_proposal, Input, proposal_types.Proposal, own_role="approve"),
     *(
         Operation(
             "POST",

@@ -10,9 +10,9 @@ from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
 from apps.gateway.resources.books import read_chart, resolve_numbers
-from apps.gateway.values import format_amount, format_time
 from operations.common.chart import ChartOfAccounts
 from postingengine import Basis, FinancialLine, FinancialStatements, Total
+from postingengine.common.spelling import format_amount, format_time
 
 TIMEOUT_S: Final = 120.0
 CONCURRENT_TOTALS_MAX: Final = 4

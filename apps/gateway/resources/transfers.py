@@ -1,6 +1,6 @@
 """Operations that read transfers and holds: lookup by id, audit trail and search."""
 
-from typing import Final, Literal, cast
+from typing import Any, Final, cast
 
 from msgspec import UNSET
 
@@ -14,17 +14,11 @@ from apps.gateway.resources.annotations import render_change
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
-    format_amount,
     format_flags,
-    format_id,
     format_optional_amount,
     format_optional_id,
     format_reference,
-    format_time,
-    parse_amount,
-    parse_id,
     parse_metadata_filter,
-    parse_reference,
 )
 from postingengine import (
     AMOUNT_ALL,
@@ -42,13 +36,7 @@ from postingengine import (
     amounts_moved,
     as_id,
 )
-
-_HOLD_STATES: Final[dict[ReservationState, Literal["open", "committed", "released", "expired"]]] = {
-    ReservationState.OPEN: "open",
-    ReservationState.COMMITTED: "committed",
-    ReservationState.RELEASED: "released",
-    ReservationState.EXPIRED: "expired",
-}
+from postingengine.common.spelling import format_amount, format_id, format_time, parse_amount, parse_id, parse_reference
 
 
 async def get_transfer(call: Call, query: inputs.TransferLookup) -> outputs.Transfer:
@@ -116,12 +104,6 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
     A search without `account`, `reference`, `metadata` and `annotation` scans a part of the journal per page. A page
     may then be empty although `has_more` is true.
     """
-    if query.side is not None and query.account is None:
-        raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
-    is_scan = query.code or query.flag or query.caller or query.owner or query.from_time or query.to_time
-    if not (query.account or query.reference or query.metadata or query.annotation or is_scan):
-        message = "or reference, metadata, annotation, code, flag, caller, owner, from or to is required"
-        raise invalid_field("account", message, "FIELD_MISSING")
     dates = await RequestDates.load(call.session, query.calendar, query.from_time, query.to_time)
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
@@ -192,7 +174,7 @@ async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
 async def _read_page(
     session: Session, search: Search, query: inputs.PageQuery, dates: list[outputs.ResolvedDate] | None = None
 ) -> outputs.TransferList:
-    search["page_transfers"], search["consistency"] = query.limit, Consistency(query.consistency)
+    search |= {"page_transfers": query.limit, "consistency": Consistency(query.consistency), "payments": True}
     page = await read_first_page(session.client.transfer_pages(cursor=query.cursor, **search))
     transfers = [await _render_transfer(session, stored) for stored in page]
     return outputs.TransferList(
@@ -224,6 +206,8 @@ async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.
         redacted=stored.redacted,
         flags=format_flags(transfer.flags),
         original=format_optional_id(as_id(transfer.followed)),
+        request_id=format_optional_id(stored.request_id),
+        payment_id=format_optional_id(stored.payment_id),
         hold=_render_hold(stored, scale),
         caller=stored.asked_by or None,
         booked_at=format_time(stored.timestamp),
@@ -235,7 +219,7 @@ def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None
     if stored.reservation_state is ReservationState.NONE:
         return None
     return outputs.HoldState(
-        state=_HOLD_STATES[stored.reservation_state],
+        state=cast(Any, stored.reservation_state.name.lower()),
         total=format_amount(stored.adjusted_amount or stored.moved, scale),
         remaining=format_amount(stored.remaining, scale),
         committed=format_optional_amount(stored.committed, scale),

@@ -1,6 +1,6 @@
 """Tests that the gateway uses only the client's public interface. Import contracts cannot check individual names.
 
-The only exception is the module that spells ids, amounts and times, so that HTTP and gRPC accept the same texts.
+The exceptions are the spelling of values and the messages of payments, so that HTTP and gRPC accept the same texts.
 """
 
 import ast
@@ -10,7 +10,7 @@ from pathlib import Path
 import postingengine
 from apps import gateway
 
-SHARED_MODULES = ("postingengine.common.spelling",)
+SHARED_MODULES = ("postingengine.common.spelling", "postingengine.v1.payment_pb2")
 
 
 def find_private_uses(source: str) -> list[str]:
@@ -26,7 +26,7 @@ def find_private_uses(source: str) -> list[str]:
             uses += [name for name in names if name not in SHARED_MODULES]
         elif isinstance(node, ast.ClassDef):
             uses += [node.name for base in node.bases if ast.unparse(base) in ("AsyncClient", "Client")]
-        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) not in ("self", "super()"):
             uses += re.findall(r"^_(?!_|fields$).*", node.attr)  # `_fields` is public on a named tuple.
     return uses
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from apps.gateway import inputs
+from apps.gateway import inputs, payment_types
 from apps.gateway.application import OPERATIONS
 from apps.gateway.decoding import decode_body
 from apps.gateway.openapi import build_document
@@ -21,7 +21,7 @@ ALLOCATION = {"debit": "name:a", "amount": "5", "ledger": "EUR", "destinations":
     [
         (inputs.NewCommit, {"reference": None}, {"amount": None}, "amount", '"all"'),
         (inputs.NewReversal, {"amount": "all"}, {"amount": None}, "amount", '"all"'),
-        (inputs.NewPaymentCommit, {}, {"amount": None}, "amount", '"all"'),
+        (payment_types.NewPaymentCommit, {}, {"amount": None}, "amount", '"all"'),
         (inputs.NewAccountUpdate, UPDATE, {"credit_block": None}, "credit_block", "`remove`"),
         (inputs.NewAccountUpdate, UPDATE, {"balance_max": None}, "balance_max", "`remove`"),
         (inputs.NewAccountUpdate, UPDATE, {"debit_limits": {"day_max": None}}, "debit_limits.day_max", "`remove`"),
@@ -29,7 +29,7 @@ ALLOCATION = {"debit": "name:a", "amount": "5", "ledger": "EUR", "destinations":
         (inputs.NewAccount, ACCOUNT, {"debit_limits": {"payment_max": None}}, "debit_limits.payment_max", "leave"),
         (inputs.TransferChange, {}, {"expected_version": None}, "expected_version", "leave"),
         (
-            inputs.NewAllocation,
+            payment_types.NewAllocation,
             ALLOCATION,
             {"destinations": [{"credit": "name:b", "cap": None}]},
             "destinations[0].cap",

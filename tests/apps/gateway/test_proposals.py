@@ -93,7 +93,8 @@ async def test_every_proposable_example_takes_effect_after_its_approval(callers)
             "transfers/{transfer}/refunds",
         ),
         *("holds", "holds/{hold}/adjust", "holds/{hold}/commit", "holds/{hold}/release", "chains", "batches"),
-        *("splits", "allocations", "payments", "payments/{payment}/commit", "payments/{payment}/release"),
+        *("splits", "allocations", "payments", "payments/{payment}/adjust", "payments/{payment}/commit"),
+        *("payments/{payment}/release", "payments/{payment}/refunds"),
         *("books/unlock", "accounts/{account}/updates"),
     ]
     assert {f"/v1/{path}" for path in paths} == {operation.path for _, operation in _PROPOSABLE}
@@ -134,6 +135,8 @@ async def test_errors_name_the_next_step(callers):
         ("/v1/books/lock", {"date": "2026-01-31"}, "path"),
         ("/v1/dry-runs/payments", find_example("/v1/payments"), "path"),
         ("/v1/transfers", PAYMENT, "body.id"),
+        ("/v1/payments", find_example("/v1/payments") | {"amount": "0.001"}, "body.amount"),
+        ("/v1/splits", find_example("/v1/splits") | {"remainder_to": "bakery"}, "body.remainder_to"),
         ("/v1/transfers", payment | {"amount": "0.001"}, "body.amount"),
     ):
         assert (await callers.propose("invalid", path, body, status=400))["field"] == field

@@ -6,8 +6,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from apps.gateway import values
-from apps.gateway.problems import ProblemError
 from postingengine import Ledger, id_of_name, whole_units
 from postingengine.common import spelling
 
@@ -20,39 +18,39 @@ def test_gateway_derives_the_same_id_from_a_name_as_the_python_client(name: str)
     try:
         expected = id_of_name(name)
     except ValueError:
-        with pytest.raises(ProblemError):
-            values.parse_id(f"name:{name}", "id")
+        with pytest.raises(spelling.MisspelledField):
+            spelling.parse_id(f"name:{name}", "id")
     else:
-        assert values.format_id(values.parse_id(f"name:{name}", "id")) == str(expected)
+        assert spelling.format_id(spelling.parse_id(f"name:{name}", "id")) == str(expected)
 
 
 @given(st.integers(0, spelling.AMOUNT_MAX), st.integers(0, 18))
 def test_gateway_amount_round_trips_through_formatting_and_parsing(minor_units: int, scale: int) -> None:
-    text = values.format_amount(minor_units, scale)
+    text = spelling.format_amount(minor_units, scale)
     assert Decimal(text) == whole_units(minor_units, scale)
-    assert values.parse_amount(text, Ledger(1, "X", scale), "amount") == minor_units
+    assert spelling.parse_amount(text, Ledger(1, "X", scale), "amount") == minor_units
 
 
 @pytest.mark.parametrize("text", ["", "1.", ".5", "1,5", "1_0", "+1", " 1", "1\n", "١", "NaN", "0.1", str(2**128 - 1)])
 def test_an_ambiguous_inexact_or_huge_amount_is_rejected(text: str) -> None:
-    with pytest.raises(ProblemError):
-        values.parse_amount(text, Ledger(1, "JPY", 0), "amount")
+    with pytest.raises(spelling.MisspelledField):
+        spelling.parse_amount(text, Ledger(1, "JPY", 0), "amount")
 
 
 @pytest.mark.parametrize("text", ["9" * 40, "0." + "1" * 40])
 def test_gateway_error_for_an_amount_with_too_many_digits_states_the_limit(text: str) -> None:
-    with pytest.raises(ProblemError, match="at most 39 digits"):
-        values.parse_amount(text, Ledger(1, "EUR", 2), "amount")
+    with pytest.raises(spelling.MisspelledField, match="at most 39 digits"):
+        spelling.parse_amount(text, Ledger(1, "EUR", 2), "amount")
 
 
 @given(st.integers(spelling.TIME_NS_MIN, spelling.TIME_NS_MAX))
 def test_gateway_timestamp_round_trips_with_nanosecond_precision(time_ns: int) -> None:
-    assert values.parse_time(values.format_time(time_ns), "at") == time_ns
+    assert spelling.parse_time(spelling.format_time(time_ns), "at") == time_ns
 
 
 @pytest.mark.parametrize(
     "text", ["2026-01-31T12:00:00", "2026-01-31T12:00:00+24:00", "0001-01-01T00:00:00+01:00", "2263-01-01T00:00:00Z"]
 )
 def test_gateway_rejects_a_timestamp_with_a_missing_or_invalid_offset_or_an_out_of_range_year(text: str) -> None:
-    with pytest.raises(ProblemError):
-        values.parse_time(text, "at")
+    with pytest.raises(spelling.MisspelledField):
+        spelling.parse_time(text, "at")

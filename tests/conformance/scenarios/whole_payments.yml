@@ -15,7 +15,7 @@
           - {id: $pay, kind: POST, debit: $promo, credit: $shop, amount: 3.33, debit_balance: 0.00, credit_balance: 3.33}
           - {id: "${pay/source:1}", debit: $alice, amount: 26.67, debit_balance: 3.33, credit_balance: 30.00}
       retry: true
-    - {post_payment: {payment: *pay}, expect: {amount: 30.00, ledger: EUR}, replayed: true, except: [http]}
+    - {post_payment: {payment: *pay}, expect: {amount: 30.00, ledger: EUR}, replayed: true}
     - {post_payment: {payment: {<<: *pay, amount: 29.00}}, expect: {id: $pay, outcome: ~ID_REUSED}}
     - post_payment: {payment: {id: $part, amount: 10.00, refund: {payment: $pay}}}
       expect: {legs: [{kind: REVERSE, amount: 8.89}, {kind: REVERSE, amount: 1.11}]}
@@ -47,7 +47,6 @@
     - balances: {$shop: 0.00, $promo: 3.33, $alice: 30.00}
 
 - name: an adjusted payment is committed in full
-  except: [http]
   steps:
     - *fund
     - post_payment: {payment: *reserve}
@@ -67,7 +66,7 @@
       expect: {results: [{<<: *refused, amount: 0.00}, {outcome: CONDITION_FAILED, failed_condition: 1}]}
       replayed: true
       except: [http]
-    - {get_payment: {id: $guarded}, expect: {failed_condition: 1, conditions: [{at_least: 1.00}, {at_most: 1.00}]}, except: [http]}
+    - {get_payment: {id: $guarded}, expect: {failed_condition: 1, conditions: [{at_least: 1.00}, {at_most: 1.00}]}}
     - balances: {$shop: 0.00}
     - post_payment: {payment: {<<: *large, id: $new, amount: 99.00, flags: [TRANSFER_FLAG_BALANCING_DEBIT]}}
     - balances: {$shop: 33.33}

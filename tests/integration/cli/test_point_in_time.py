@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from apps.gateway.values import format_time
 from postingengine import AsyncClient
+from postingengine.common.spelling import format_time
 from tests.support.clusters.running_cluster import running, two_groups
 
 

@@ -18,6 +18,13 @@ Json = dict[str, Any]
 
 WAIT_S_MAX: Final = 90.0
 POLL_INTERVAL_S: Final = 0.05
+PATH_BY_ACTION: Final = {
+    "commit": "commit",
+    "release": "release",
+    "partial_release": "release",
+    "adjust": "adjust",
+    "refund": "refunds",
+}
 START_OF_JOURNAL: Final = "1970-01-01T00:00:00Z"
 
 
@@ -60,22 +67,9 @@ def format_stored(transfer: Json) -> Json:
 def route_payment(payment: Json) -> tuple[str, Json]:
     """Return the path and the body of the request that stands for a payment."""
     body = payment | {"flags": [flag.removeprefix("TRANSFER_FLAG_").lower() for flag in payment.get("flags", ())]}
-    (name,) = body.keys() & {"pay", "commit", "release", "refund"}
+    (name,) = body.keys() & {"pay", *PATH_BY_ACTION}
     action = body.pop(name)
-    if name != "pay":
-        earlier = action.pop("payment")
-        return f"transfers/{earlier}/refunds" if name == "refund" else f"payments/{earlier}/{name}", body | action
-    destinations, by = action["destinations"], "share" if "share" in action["destinations"][0] else "percent"
-    if destinations[0].keys() == {"account"}:
-        kind = "reserve" if action.get("reserve") else "post"
-        return "payments", body | {"sources": action["sources"], "credit": destinations[0]["account"], "kind": kind}
-    (body["debit"],) = action["sources"]
-    if by not in destinations[0]:
-        items = [{"credit": item["account"]} | ({"cap": item["cap"]} if "cap" in item else {}) for item in destinations]
-        return "allocations", body | {"destinations": items}
-    body["parts"] = [{"credit": item["account"], "share": item[by]} for item in destinations if by in item]
-    body |= {} if by in destinations[-1] else {"remainder_to": destinations[-1]["account"]}
-    return "splits", body | {"by": "shares" if by == "share" else "percentages"}
+    return "payments" if name == "pay" else f"payments/{action.pop('payment')}/{PATH_BY_ACTION[name]}", body | action
 
 
 def format_kinds(items: list[Json]) -> list[Json]:
@@ -198,13 +192,13 @@ class Commands:
         path, body = route_payment(payment)
         if dry_run:
             result = self._call(f"/v1/dry-runs/{path}", body)
-            fields = {"id": payment["id"], "replayed": result["is_retry"], "legs": format_kinds(result["transfers"])}
+            fields = {"replayed": result["is_retry"], "legs": format_kinds(result["transfers"])}
             return result | fields
         try:
-            legs = format_kinds(self._call(f"/v1/{path}", body | options)["transfers"])
+            receipt = self._call(f"/v1/{path}", body | options)
         except ProblemResponse as error:
             return problem_to_response(error.problem) | {"id": payment["id"]}
-        return {name: legs[0][name] for name in ("id", "outcome", "replayed")} | {"legs": legs}
+        return receipt | {"legs": format_kinds(receipt["transfers"])}
 
     def get_payment(self, id: str) -> Json:
         payment = self._call(f"/v1/payments/{quote(id, safe='')}")

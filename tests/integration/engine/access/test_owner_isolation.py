@@ -326,6 +326,8 @@ def list_http_requests(target):
         ),
         "POST /v1/payments/{payment}/commit": (hold, {"id": new}),
         "POST /v1/payments/{payment}/release": (hold, {"id": new}),
+        "POST /v1/payments/{payment}/adjust": (hold, with_amount[0]),
+        "POST /v1/payments/{payment}/refunds": (payment, with_amount[0]),
         "POST /v1/transfers": ("", leg, leg | {"balances": True}),
         "POST /v1/transfers/{transfer}/reversals": (payment, *with_amount),
         "POST /v1/transfers/{transfer}/refunds": (payment, with_amount[0]),
@@ -349,9 +351,12 @@ def list_http_requests(target):
         "GET /v1/holds/{hold}": (hold, {}),
         "GET /v1/events": ("", {"owner": owner}, {"account": account, "from": "2020-01-01T00:00:00Z"}),
         "GET /v1/payments/{payment}": (payment, {}),
+        "GET /v1/payments": ("", {"account": account}, {"reference": target.text}),
+        "GET /v1/accounts/{account}/statement/lines": (account, {}),
     }
     dry_runs = [f"POST {operation.path}" for operation in OPERATIONS if "/dry-runs/" in operation.path]
-    return requests | {route: requests[route.replace("/dry-runs", "")] for route in dry_runs}
+    requests |= {route: requests[route.replace("/dry-runs", "")] for route in dry_runs}
+    return requests | {"POST /v1/dry-runs/holds/{hold}/adjust": (hold, with_amount[0])}
 
 
 @asynccontextmanager
@@ -389,7 +394,7 @@ async def test_every_http_route_gives_the_same_response_for_another_owners_data_
                     texts.append((route, response.status_code, re.sub(r'"at":"[^"]*"', "", response.text)))
                     served |= {route} if response.is_success else set()
     assert responses[FOREIGN] == responses[MISSING]
-    lists = ("accounts", "transfers", "ledgers", "totals", "days", "books")
+    lists = ("accounts", "transfers", "payments", "ledgers", "totals", "days", "books")
     assert served - {"POST /v1/batches"} == {f"GET /v1/{name}" for name in lists}
 
 
