@@ -38,9 +38,10 @@ type requestQueue struct {
 	isSending  bool
 }
 
-// sharedRequest is one caller's part of a shared call. It has either transfers or a serialized read.
+// sharedRequest is one caller's part of a shared call. It has transfers, a serialized payment or a serialized read.
 type sharedRequest struct {
 	transfers []*pb.Transfer
+	payment   []byte
 	read      []byte
 	items     int
 	deadline  time.Time
@@ -53,6 +54,7 @@ type sharedRequest struct {
 
 type sharedResponse struct {
 	results []*pb.TransferResult
+	payment *pb.PaymentResult
 	read    []byte
 	fault   *fault
 }
@@ -78,7 +80,12 @@ func (c sharingConnection) Invoke(ctx context.Context, method string, message, r
 	request.deadline, _ = ctx.Deadline()
 	if post, isPost := message.(*pb.PostTransfersRequest); isPost && !post.StrictOrder && isShareable(post.Transfers) {
 		request.transfers, request.items, key.withBalances = post.Transfers, len(post.Transfers), post.WithBalances
-	} else if request.read = encodeShareableRead(method, message.(proto.Message)); request.read == nil {
+	} else if post, isPayment := message.(*pb.PostPaymentsRequest); isPayment {
+		request.payment, key.withBalances = encodeShareablePayment(post, request.deadline), post.WithBalances
+	} else {
+		request.read = encodeShareableRead(method, message.(proto.Message))
+	}
+	if request.transfers == nil && request.payment == nil && request.read == nil {
 		return c.ClientConn.Invoke(ctx, method, message, reply, options...)
 	}
 	isQueued, f := c.calls.enter(key, request)
@@ -96,10 +103,14 @@ func (c sharingConnection) Invoke(ctx context.Context, method string, message, r
 		if response.fault != nil {
 			return response.fault
 		}
-		if request.transfers == nil {
+		switch reply := reply.(type) {
+		case *pb.PostTransfersResponse:
+			reply.Results = response.results
+		case *pb.PostPaymentsResponse:
+			reply.Results = []*pb.PaymentResult{response.payment}
+		default:
 			return proto.Unmarshal(response.read, reply.(proto.Message))
 		}
-		reply.(*pb.PostTransfersResponse).Results = response.results
 		return nil
 	}
 }
@@ -163,6 +174,8 @@ func (s *sharedCalls) sendAll(key queueKey, queue *requestQueue) {
 	send, itemsMax := sendSharedPosts, sharedTransfersMax
 	if _, isRead := readMethodNumbers[key.method]; isRead {
 		send, itemsMax = sendSharedReads, frameReadsMax
+	} else if key.method == servicePath+"PostPayments" {
+		send, itemsMax = sendSharedPayments, sharedPaymentsMax
 	}
 	for batch := s.takeBatch(key, queue, itemsMax); len(batch) > 0; batch = s.takeBatch(key, queue, itemsMax) {
 		send(key, batch)
@@ -197,7 +210,7 @@ func (key queueKey) newContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(withToken(context.Background(), key.token), attemptTimeoutFirst)
 }
 
-// fail reports the failure of a whole shared call. A permanent fault may be due to another caller's request, so it
+// fail reports a fault from a shared call. A permanent fault may be due to another caller's request, so it
 // leads to a separate attempt instead of reaching this caller.
 func (request *sharedRequest) fail(f fault) {
 	if !f.isTransient {

@@ -18,7 +18,32 @@ export interface PaymentDestination {
   cap?: string;
   /** Whether the account receives at most its debt, before the later destinations. */
   debt?: true;
+  /** The exact amount in a basket, including the fees. All destinations then need one, and the payment has none. */
+  amount?: string;
+  /** Up to 10 fees, which come out of `amount`. */
+  fees?: readonly PaymentFee[];
 }
+
+/** A fee of one destination of a basket, such as 2.9% + 0.25. */
+export interface PaymentFee {
+  account: string;
+  /** The percentage of the destination's amount, such as "2.9". The result is rounded half up. */
+  percent?: string;
+  /** The amount that is added, such as "0.25". */
+  fixed?: string;
+}
+
+/** The amount that a commit, a partial release or a refund takes from one destination of a basket. */
+export interface DestinationAmount {
+  account: string;
+  /** The amount including the fees, or "all" for everything that is left. A release must take everything. */
+  amount: string;
+  /** Whether the fees stay whole instead of following in proportion. */
+  keepFees?: boolean;
+}
+
+/** The state of one destination of a basket. Its amounts are as in `StoredPayment`, and include its fees. */
+export type DestinationState = { account: string } & Pick<StoredPayment, "amount" | "reserved" | "posted" | "released" | "refunded" | "refundable">;
 
 /** A bound on an account's balance. Give either `atLeast` or `atMost`, which may be negative. */
 export interface PaymentCondition {
@@ -29,7 +54,7 @@ export interface PaymentCondition {
   available?: boolean;
 }
 
-/** A request whose legs all take effect or none does. It has one of `pay`, `commit`, `release`, `adjust` and `refund`. */
+/** A request whose legs all take effect or none does. It has one of `pay`, `commit`, `release`, `partialRelease`, `adjust` and `refund`. */
 export interface PaymentRequest {
   /** The idempotency key, which is also the id of the first leg. Reuse it for every retry. */
   id: string;
@@ -40,13 +65,22 @@ export interface PaymentRequest {
   /** Takes the amount from the sources in order, and gives it to the destinations, or reserves it for them. */
   pay?: { sources: readonly string[]; destinations: readonly PaymentDestination[]; via?: string; reserve?: boolean; expiresAfterS?: number };
   /** Moves the money of a reserved payment. The remaining amount is released unless `keepRest` is set. */
-  commit?: { payment: string; keepRest?: boolean };
+  commit?: { payment: string; keepRest?: boolean; destinations?: readonly DestinationAmount[] };
   /** Releases everything that a payment still reserves. */
   release?: { payment: string; orPrevent?: { source: string; destination: string } };
+  /** Releases what a basket still reserves for some destinations. */
+  partialRelease?: { payment: string; destinations: readonly DestinationAmount[] };
   /** Gives a reserved payment the amount as its new total. */
   adjust?: { payment: string; expiresAfterS?: number; expectedTotal?: string };
   /** Refunds a payment, or the commits of a reserved payment. */
-  refund?: { payment: string; backwards?: boolean; others?: readonly string[]; refundedBefore?: string; upToAvailable?: boolean };
+  refund?: {
+    payment: string;
+    backwards?: boolean;
+    others?: readonly string[];
+    refundedBefore?: string;
+    upToAvailable?: boolean;
+    destinations?: readonly DestinationAmount[];
+  };
   conditions?: readonly PaymentCondition[];
   flags?: readonly (typeof PAYMENT_FLAGS)[number][];
   code?: number;
@@ -86,6 +120,9 @@ export interface PaymentLeg {
   /** The leg's outcome, which is CHAIN_FAILED if the reason lies elsewhere. A pending payment's legs have none. */
   outcome?: string;
   bookedAt?: Date;
+  /** The name of the debit account, if the request has named that account. */
+  debitName?: string;
+  creditName?: string;
 }
 
 /** The permanent outcome of a payment, or the prediction of a dry run. */
@@ -104,6 +141,10 @@ export interface PaymentResult {
   legs: PaymentLeg[];
   /** The index of the condition that has refused the payment. */
   failedCondition?: number;
+  /** The effect of the request. A server of release 0.5.0 reports none. */
+  status?: "POSTED" | "RESERVED" | "RELEASED" | "REFUNDED" | "REFUSED" | "CONFLICT" | "DRY_RUN_PASSED" | "DRY_RUN_FAILED";
+  /** The name in the request's id, such as "order-17" for name:order-17. */
+  name?: string;
 }
 
 /** A commit, release, adjustment or refund that took effect on a payment. A refund has the kind REVERSE. */
@@ -146,13 +187,15 @@ export interface StoredPayment {
   reference: string;
   description: string;
   metadata: Metadata;
+  /** For a basket that has taken effect and pays several accounts, each destination in order. */
+  destinations?: DestinationState[];
 }
 
 type EnumValue = string | number;
 type LegMessage = Required<Omit<PaymentLeg, "kind" | "outcome" | "bookedAt">> & { kind: EnumValue; outcome: EnumValue; timestamp: string };
 
 /** The protobuf form of a PaymentResult that has an outcome. */
-export type PaymentResultMessage = Omit<PaymentResult, "outcome" | "posted" | "legs"> & { outcome: EnumValue; legs: LegMessage[] };
+export type PaymentResultMessage = Omit<PaymentResult, "outcome" | "posted" | "status" | "legs"> & { outcome: EnumValue; status: EnumValue; legs: LegMessage[] };
 
 /** The protobuf form of a GetPaymentResponse. */
 export type StoredPaymentMessage = Omit<StoredPayment, "status" | "outcome" | "legs" | "changes"> & {
@@ -170,10 +213,12 @@ export function encodePayments(payments: readonly PaymentRequest[], { dryRun, ba
 }
 
 /** Decodes the result of a payment that has an outcome. */
-export function decodePaymentResult({ id, outcome, replayed, amount, ledger, legs, failedCondition }: PaymentResultMessage): PaymentResult {
+export function decodePaymentResult({ id, outcome, replayed, amount, ledger, legs, failedCondition, status, name }: PaymentResultMessage): PaymentResult {
   return {
     ...{ id, outcome: memberOf(outcome, "OUTCOME_"), posted: tookEffect(outcome), replayed, amount, ledger, legs: legs.map(decodeLeg) },
     ...(failedCondition != null && { failedCondition }),
+    ...(status !== "RESULT_STATUS_UNSPECIFIED" && { status: memberOf(status, "RESULT_STATUS_") as Required<PaymentResult>["status"] }),
+    ...(name && { name }),
   };
 }
 
@@ -186,6 +231,7 @@ export function decodeStoredPayment(message: StoredPaymentMessage): StoredPaymen
     status: memberOf(message.status, "PAYMENT_STATUS_") as StoredPayment["status"],
     ...decodeOutcome(message.outcome),
     ...(message.requestedAmount ? { requestedAmount: message.requestedAmount } : {}),
+    ...(message.destinations?.length ? { destinations: message.destinations.map(decodeDestination) } : {}),
     legs: message.legs.map(decodeLeg),
     changes: message.changes.map(({ id, kind, amount, timestamp }) => ({ id, kind: decodeKind(kind), amount, bookedAt: dateOf(timestamp) })),
     conditions: message.conditions.map(({ account, atLeast, atMost, available = false }) => {
@@ -195,12 +241,19 @@ export function decodeStoredPayment(message: StoredPaymentMessage): StoredPaymen
   };
 }
 
-function decodeLeg({ id, kind, debit, credit, amount, ledger, original, debitBalance, creditBalance, outcome, timestamp }: LegMessage): PaymentLeg {
+function decodeDestination({ account, amount, reserved, posted, released, refunded, refundable }: DestinationState): DestinationState {
+  return { account, amount, reserved, posted, released, refunded, refundable };
+}
+
+function decodeLeg(message: LegMessage): PaymentLeg {
+  const { id, kind, debit, credit, amount, ledger, original, debitBalance, creditBalance, outcome, timestamp, debitName, creditName } = message;
   return {
     ...{ id, kind: decodeKind(kind), debit, credit, amount, ledger, ...decodeOutcome(outcome) },
     ...(original && { original }),
     ...(debitBalance && { debitBalance }),
     ...(creditBalance && { creditBalance }),
+    ...(debitName && { debitName }),
+    ...(creditName && { creditName }),
     ...(timestamp !== "0" && { bookedAt: dateOf(timestamp) }),
   };
 }

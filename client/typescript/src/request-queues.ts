@@ -5,7 +5,7 @@ import { setImmediate } from "node:timers/promises";
 import { type Client, status } from "@grpc/grpc-js";
 
 import { clientStatus } from "./faults.js";
-import { listShareableItems, type PostMessage, sendPosts, sendReads, type SharedRequest } from "./shared-calls.js";
+import { listShareableItems, type PostMessage, sendPayments, sendPosts, sendReads, SHARED_PAYMENTS_MAX, type SharedRequest } from "./shared-calls.js";
 import { type Attempt, callUnary, isShutDown, type Reply } from "./transport.js";
 
 /** This copy keeps working if an application's tests replace the timers. */
@@ -91,7 +91,8 @@ export class RequestQueues {
   }
 
   async #sendAll(queue: Queue, { client, method }: Attempt): Promise<void> {
-    const [send, itemsMax] = method === "PostTransfers" ? [sendPosts, SHARED_TRANSFERS_MAX] : [sendReads, FRAME_READS_MAX];
+    const [send, itemsMax] =
+      method === "PostTransfers" ? [sendPosts, SHARED_TRANSFERS_MAX] : method === "PostPayments" ? [sendPayments, SHARED_PAYMENTS_MAX] : [sendReads, FRAME_READS_MAX];
     queue.isSending = true;
     // Callers that have just got their results run first. Otherwise they would stay in two sets that take turns.
     for (await nextTurn(); queue.waiting.size > 0; await nextTurn()) {

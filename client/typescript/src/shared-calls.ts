@@ -1,13 +1,23 @@
 // Sends the requests of several callers in one call.
 // client/postingengine/common/read_frames.py gives the format of the frames.
 
+import { clearTimeout, setTimeout } from "node:timers";
+
 import { type ServiceError, status } from "@grpc/grpc-js";
 
 import { decode, encode } from "./contract.js";
 import { clientStatus, type StatusMessage, type Told, toldBy } from "./faults.js";
+import type { PaymentRequest } from "./payments.js";
 import { type Attempt, ATTEMPT_MS_MAX, callUnary, failureOf, headersOf, identity, PACKAGE, pathOf, type Reply } from "./transport.js";
 
 const CHAIN_LEGS_MAX = 64;
+export const SHARED_PAYMENTS_MAX = 128;
+const PAYMENT_BYTES_MAX = 4096;
+/** A payment with less time gets its own call, because a slow payment may delay a shared call. */
+const PAYMENT_TIME_MS_MIN = 500;
+/** A shared call of payments delays the next one at most this long, because all of its payments may be slow. */
+const PAYMENT_CALL_WAIT_MS_MAX = 100;
+const FULL_PAYMENT_CALL_WAIT_MS_MAX = 10;
 const READ_BYTES_MAX = 1024;
 const RESULT_BYTES_MAX = 16 << 20;
 /** The index of a method is its number in a frame. */
@@ -31,17 +41,21 @@ export interface PostMessage {
 /** One caller's part of a shared call. Only the first call of `finish` counts. */
 export interface SharedRequest {
   attempt: Attempt;
-  /** The transfers, or the one serialized read. */
+  /** The transfers, the one payment, or the one serialized read. */
   items: readonly object[];
   untilMs: number;
   finish(reply: Reply): void;
 }
 
 /**
- * Returns the items of a small read, a transfer or a short, complete chain, and no items for other requests. A batch
- * keeps its own call, because the engine does not order the transfers of a shared call.
+ * Returns the items of a small read, a transfer, a short and complete chain, or a small payment's first attempt, and no
+ * items for other requests. A batch keeps its own call, because the engine does not order the items of a shared call.
  */
-export function listShareableItems({ method, request }: Attempt): readonly object[] {
+export function listShareableItems({ method, request, timeoutMs }: Attempt): readonly object[] {
+  if (method === "PostPayments") {
+    const { payments, dryRun, attempt } = request as { payments: PaymentRequest[]; dryRun?: boolean; attempt: number };
+    return payments.length === 1 && !dryRun && attempt === 1 && timeoutMs >= PAYMENT_TIME_MS_MIN ? payments.filter(isSmallPayment) : [];
+  }
   if (method === "PostTransfers") {
     const { transfers, strictOrder } = request as PostMessage;
     const isChain = transfers.every(({ flags }, index) => flags.includes("TRANSFER_FLAG_LINKED") === index < transfers.length - 1);
@@ -60,6 +74,37 @@ export async function sendPosts(batch: readonly SharedRequest[]): Promise<void> 
     return failAll(batch, failure ?? MALFORMED);
   }
   batch.forEach(({ items, finish }) => finish({ response: { results: results.splice(0, items.length) } }));
+}
+
+function isSmallPayment(payment: PaymentRequest): boolean {
+  const { sources = [], destinations = [] } = payment.pay ?? {};
+  const payees = destinations.reduce((count, { fees = [] }) => count + 1 + fees.length, 0);
+  const legs = sources.length * payees + (payment.conditions?.length ?? 0);
+  return legs <= CHAIN_LEGS_MAX && encode(`${PACKAGE}Payment`, payment).length <= PAYMENT_BYTES_MAX;
+}
+
+/** Posts the payments, and returns when the next call may start. */
+export function sendPayments(batch: readonly SharedRequest[]): Promise<void> {
+  return new Promise((resolve) => {
+    const timer = setTimeout(resolve, batch.length === SHARED_PAYMENTS_MAX ? FULL_PAYMENT_CALL_WAIT_MS_MAX : PAYMENT_CALL_WAIT_MS_MAX);
+    void callPayments(batch).finally(() => {
+      clearTimeout(timer);
+      resolve();
+    });
+  });
+}
+
+/** Uses the earliest deadline, so that the server returns its outcomes in time for every caller. */
+async function callPayments(batch: readonly SharedRequest[]): Promise<void> {
+  const { attempt } = batch[0]!;
+  const request = { ...attempt.request, payments: batch.flatMap(({ items }) => items), shared: true };
+  const timeoutMs = Math.max(Math.min(...batch.map(({ untilMs }) => untilMs)) - performance.now(), PAYMENT_TIME_MS_MIN);
+  const { response, failure } = await callUnary({ ...attempt, request, timeoutMs, signal: undefined });
+  const results = (response as { results: { fault?: StatusMessage | null }[] } | undefined)?.results;
+  if (results?.length !== batch.length) {
+    return failAll(batch, failure ?? MALFORMED);
+  }
+  results.forEach((result, index) => (result.fault ? failAll([batch[index]!], toldBy(result.fault)) : batch[index]!.finish({ response: { results: [result] } })));
 }
 
 /** Sends the reads, and returns as soon as the router accepts the call, so that a slow read delays no later read. */

@@ -22,6 +22,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeoutException;
+import postingengine.v1.PostPaymentsRequest;
 import postingengine.v1.PostTransfersRequest;
 
 /** Lets the first attempts of concurrent requests share a call. docs/reference/clients.md gives the rules. */
@@ -46,10 +47,14 @@ final class SharedCalls {
   /** Counts a request as unfinished until it is closed, and may queue it. Returns null if it cannot share a call. */
   Request enter(Attempt attempt, MethodDescriptor<?, ?> method, Message message) throws Fault {
     PostTransfersRequest post = message instanceof PostTransfersRequest request ? request : null;
-    if (!(post == null ? SharedReads.isShareable(method, message) : SharedPosts.isShareable(post))) {
+    PostPaymentsRequest payment = message instanceof PostPaymentsRequest request ? request : null;
+    boolean isShareable = post != null ? SharedPosts.isShareable(post)
+        : payment != null ? SharedPayments.isShareable(payment, attempt.deadline()) : SharedReads.isShareable(method, message);
+    if (!isShareable) {
       return null;
     }
-    Key key = new Key(attempt.router(), attempt.token(), method, post != null && post.getWithBalances());
+    boolean withBalances = post != null && post.getWithBalances() || payment != null && payment.getWithBalances();
+    Key key = new Key(attempt.router(), attempt.token(), method, withBalances);
     synchronized (this) {
       RequestQueue queue = queues.computeIfAbsent(key, unused -> new RequestQueue(key, attempt.channel()));
       Request request = new Request(queue, message, post == null ? 1 : post.getTransfersCount(), attempt.deadline());
@@ -97,7 +102,8 @@ final class SharedCalls {
 
     void sendNext() {
       boolean isPost = key.method() == Methods.POST_TRANSFERS;
-      int itemsMax = isPost ? SharedPosts.TRANSFERS_MAX : SharedReads.FRAME_READS_MAX;
+      boolean isPayment = key.method() == Methods.POST_PAYMENTS;
+      int itemsMax = isPost ? SharedPosts.TRANSFERS_MAX : isPayment ? SharedPayments.PAYMENTS_MAX : SharedReads.FRAME_READS_MAX;
       // Callers that have just got their results run first. Otherwise they would stay in two sets that take turns.
       for (int first = added, seen = first - 1; seen != added && added - first < itemsMax; Thread.yield()) {
         seen = added;
@@ -105,12 +111,15 @@ final class SharedCalls {
       List<Request> batch = takeBatch(itemsMax);
       if (!batch.isEmpty()) {
         CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(Retries.ATTEMPT_TIMEOUT_FIRST_MS, MILLISECONDS);
-        CompletableFuture<?> ready = isPost
-            ? CompletableFuture.allOf(SharedPosts.send(channel, options, batch),
-                CompletableFuture.allOf(batch.stream().map(request -> request.closed).toArray(CompletableFuture[]::new)))
+        CompletableFuture<?> ready = isPost ? CompletableFuture.allOf(SharedPosts.send(channel, options, batch), watchClosing(batch))
+            : isPayment ? SharedPayments.send(channel, batch, watchClosing(batch))
             : new SharedReads(batch).send(channel, options, key.method());
         ready.whenCompleteAsync((result, error) -> sendNext(), SENDERS);
       }
+    }
+
+    CompletableFuture<Void> watchClosing(List<Request> batch) {
+      return CompletableFuture.allOf(batch.stream().map(request -> request.closed).toArray(CompletableFuture[]::new));
     }
 
     List<Request> takeBatch(int itemsMax) {
@@ -190,7 +199,7 @@ final class SharedCalls {
     }
 
     /**
-     * Reports the failure of a whole shared call. A permanent fault may be due to another caller's request, so it leads
+     * Reports a fault from a shared call. A permanent fault may be due to another caller's request, so it leads
      * to a separate attempt instead of reaching this caller.
      */
     void fail(Fault fault) {
