@@ -2,6 +2,7 @@ package postingengine
 
 import (
 	"math/big"
+	"reflect"
 	"sort"
 )
 
@@ -32,11 +33,40 @@ func RefundAfterReversals(
 // Use it for a payment from PostTo, or for a purchase with one leg per instalment. An account returns the money that it
 // kept before the money that it passed on, so a merchant's fee is reversed last. The engine refuses a refund that
 // exceeds what is left of the payment. The arguments are those of RefundAfterReversals. If refundedBefore is nil or
-// zero, the refund continues after the earlier refunds that chain shows, so read the chain for each refund.
+// zero, the refund continues after the earlier refunds that chain shows, so read the chain for each refund. A retry
+// that reads it again is replayed if you pass earlierAttempt, or give the reversals to PostChain unchanged.
 func RefundBackwards(
 	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, earlierAttempt []*StoredTransfer,
 ) ([]Transfer, error) {
-	return buildRefund(id, chain, amount, refundedBefore, listSentAmounts(earlierAttempt), true)
+	reversals, err := buildRefund(id, chain, amount, refundedBefore, listSentAmounts(earlierAttempt), true)
+	if err == nil && len(earlierAttempt) == 0 {
+		chain, built := append([]*StoredTransfer(nil), chain...), append([]Transfer(nil), reversals...)
+		reversals[0].backwardRefund = &backwardRefund{chain, amount, refundedBefore, built}
+	}
+	return reversals, err
+}
+
+// backwardRefund has the arguments and the result of RefundBackwards. One of the refunds that its chain shows may be
+// its own first attempt, which only a conflict reveals.
+type backwardRefund struct {
+	chain                  []*StoredTransfer
+	amount, refundedBefore Amount
+	built                  []Transfer
+}
+
+func isUnchangedBackwardRefund(legs []Transfer) bool {
+	unmarked := append([]Transfer(nil), legs...)
+	unmarked[0].backwardRefund = nil
+	return legs[0].backwardRefund != nil && reflect.DeepEqual(unmarked, legs[0].backwardRefund.built)
+}
+
+// repeat returns the reversals of a stored attempt if it is the same refund with other legs, or else nil.
+func (r *backwardRefund) repeat(earlierAttempt []*StoredTransfer) []Transfer {
+	reversals, err := buildRefund(r.built[0].ID, r.chain, r.amount, r.refundedBefore, listSentAmounts(earlierAttempt), true)
+	if err != nil || reflect.DeepEqual(reversals, r.built) {
+		return nil
+	}
+	return reversals
 }
 
 func listSentAmounts(earlierAttempt []*StoredTransfer) map[ID]*big.Int {

@@ -108,6 +108,9 @@ type Transfer struct {
 	// WithBalances requests both accounts' balances in the Result, which needs the role "read". It applies to all
 	// transfers of the call, which may then have at most 1000. It may differ in a retry.
 	WithBalances bool
+
+	// backwardRefund is set in the first reversal of RefundBackwards, unless the caller has ruled out a conflict.
+	backwardRefund *backwardRefund
 }
 
 // NewCommit builds a commit of this reservation, for Post, PostBatch or PostChain. id is the commit's own id.
@@ -258,6 +261,32 @@ func (c *Client) postBatch(ctx context.Context, transfers []Transfer, strictOrde
 //
 // If the chain is refused, the error describes the leg that caused the refusal, and the results are returned too.
 func (c *Client) PostChain(ctx context.Context, legs ...Transfer) ([]Result, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	results, err := c.postChain(ctx, legs)
+	if !hasConflict(results) || !isUnchangedBackwardRefund(legs) {
+		return results, err
+	}
+	earlierAttempt, readErr := c.WithConsistency(Linearizable).getChain(ctx, legs[0].ID, true)
+	if readErr != nil && !errors.Is(readErr, ErrNotFound) {
+		return nil, readErr
+	}
+	if reversals := legs[0].backwardRefund.repeat(earlierAttempt); reversals != nil {
+		return c.postChain(ctx, reversals)
+	}
+	return results, err
+}
+
+func hasConflict(results []Result) bool {
+	for _, result := range results {
+		if errors.Is(result.Err, ErrConflict) {
+			return true
+		}
+	}
+	return false
+}
+
+func (c *Client) postChain(ctx context.Context, legs []Transfer) ([]Result, error) {
 	linked := append([]Transfer(nil), legs...)
 	for index := 0; index < len(linked)-1; index++ {
 		linked[index].Flags |= Linked

@@ -19,7 +19,7 @@ import java.util.function.Supplier;
 final class AsyncCall<Q extends Message, R, T> {
   private static final int THREADS = 8;
   private static final int THREADS_MAX = 256;
-  /** Runs the steps, which block only to read the ledgers. It grows while callbacks wait for other futures. */
+  /** Runs the steps, which block only to read the ledgers or to repeat a refund. It grows while callbacks wait for other futures. */
   private static final Executor POOL = new ForkJoinPool(
       THREADS, ForkJoinPool.defaultForkJoinWorkerThreadFactory, null, true, 0, THREADS_MAX, 1, pool -> true, 60, SECONDS);
   /** Bounds the tasks in the pool, which all clients of the process share. */

@@ -150,7 +150,12 @@ public class PostingClient implements AutoCloseable {
 
   /** Posts transfers atomically: all legs take effect, or none does and the exception describes the cause. */
   public List<Result> postChain(List<Transfer> legs) {
-    return writes.postChain(legs, calls.newDeadline());
+    Deadline deadline = calls.newDeadline();
+    try {
+      return writes.postChain(legs, deadline);
+    } catch (OutcomeException error) {
+      return repeatRefund(legs, error, deadline);
+    }
   }
 
   /**
@@ -541,6 +546,9 @@ public class PostingClient implements AutoCloseable {
 
   /** Like {@link #postChain}, but does not block. See {@link #postAsync}. */
   public CompletableFuture<List<Result>> postChainAsync(List<Transfer> legs) {
+    if (legs instanceof BackwardRefund) {
+      return startAsync(() -> postChain(legs), (view, deadline) -> view.startRefund(legs, deadline));
+    }
     return startPost(() -> postChain(legs), Writes.link(legs), Writes::requireSuccess);
   }
 
@@ -587,6 +595,25 @@ public class PostingClient implements AutoCloseable {
   private <V> CompletableFuture<V> startPost(Supplier<V> fake, List<Transfer> transfers, Function<List<Result>, V> convert) {
     return startAsync(fake, (view, deadline) ->
         AsyncCall.start(view.calls, deadline, () -> view.writes.prepareBatch(transfers, false, deadline), convert));
+  }
+
+  private CompletableFuture<List<Result>> startRefund(List<Transfer> legs, Deadline deadline) {
+    List<Transfer> linked = Writes.link(legs);
+    return AsyncCall.start(calls, deadline, () -> writes.prepareBatch(linked, false, deadline), results -> {
+      try {
+        return Writes.requireSuccess(results);
+      } catch (OutcomeException error) {
+        return repeatRefund(legs, error, deadline); // It blocks, but only after a conflict.
+      }
+    });
+  }
+
+  /** Replays a backward refund that has continued after its own first attempt, or else throws the error. */
+  private List<Result> repeatRefund(List<Transfer> legs, OutcomeException error, Deadline deadline) {
+    if (legs instanceof BackwardRefund refund) {
+      return writes.postChain(refund.repeat(error, () -> findChain(legs.get(0).id(), deadline)), deadline);
+    }
+    throw error;
   }
 
   /** Starts a call on a view with the caller's current token, because the supplier may depend on the calling thread. */

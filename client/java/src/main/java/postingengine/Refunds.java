@@ -66,10 +66,15 @@ public final class Refunds {
    * refuses a refund that exceeds what is left of the payment. The arguments are those of {@code inProportion}.
    *
    * <p>If {@code refundedBefore} is zero, the refund continues after the earlier refunds that {@code chain} shows, so read
-   * the chain for each refund. A retry that reads it again may get a conflict if {@code earlierAttempt} is null.
+   * the chain for each refund. A retry that reads it again is replayed if you post the returned list unchanged. To change
+   * or copy the list, pass {@code earlierAttempt}, because the retry otherwise gets a conflict.
    */
   public static List<Transfer> backwards(UUID id, List<StoredTransfer> chain, BigDecimal amount,
       BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt) {
+    if (earlierAttempt == null && refundedBefore != null && refundedBefore.signum() == 0) {
+      List<StoredTransfer> legs = List.copyOf(chain);
+      return new BackwardRefund(attempt -> build(id, legs, amount, refundedBefore, attempt, true));
+    }
     return build(id, chain, amount, refundedBefore, earlierAttempt, true);
   }
 
