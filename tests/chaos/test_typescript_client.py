@@ -79,5 +79,6 @@ def test_bundled_typescript_client_runs_without_any_other_file(
     assert run(tmp_path, "node", name, environment={"POSTING_ENGINE": posting_engine.address}) == "paid\n"
 
 
-def test_the_client_works_under_jest_without_configuration(consumer: Path, posting_engine: Engine) -> None:
-    run(consumer, str(consumer / "node_modules/.bin/jest"), environment={"POSTING_ENGINE": posting_engine.address})
+def test_the_client_works_under_jest_with_es_modules(consumer: Path, posting_engine: Engine) -> None:
+    environment = {"POSTING_ENGINE": posting_engine.address, "NODE_OPTIONS": "--experimental-vm-modules"}
+    run(consumer, str(consumer / "node_modules/.bin/jest"), environment=environment)

@@ -5,7 +5,8 @@ import { line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsM
 import { memberOf } from "./contract.js";
 import { BALANCE_RULES, type BalanceRule, type Controls, controlsMessage } from "./controls.js";
 import type { StatusMessage } from "./faults.js";
-import { bytesOf, idOf, referenceBytes } from "./ids.js";
+import { bytesOf, idOf, nameInId, referenceBytes } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { markUnordered, type ReadPointMessage } from "./pages.js";
 import { dateOf } from "./times.js";
 
@@ -81,9 +82,11 @@ type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "s
   Record<"nextDayAt" | "nextMonthAt" | "countsFrom", string>;
 
 /** An account to create. Creating it again with the same fields is safe, and is reported as `replayed`. */
-export interface Account extends Texts, Controls {
+export interface Account<Name extends LedgerName = number> extends Texts, Controls {
+  /** A UUID, name:NAME or key:KEY~NAME. The account then has that name by default. */
   id: string;
-  ledger: number;
+  /** The ledger's number or code. */
+  ledger: Name;
   code?: number;
   flags?: AccountFlag[];
   /** How far below zero an account with a balance rule may go, in minor units. */
@@ -211,7 +214,7 @@ export function accountMessage(account: Account): object {
     overdraftLimit: halvesOf(overdraftLimit ?? 0n, "overdraftLimit"),
     reference: referenceBytes(reference),
     ...textsMessage(referenceText, description, metadata),
-    name: line(name, "name", 256),
+    name: line(name || (nameInId(id) ?? name), "name", 256),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     owner: line(owner, "owner", 64),
     ...sidesMessage(debitLimits, creditLimits),

@@ -49,7 +49,8 @@ import {
 } from "./finding.js";
 import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
-import { bytesOf, idOf, keyLegs, newId, newIdWithoutPlacement } from "./ids.js";
+import { bytesOf, idOf, keyLegs, newId, newIdWithoutPlacement, resolveId } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { allRows, firstPage, markUnordered, pageMessage, type PageOptions, type Pages, type ReadPointMessage, type ResultPage } from "./pages.js";
 import {
   decodePaymentResult,
@@ -62,7 +63,7 @@ import {
   type StoredPayment,
   type StoredPaymentMessage,
 } from "./payments.js";
-import { requireSingleLeg } from "./refunds.js";
+import { repeatBackwardRefund, requireSingleLeg } from "./refunds.js";
 import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
 import { endingLegs, hasChanged, type LegOptions, legsFromSources, type Payment, selectPayment } from "./sources.js";
@@ -105,10 +106,6 @@ interface TransferAnswer {
 interface AccountsPage extends Page {
   accounts: AccountAnswer[];
   isFilteredByState: boolean;
-}
-
-interface LedgersPage extends Page {
-  ledgers: Ledger[];
 }
 
 /**
@@ -162,14 +159,14 @@ export class PostingClient {
   }
 
   /** Gives each transfer without an id the id of `newIdFor`, but never waits for the placement. */
-  #addIds(transfers: readonly Transfer[]): (Transfer & { id: string })[] {
+  #addIds(transfers: readonly Transfer<LedgerName>[]): (Transfer<LedgerName> & { id: string })[] {
     if (transfers.some(({ id }) => id == null)) {
       void this.#connection.refreshPlacement();
     }
     let firstDebit = "";
     return transfers.map((transfer, index) => {
       firstDebit = transfers[index - 1]?.flags?.includes("LINKED") ? firstDebit : transfer.debit;
-      return { ...transfer, id: transfer.id ?? this.#connection.placement.generateId(firstDebit) };
+      return { ...transfer, id: resolveId(transfer.id!) ?? this.#connection.placement.generateId(firstDebit) };
     });
   }
 
@@ -179,14 +176,14 @@ export class PostingClient {
    * Throws a TypeError or RangeError for an invalid field, and a `Fault` if there is no outcome. If `outcomeUnknown` is
    * true, the money may have moved: post the transfer again with the id in `ids`, and it moves at most once.
    */
-  async post(transfer: Transfer): Promise<Result> {
+  async post(transfer: Transfer<LedgerName>): Promise<Result> {
     return singleResult(await this.postAll([transfer]));
   }
 
   /**
    * Reserves an amount until it is committed or released, or until `timeoutS` seconds have passed. Throws as `post`.
    */
-  reserve(transfer: Omit<Transfer, "kind" | "followed">): Promise<Result> {
+  reserve(transfer: Omit<Transfer<LedgerName>, "kind" | "followed">): Promise<Result> {
     return this.post({ ...transfer, kind: "RESERVE" });
   }
 
@@ -196,7 +193,7 @@ export class PostingClient {
    *
    * Throws as `post`. A retry is safe only with the same `id`, which is the commit's own idempotency key.
    */
-  commit(reservation: Followed, { keepRest, ...options }: Follower & { keepRest?: boolean } = {}): Promise<Result> {
+  commit(reservation: Followed<LedgerName>, { keepRest, ...options }: Follower & { keepRest?: boolean } = {}): Promise<Result> {
     const commit = following("COMMIT", reservation, options, AMOUNT_ALL);
     return this.post(keepRest ? withFlag(commit, "KEEP_REST") : commit);
   }
@@ -207,7 +204,7 @@ export class PostingClient {
    * An increase is checked like a new reservation, and a refusal leaves the reservation as it was. Throws as `post`.
    * Retry with the same `id`, so that a late retry cannot undo a later adjustment.
    */
-  adjust(reservation: Followed, newAmount: bigint, options: Omit<Follower, "amount"> & Pick<Transfer, "timeoutS"> = {}): Promise<Result> {
+  adjust(reservation: Followed<LedgerName>, newAmount: bigint, options: Omit<Follower, "amount"> & Pick<Transfer, "timeoutS"> = {}): Promise<Result> {
     return this.post(following("ADJUST", reservation, options, newAmount));
   }
 
@@ -217,7 +214,7 @@ export class PostingClient {
    * With the flag OR_PREVENT, a reservation that has not arrived yet is refused when it does, and the outcome of the
    * release is RESERVATION_PREVENTED.
    */
-  release(reservation: Followed, options: Omit<Follower, "amount"> = {}): Promise<Result> {
+  release(reservation: Followed<LedgerName>, options: Omit<Follower, "amount"> = {}): Promise<Result> {
     return this.post(following("RELEASE", reservation, options, 0n));
   }
 
@@ -230,7 +227,7 @@ export class PostingClient {
    *
    * Otherwise throws as `post`. A retry is safe only with the same `id`, which is the reversal's own idempotency key.
    */
-  async reverse(transfer: Followed, { onlyThisLeg, ...options }: Follower & { onlyThisLeg?: boolean } = {}): Promise<Result> {
+  async reverse(transfer: Followed<LedgerName>, { onlyThisLeg, ...options }: Follower & { onlyThisLeg?: boolean } = {}): Promise<Result> {
     const reversal = following("REVERSE", transfer, options, AMOUNT_ALL);
     if (!onlyThisLeg && (await this.#isLinked(transfer))) {
       requireSingleLeg(transfer.id, await this.chain(transfer.id));
@@ -239,7 +236,7 @@ export class PostingClient {
   }
 
   /** Returns whether a stored transfer has a next leg. A caller without the role `read` can tell only by its argument. */
-  async #isLinked({ id, debit, flags }: Followed & Pick<Transfer, "flags">): Promise<boolean> {
+  async #isLinked({ id, debit, flags }: Followed<LedgerName> & Pick<Transfer, "flags">): Promise<boolean> {
     bytesOf(id, "followed");
     bytesOf(debit, "debit");
     try {
@@ -261,8 +258,8 @@ export class PostingClient {
    *
    * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
    */
-  async postAll(transfers: readonly Transfer[], { strictOrder }: { strictOrder?: boolean } = {}): Promise<(Result | Fault)[]> {
-    const withIds = this.#addIds(requireBatchSize(transfers));
+  async postAll(transfers: readonly Transfer<LedgerName>[], { strictOrder }: { strictOrder?: boolean } = {}): Promise<(Result | Fault)[]> {
+    const withIds = await this.#connection.resolveLedgers(this.#addIds(requireBatchSize(transfers)));
     const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances), strictOrder };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
     return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), holds);
@@ -274,7 +271,14 @@ export class PostingClient {
    * If a leg is refused, its result gives the reason and the other legs report CHAIN_FAILED. Throws a `Fault` if there
    * is no outcome. A retry is safe with the same legs, ids and order.
    */
-  async postChain(legs: readonly Transfer[]): Promise<Result[]> {
+  async postChain(legs: readonly Transfer<LedgerName>[]): Promise<Result[]> {
+    const results = await this.#postLinked(legs);
+    const hasConflict = results.some(({ outcome }) => outcome.startsWith("ID_REUSED"));
+    const reversals = hasConflict && (await repeatBackwardRefund(legs, (id) => this.#findChain(id)));
+    return reversals ? this.#postLinked(reversals) : results;
+  }
+
+  async #postLinked(legs: readonly Transfer<LedgerName>[]): Promise<Result[]> {
     const results = await this.postAll(legs.map((leg, index) => (index < legs.length - 1 ? withFlag(leg, "LINKED") : leg)));
     const faults = results.filter((result) => result instanceof Fault);
     if (faults.length > 0) {
@@ -322,7 +326,7 @@ export class PostingClient {
    * balance limit refuses the whole payment. The `moved` of each result is that source's part, which may be zero. The
    * first leg has the payment's `id`.
    */
-  async postFrom(sources: readonly string[], payment: Payment & LegOptions): Promise<Result[]> {
+  async postFrom(sources: readonly string[], payment: Payment<LedgerName> & LegOptions): Promise<Result[]> {
     return this.postChain(legsFromSources(sources, payment));
   }
 
@@ -333,14 +337,14 @@ export class PostingClient {
    * maximum balance, or with an overdraft limit on credits, needs a cap. Without caps, there is one leg per destination.
    * With caps, a destination may have no leg or several legs. The first leg has the payment's `id`.
    */
-  async postTo(destinations: readonly (string | Destination)[], payment: Allocation & LegOptions): Promise<Result[]> {
+  async postTo(destinations: readonly (string | Destination)[], payment: Allocation<LedgerName> & LegOptions): Promise<Result[]> {
     const legs = buildPostedLegs(destinations, payment);
     await checkDebts(this, destinations, legs[0]!.id!);
     return this.postChain(legs);
   }
 
   /** Like `postFrom`, but makes one reservation per source. End the hold with `commitFrom` or `releaseFrom`. */
-  async reserveFrom(sources: readonly string[], payment: Payment & LegOptions): Promise<Result[]> {
+  async reserveFrom(sources: readonly string[], payment: Payment<LedgerName> & LegOptions): Promise<Result[]> {
     return this.postChain(legsFromSources(sources, { ...payment, kind: "RESERVE" }));
   }
 
@@ -366,14 +370,7 @@ export class PostingClient {
 
   async #endHold(hold: string, amount: bigint, { keyedLegs, ...options }: Omit<Follower, "amount"> & LegOptions): Promise<Result[]> {
     const reservations = selectPayment(await this.chain(hold), hold);
-    let earlierAttempt: Found[] = [];
-    try {
-      earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.#readChain(options.id, { hiddenAsMissing: true }) : [];
-    } catch (error) {
-      if (!(error instanceof Fault && error.code === status.NOT_FOUND)) {
-        throw error;
-      }
-    }
+    const earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.#findChain(options.id) : [];
     const id = options.id ?? (keyedLegs ? newIdWithoutPlacement(reservations[0]!.debit) : newId());
     const legs = endingLegs(reservations, amount, { ...options, id }, earlierAttempt);
     return this.postChain(keyedLegs ? keyLegs(legs) : legs);
@@ -393,7 +390,7 @@ export class PostingClient {
    * not exist, the call throws, and no change is applied.
    */
   async annotateAll(changes: readonly AnnotationChange[]): Promise<AnnotationResult[]> {
-    const withIds = changes.map((change) => ({ ...change, id: change.id ?? newId() }));
+    const withIds = changes.map((change) => ({ ...change, id: resolveId(change.id ?? newId()) }));
     const [request, ids] = [{ changes: withIds.map(encodeAnnotationChange) }, withIds.map(({ id }) => id)];
     return this.#connection.ask("AnnotateTransfers", request, ids, ({ results }: { results: AnnotationResultMessage[] }) =>
       results.length === ids.length
@@ -403,14 +400,14 @@ export class PostingClient {
   }
 
   /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */
-  async createAccount(account: Account): Promise<Result> {
+  async createAccount(account: Account<LedgerName>): Promise<Result> {
     return singleResult(await this.createAccounts([account]));
   }
 
   /** Creates up to 8190 accounts, and returns one `Result` or `Fault` per account, in order. A retry is safe. */
-  async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
-    const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id));
+  async createAccounts(accounts: readonly Account<LedgerName>[]): Promise<(Result | Fault)[]> {
+    const request = { accounts: (await this.#connection.resolveLedgers(requireBatchSize(accounts))).map(accountMessage) };
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => resolveId(id)));
   }
 
   /**
@@ -420,7 +417,7 @@ export class PostingClient {
    * `Fault` if there is no outcome. A retry with the same `change.id` returns the original outcome.
    */
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
-    const id = change.id ?? newId();
+    const id = resolveId(change.id ?? newId());
     const request = { updates: [updateMessage(account, { ...change, id })] };
     return singleResult(await this.#sendBatch("UpdateAccounts", request, [id]));
   }
@@ -446,11 +443,11 @@ export class PostingClient {
 
   /** Reads all ledgers, and returns them by ledger number. */
   async ledgers(): Promise<Map<number, Ledger>> {
-    const ledgers = new Map<number, Ledger>();
-    for await (const page of this.#connection.pages<LedgersPage>("ListLedgers", {})) {
-      page.ledgers.forEach(({ ledger, code, scale }) => ledgers.set(ledger, { ledger, code, scale }));
-    }
-    return ledgers;
+    return new Map((await this.#connection.readLedgers()).map((ledger) => [ledger.ledger, ledger]));
+  }
+
+  async #resolveLedger<Item extends { ledger?: LedgerName }>(item: Item): Promise<Item & { ledger: number }> {
+    return (await this.#connection.resolveLedgers([item]))[0]!;
   }
 
   /** Reads an account's posted balance at a past time, inclusive. Throws a `Fault` if the account does not exist. */
@@ -509,38 +506,51 @@ export class PostingClient {
     return this.#readChain(id, { consistency: consistencyMessage(stale) });
   }
 
+  /** Returns the legs of a chain, or none for an unused id. */
+  async #findChain(id: string): Promise<Found[]> {
+    try {
+      return await this.#readChain(id, { hiddenAsMissing: true });
+    } catch (error) {
+      if (error instanceof Fault && error.code === status.NOT_FOUND) {
+        return [];
+      }
+      throw error;
+    }
+  }
+
   async #readChain(id: string, fields: object): Promise<Found[]> {
     const request = { id: bytesOf(id, "id"), ...fields };
     return (await this.#connection.read<{ legs: FoundMessage[] }>("GetChain", request)).legs.map(foundOf);
   }
 
   /** Iterates over the transfers that match a search, in booking order. Pages are fetched on demand. */
-  findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
+  findTransfers(search: Search<LedgerName>): AsyncGenerator<Found, void, undefined> {
     return allRows(this.#findTransfersPages(search, {}));
   }
 
   /** Reads one page of `findTransfers`. */
-  findTransfersPage(search: Search, page: PageOptions = {}): Promise<ResultPage<Found>> {
+  findTransfersPage(search: Search<LedgerName>, page: PageOptions = {}): Promise<ResultPage<Found>> {
     return firstPage(this.#findTransfersPages(search, page));
   }
 
-  async *#findTransfersPages(search: Search, start: PageOptions): Pages<Found> {
-    for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(search), ...pageMessage(start) })) {
+  async *#findTransfersPages(search: Search<LedgerName>, start: PageOptions): Pages<Found> {
+    for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(await this.#resolveLedger(search)), ...pageMessage(start) })) {
       yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken, ...markUnordered(...page.readAt) };
     }
   }
 
   /** Iterates over the accounts that match a search, yielding id, balance and account. */
-  findAccounts(search: AccountSearch): AsyncGenerator<FoundEntry, void, undefined> {
+  findAccounts(search: AccountSearch<LedgerName>): AsyncGenerator<FoundEntry, void, undefined> {
     return allRows(this.#findAccountsPages(search, {}));
   }
 
   /** Reads one page of `findAccounts`. */
-  findAccountsPage(search: AccountSearch, page: PageOptions = {}): Promise<ResultPage<FoundEntry>> {
+  findAccountsPage(search: AccountSearch<LedgerName>, page: PageOptions = {}): Promise<ResultPage<FoundEntry>> {
     return firstPage(this.#findAccountsPages(search, page));
   }
 
-  async *#findAccountsPages(search: AccountSearch, start: PageOptions): Pages<FoundEntry> {
+  async *#findAccountsPages(request: AccountSearch<LedgerName>, start: PageOptions): Pages<FoundEntry> {
+    const search = await this.#resolveLedger(request);
     const failed = ({ accounts }: AccountsPage): Told | undefined => {
       const fault = accounts.find((item) => item.answer !== "state")?.fault;
       return fault && toldBy(fault);
@@ -559,9 +569,10 @@ export class PostingClient {
    * Adds up the balances of many accounts per ledger. Each transfer counts on both sides or on neither, even while
    * payments run. A past time takes longer the more transfers were booked after it, so it may need a long `timeoutMs`.
    */
-  async totals(search: TotalsSearch = {}): Promise<Totals> {
-    const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search), { isSlow: true });
-    return totalsOf(response, search);
+  async totals(search: TotalsSearch<LedgerName> = {}): Promise<Totals> {
+    const resolved = await this.#resolveLedger(search);
+    const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(resolved), { isSlow: true });
+    return totalsOf(response, resolved);
   }
 
   /**
@@ -620,16 +631,16 @@ export class PostingClient {
    * The iterator reconnects after failures without skipping events. It throws a `Fault` if no server responds at the
    * start.
    */
-  events(following?: Following): AsyncGenerator<Event, void, undefined>;
-  events(following: Following<EventKind | AnnotationEventKind>): AsyncGenerator<Event<EventKind | AnnotationEventKind>, void, undefined>;
+  events(following?: Following<EventKind, LedgerName>): AsyncGenerator<Event, void, undefined>;
+  events(following: Following<EventKind | AnnotationEventKind, LedgerName>): AsyncGenerator<Event<EventKind | AnnotationEventKind>, void, undefined>;
   // Calls use the first signature that fits, but `ReturnType` and mocking libraries use the last one.
-  events(following?: Following): AsyncGenerator<Event, void, undefined>;
-  events(following: Following<string> = {}): AsyncGenerator<Event<string>, void, undefined> {
-    return follow(this.#connection, following as Following);
+  events(following?: Following<EventKind, LedgerName>): AsyncGenerator<Event, void, undefined>;
+  events(following: Following<string, LedgerName> = {}): AsyncGenerator<Event<string>, void, undefined> {
+    return follow(this.#connection, following as Following<EventKind, LedgerName>);
   }
 
   /** Like `events`, but yields each account's entries in order, one per side. A split account is ordered per bucket. */
-  async *entries(following: Omit<Following, "refusals"> = {}): AsyncGenerator<AccountEntry, void, undefined> {
+  async *entries(following: Omit<Following<EventKind, LedgerName>, "refusals"> = {}): AsyncGenerator<AccountEntry, void, undefined> {
     for await (const event of follow(this.#connection, following, true)) {
       yield* entriesOf(event);
     }

@@ -4,6 +4,7 @@
 import { refuse } from "./checks.js";
 import type { Found } from "./finding.js";
 import { bytesOf, hasPlacementKey, idFor, legId, newId } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import type { Transfer } from "./transfers.js";
 
 /** A bound in minor units on an account's balance, which is credits minus debits. Give either `atLeast` or `atMost`. */
@@ -30,12 +31,14 @@ const NEGATIVE = 4;
  * same atomic step that posts it. The result of a condition that is not met has the permanent outcome CONDITION_FAILED.
  * A retry must repeat the conditions. Throws a TypeError.
  */
-export function withConditions(conditions: readonly Condition[], legs: readonly Transfer[]): Transfer[] {
+export function withConditions(conditions: readonly Condition[], legs: readonly Transfer[]): Transfer[];
+export function withConditions(conditions: readonly Condition[], legs: readonly Transfer<LedgerName>[]): Transfer<LedgerName>[];
+export function withConditions(conditions: readonly Condition[], legs: readonly Transfer<LedgerName>[]): Transfer<LedgerName>[] {
   if (legs[0] === undefined) {
     throw new TypeError("legs must have at least one transfer that the conditions apply to");
   }
   const first = { ...legs[0], id: legs[0].id ?? newId() };
-  const conditionLegs = conditions.map(({ account, atLeast, atMost, available, ...unknown }, index): Transfer => {
+  const conditionLegs = conditions.map(({ account, atLeast, atMost, available, ...unknown }, index): Transfer<LedgerName> => {
     refuse(unknown, "a condition");
     const bound = atLeast ?? atMost;
     if (typeof bound !== "bigint" || (atLeast !== undefined && atMost !== undefined)) {

@@ -5,9 +5,11 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { type ClientReadableStream, status, type ServiceError } from "@grpc/grpc-js";
 
+import type { Ledger } from "./accounts.js";
 import { type CallSettings, checkSettings, fetchToken } from "./call-settings.js";
 import { decode, encode } from "./contract.js";
 import { clientStatus, Fault, isOutage, type Told, toldBy, toldByError } from "./faults.js";
+import { LedgerCodes, type LedgerName } from "./ledgers.js";
 import { PlacementCache } from "./placement.js";
 import type { RequestQueues } from "./request-queues.js";
 import type { Routers } from "./routers.js";
@@ -47,6 +49,7 @@ interface CallOptions {
 class Lifetime {
   readonly streams = new Set<ClientReadableStream<Buffer>>();
   readonly placement = new PlacementCache();
+  readonly ledgerCodes = new LedgerCodes();
   isClosed = false;
   isOver = false;
   /** The number of `holdOpen` callers that have not finished their final calls. */
@@ -133,6 +136,25 @@ export class Connection {
     });
   }
 
+  /** Reads all ledgers. */
+  async readLedgers(): Promise<Ledger[]> {
+    const pages = await Array.fromAsync(this.pages<Page & { ledgers: Ledger[] }>("ListLedgers", {}));
+    return pages.flatMap(({ ledgers }) => ledgers.map(({ ledger, code, scale }) => ({ ledger, code, scale })));
+  }
+
+  /** Returns copies of the items that have ledger numbers instead of codes. Throws a TypeError for an unknown code. */
+  async resolveLedgers<Item extends { ledger?: LedgerName | undefined }>(items: readonly Item[]): Promise<(Item & { ledger: number })[]> {
+    const [copies, numbers] = [items.map((item) => ({ ...item })), new Map<LedgerName, number>()];
+    for (const copy of copies) {
+      if (typeof copy.ledger === "string") {
+        const number = numbers.get(copy.ledger) ?? (await this.#lifetime.ledgerCodes.resolve(copy.ledger, this, () => this.readLedgers()));
+        numbers.set(copy.ledger, number);
+        copy.ledger = number;
+      }
+    }
+    return copies as (Item & { ledger: number })[];
+  }
+
   /** Calls a read method with retries. Throws a `Fault` if it does not succeed in time. */
   read<Response>(method: string, request: object, options: CallOptions = {}): Promise<Response> {
     return this.ask(method, request, [], (response: Response) => [response, undefined], options);
@@ -186,8 +208,6 @@ export class Connection {
       const message = { ...request, attempt: Math.min(number, ATTEMPT_MAX) };
       const attempt = { client, token, method, request: message, timeoutMs: Math.min(untilMs - startedMs, attemptMs), signal };
       const reply = await (queues?.send(attempt) ?? callUnary(attempt));
-      if (!reply.failure) {
-      }
       const [value, failure]: ReturnType<typeof read> = reply.failure ? [undefined, reply.failure] : read(reply.response as Response, mayBeLogged);
       if (failure === undefined) {
         if (suspectedRouter !== router) {

@@ -8,6 +8,7 @@ import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
 import { Fault } from "./faults.js";
 import { bytesOf, keyLegs, legId, newId, newIdWithoutPlacement } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import type { LegOptions } from "./sources.js";
 import { type Transfer, withFlag } from "./transfers.js";
 
@@ -19,7 +20,7 @@ export interface Destination {
 }
 
 /** A transfer without its credit account, which is replaced by a list of destinations. */
-export type Allocation = Omit<Transfer, "credit" | "kind" | "followed">;
+export type Allocation<Name extends LedgerName = number> = Omit<Transfer<Name>, "credit" | "kind" | "followed">;
 
 /** Keeps the legs of a payment within one chain, in any order of debts and caps. */
 const DESTINATIONS_MAX = 100;
@@ -32,15 +33,17 @@ const TRANCHE_LEGS_MAX = 300;
  * If there are more than 300 legs, `postTo` and the servers use one leg per destination instead, so a retry through them
  * gets a conflict.
  */
-export function legsToDestinations(destinations: readonly (string | Destination)[], { keyedLegs, ...payment }: Allocation & LegOptions): Transfer[] {
+export function legsToDestinations(destinations: readonly (string | Destination)[], payment: Allocation & LegOptions): Transfer[];
+export function legsToDestinations(destinations: readonly (string | Destination)[], payment: Allocation<LedgerName> & LegOptions): Transfer<LedgerName>[];
+export function legsToDestinations(destinations: readonly (string | Destination)[], { keyedLegs, ...payment }: Allocation<LedgerName> & LegOptions): Transfer<LedgerName>[] {
   const parsed = parseDestinations(destinations, payment.debit);
   halvesOf(payment.amount, "amount");
   if (payment.amount === 0n) {
     throw new RangeError("amount must be above zero; got 0");
   }
   const debts: string[] = [];
-  const plainLegs: Transfer[] = [];
-  const balancingLegs: Transfer[] = [];
+  const plainLegs: Transfer<LedgerName>[] = [];
+  const balancingLegs: Transfer<LedgerName>[] = [];
   let unassigned = payment.amount;
   parsed.forEach(({ account, cap }, index) => {
     const amount = cap !== undefined && cap < unassigned ? cap : unassigned;
@@ -61,7 +64,7 @@ export function legsToDestinations(destinations: readonly (string | Destination)
 }
 
 /** Returns the legs that the servers build for a payment: its tranches if they fit, or else one per destination. */
-export function buildPostedLegs(destinations: readonly (string | Destination)[], options: Allocation & LegOptions): Transfer[] {
+export function buildPostedLegs(destinations: readonly (string | Destination)[], options: Allocation<LedgerName> & LegOptions): Transfer<LedgerName>[] {
   const tranches = legsToDestinations(destinations, options);
   if (tranches.length <= TRANCHE_LEGS_MAX) {
     return tranches;
@@ -71,8 +74,8 @@ export function buildPostedLegs(destinations: readonly (string | Destination)[],
 }
 
 /** Returns at most one leg per destination. A cap that follows a debt is a REMAINDER leg with the cap as its amount. */
-function fillWithCappedRemainders(destinations: readonly Destination[], payment: Allocation): Transfer[] {
-  const legs: Transfer[] = [];
+function fillWithCappedRemainders(destinations: readonly Destination[], payment: Allocation<LedgerName>): Transfer<LedgerName>[] {
+  const legs: Transfer<LedgerName>[] = [];
   let unassigned = payment.amount;
   let followsDebt = false;
   for (const [index, { account, cap }] of destinations.entries()) {
@@ -89,7 +92,7 @@ function fillWithCappedRemainders(destinations: readonly Destination[], payment:
   return legs;
 }
 
-function deriveIds(legs: readonly Transfer[], id: string, keyedLegs: boolean | undefined): Transfer[] {
+function deriveIds(legs: readonly Transfer<LedgerName>[], id: string, keyedLegs: boolean | undefined): Transfer<LedgerName>[] {
   const withIds = legs.map((leg, index) => ({ ...leg, id: index > 0 ? legId(id, String(index)) : id }));
   return keyedLegs ? keyLegs(withIds) : withIds;
 }

@@ -7,6 +7,7 @@ import { line, oneOf, ownersMessage, refuse, type Texts, textsOf, whole } from "
 import { nameOf, tookEffect } from "./contract.js";
 import { type ControlChanges, type ControlChangesMessage, controlsOf } from "./controls.js";
 import { bytesOf, idIfAny, idOf } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { cursorOf, type PlaceMessage, type Places, placesMessage, placesOf } from "./places.js";
 import { dateOf, nanoseconds } from "./times.js";
 
@@ -25,11 +26,11 @@ export type EventKind = (typeof EVENT_KINDS)[number];
 export type AnnotationEventKind = (typeof ANNOTATION_EVENT_KINDS)[number];
 
 /** The options of `events`: where to start, and filters that an event must all pass. */
-export interface Following<Kind extends string = EventKind> {
+export interface Following<Kind extends string = EventKind, Name extends LedgerName = number> {
   /** An event's `cursor` to resume after that event, or a start time. The default is new events only. */
   from?: string | Date;
-  /** Only events in the ledgers with these numbers. */
-  ledgers?: readonly number[];
+  /** Only events in the ledgers with these numbers or codes. */
+  ledgers?: readonly Name[];
   /** Only events with one of these accounts on either side. */
   accounts?: readonly string[];
   /**

@@ -4,6 +4,7 @@ import { type Halves, halvesOf, signedHalvesOf, unsigned } from "./amounts.js";
 import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, ownersMessage, refuse, requireName, type Texts, textsOf, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { dateOf, nanoseconds } from "./times.js";
 import { TRANSFER_FLAGS, type TransferFlag } from "./transfers.js";
 
@@ -17,7 +18,7 @@ export type AccountStatus = (typeof STATUSES)[number];
  * The criteria of `findTransfers`, which all apply. An account, a reference, metadata, annotations, codes, flags, a caller,
  * owners or a time is required.
  */
-export interface Search {
+export interface Search<Name extends LedgerName = number> {
   /** Only transfers with this account on either side. */
   account?: string;
   /** Only transfers that have this reference, or inherit it from their original transfer. */
@@ -34,8 +35,8 @@ export interface Search {
   caller?: string;
   /** Only transfers with an account of one of these owners. A tenant that names no account gets its own by default. */
   owners?: readonly string[];
-  /** The ledger's number. */
-  ledger?: number;
+  /** The ledger's number or code. */
+  ledger?: Name;
   /** Only transfers that debit, or only transfers that credit, `account`. */
   side?: "DEBIT" | "CREDIT";
   kinds?: readonly Kind[];
@@ -60,9 +61,9 @@ export interface Search {
 }
 
 /** The criteria of `findAccounts`. All given filters apply. */
-export interface AccountSearch {
-  /** The ledger's number. */
-  ledger?: number;
+export interface AccountSearch<Name extends LedgerName = number> {
+  /** The ledger's number or code. */
+  ledger?: Name;
   codes?: readonly number[];
   reference?: string;
   /** Only accounts with this reference text. Use it instead of `reference`. */

@@ -3,9 +3,10 @@
 import { setTimeout as pause } from "node:timers/promises";
 
 import { type Connection, pauseAfter } from "./connection.js";
-import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, otherOwnersAccountsOf, type SubscribeMessage } from "./events.js";
+import { bookingTimesOf, type Event, type EventKind, eventsOf, type Following, followingMessage, goingOn, otherOwnersAccountsOf, type SubscribeMessage } from "./events.js";
 import { Fault } from "./faults.js";
 import { withBalances } from "./holdings.js";
+import type { LedgerName } from "./ledgers.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
 import { Subscription, TAKEN } from "./subscriptions.js";
 
@@ -19,7 +20,9 @@ interface Batch {
 type Events = AsyncGenerator<Event, void, undefined>;
 
 /** Yields events without end, as described in `PostingClient.events`. */
-export async function* follow(connection: Connection, following: Following, entries = false): Events {
+export async function* follow(connection: Connection, { ledgers, ...options }: Following<EventKind, LedgerName>, entries = false): Events {
+  const resolved = await connection.resolveLedgers((ledgers ?? []).map((ledger) => ({ ledger })));
+  const following = { ...options, ledgers: resolved.map(({ ledger }) => ledger) };
   const request = { ...followingMessage(following), entries };
   const { subscription, waitMs } = following;
   if (subscription === undefined) {

@@ -1,13 +1,12 @@
-// Ids are UUID strings in the client's API, and 16 bytes in protobuf messages.
+// An id is a UUID, name:NAME or key:KEY~NAME in a request, a UUID in a result, and 16 bytes in protobuf messages.
 
 import { randomBytes } from "node:crypto";
 
-// Version 2 of this library is only an ES module, which jest cannot load without configuration.
-// This stays at version 1, because Jest cannot load version 2 without configuration.
 import { blake2b } from "@noble/hashes/blake2.js";
 
 const UUID = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
 const NAME_PERSON = Buffer.from("posting-engine\0\0");
+const NAMED_ID = /^(?:name:|key:([^~]*)~)(.*)$/s;
 const KEY_MARKER = "2ace-b1";
 const ZERO_UUID = "00000000-0000-0000-0000-000000000000";
 
@@ -43,6 +42,17 @@ export function idOfKeyedName(key: string, name: string): string {
   return `${unmarked.slice(0, 9)}${idOfName(key).slice(9, 14)}${KEY_MARKER}${unmarked.slice(21)}`;
 }
 
+/** Returns the UUID of name:NAME or key:KEY~NAME, and any other value unchanged. Throws a TypeError for an invalid name. */
+export function resolveId(id: string): string {
+  const [, key, name] = (typeof id === "string" && NAMED_ID.exec(id)) || [];
+  return name === undefined ? id : key === undefined ? idOfName(name) : idOfKeyedName(key, name);
+}
+
+/** Returns the NAME of name:NAME or key:KEY~NAME, or undefined for any other id. */
+export function nameInId(id: string): string | undefined {
+  return NAMED_ID.exec(id)?.[2]?.normalize("NFC");
+}
+
 /** Returns the id of the leg of an order that `label` names, such as "fee", in every client. It has no placement key. */
 export function legId(order: string, label: string): string {
   if (typeof label !== "string" || label === "" || label !== label.trim()) {
@@ -70,7 +80,7 @@ export function keyLegs<Leg extends { id?: string | undefined }>(legs: readonly 
 }
 
 export function hasPlacementKey(id: string): boolean {
-  return id.slice(14, 21).toLowerCase() === KEY_MARKER;
+  return resolveId(id).slice(14, 21).toLowerCase() === KEY_MARKER;
 }
 
 /** Returns a random id with an account's placement key, or a time-ordered id if the account has no key. */
@@ -86,7 +96,7 @@ function requirePlacementKey(id: string, field: string): string {
 }
 
 function copyPlacementKey(keyedId: string, digest: string): string {
-  return `${digest.slice(0, 9)}${keyedId.slice(9, 21).toLowerCase()}${digest.slice(21)}`;
+  return `${digest.slice(0, 9)}${resolveId(keyedId).slice(9, 21).toLowerCase()}${digest.slice(21)}`;
 }
 
 /** Marks 16 bytes as a UUID of version 8. */
@@ -97,8 +107,12 @@ function markAsVersion8(digest: Uint8Array): Buffer {
   return bytes;
 }
 
-/** Returns the 16 bytes of a UUID. Throws a TypeError that names the field, with `orElse` appended as advice. */
-export function bytesOf(id: string, field: string, orElse = ""): Buffer {
+/** Returns the 16 bytes of an id. Throws a TypeError that names the field. */
+export function bytesOf(id: string, field: string): Buffer {
+  return uuidBytes(resolveId(id), field, ", or name:NAME or key:KEY~NAME");
+}
+
+function uuidBytes(id: string, field: string, orElse: string): Buffer {
   if (typeof id !== "string" || !UUID.test(id) || id === ZERO_UUID) {
     throw new TypeError(`${field} is ${JSON.stringify(id)}; it must be a UUID as text, and not all zeros${orElse}`);
   }
@@ -107,7 +121,7 @@ export function bytesOf(id: string, field: string, orElse = ""): Buffer {
 
 /** Returns the 16 bytes of an optional reference. Throws a TypeError if it is not a UUID. */
 export function referenceBytes(reference: string | undefined): Buffer | undefined {
-  return reference === undefined ? undefined : bytesOf(reference, "reference", ": any other text is a referenceText");
+  return reference === undefined ? undefined : uuidBytes(reference, "reference", ": any other text is a referenceText");
 }
 
 /** Returns the UUID of 16 bytes. */

@@ -1,10 +1,12 @@
 // Builds the chain that refunds part of an earlier chain. client/postingengine/refunds.py explains the method.
 
+import { isDeepStrictEqual } from "node:util";
+
 import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
 import { isCondition } from "./conditions.js";
 import type { Found } from "./finding.js";
-import { hasPlacementKey, idFor, legId } from "./ids.js";
+import { hasPlacementKey, idFor, legId, resolveId } from "./ids.js";
 import { following, type Transfer } from "./transfers.js";
 
 /** The options of `refundInProportion` and `refundBackwards`. */
@@ -39,7 +41,7 @@ const SHARE_LABELS_MAX = 256;
 
 /** Throws a TypeError if the leg after `payment` has an id that marks a further source or part of that payment. */
 export function requireSingleLeg(payment: string, chain: readonly Found[]): void {
-  const next = chain.find((_, index) => chain[index - 1]?.id === payment.toLowerCase());
+  const next = chain.find((_, index) => chain[index - 1]?.id === resolveId(payment).toLowerCase());
   const shareLabels = Array.from({ length: SHARE_LABELS_MAX }, (_, recipient) => `share:${recipient}`);
   const isKeyedLeg = hasPlacementKey(payment) && idFor(payment, "1") === next?.id;
   if (isKeyedLeg || (next && ["source:1", "1", next.credit, ...shareLabels].some((label) => legId(payment, label) === next.id))) {
@@ -66,10 +68,30 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
  * what is left of the payment.
  *
  * The refund continues after the earlier refunds that `chain` shows, so read it for each refund, or pass `refundedBefore`.
- * A retry that reads it again is replayed if you pass `earlierAttempt` or `refundedBefore`. Otherwise it may get a conflict.
+ * A retry that reads it again is replayed if you give the returned array to `postChain` unchanged. To change or copy the
+ * array, pass `earlierAttempt` or `refundedBefore`, because the retry otherwise gets a conflict.
  */
 export function refundBackwards(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
-  return buildRefund(sortByDestination(chain), amount, options, true);
+  const [legs, ownOptions] = [sortByDestination(chain), { ...options }];
+  const reversals = buildRefund(legs, amount, ownOptions, true);
+  if (options.earlierAttempt === undefined && options.refundedBefore === undefined) {
+    const build = (earlierAttempt: readonly Found[]): Transfer[] => buildRefund(legs, amount, { ...ownOptions, earlierAttempt }, true);
+    backwardRefunds.set(reversals, { built: reversals.map((reversal) => ({ ...reversal })), build });
+  }
+  return reversals;
+}
+
+/** The results of `refundBackwards` that continue after earlier refunds, one of which may be their own first attempt. */
+const backwardRefunds = new WeakMap<object, { built: Transfer[]; build(earlierAttempt: readonly Found[]): Transfer[] }>();
+
+/** Returns the reversals of the stored attempt if `legs` are an unchanged backward refund that had other legs then. */
+export async function repeatBackwardRefund(legs: readonly object[], findChain: (id: string) => Promise<Found[]>): Promise<Transfer[] | undefined> {
+  const refund = backwardRefunds.get(legs);
+  if (refund === undefined || !isDeepStrictEqual(legs, refund.built)) {
+    return undefined;
+  }
+  const reversals = refund.build(await findChain(refund.built[0]!.id!));
+  return isDeepStrictEqual(reversals, refund.built) ? undefined : reversals;
 }
 
 function buildRefund(chain: readonly Found[], amount: bigint, options: Refund, isBackward: boolean): Transfer[] {

@@ -4,11 +4,12 @@
 import { AMOUNT_ALL, halvesOf } from "./amounts.js";
 import type { Found } from "./finding.js";
 import { bytesOf, idOf, keyLegs, legId, newId, newIdWithoutPlacement } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { sum } from "./shares.js";
 import { type Follower, following, type Transfer, withFlag } from "./transfers.js";
 
 /** A transfer without its debit account, which is replaced by a list of sources. */
-export type Payment = Omit<Transfer, "debit" | "kind" | "followed">;
+export type Payment<Name extends LedgerName = number> = Omit<Transfer<Name>, "debit" | "kind" | "followed">;
 
 /** Chooses the ids of the legs that a method builds. */
 export interface LegOptions {
@@ -20,7 +21,7 @@ export interface LegOptions {
  * Returns one leg per source, each of which states the whole amount. The engine takes what each source has available,
  * and the last source pays the rest. That source can go negative, unless its balance limit refuses the whole payment.
  */
-export function legsFromSources(sources: readonly string[], { keyedLegs, ...payment }: Omit<Transfer, "debit"> & LegOptions): Transfer[] {
+export function legsFromSources(sources: readonly string[], { keyedLegs, ...payment }: Omit<Transfer<LedgerName>, "debit"> & LegOptions): Transfer<LedgerName>[] {
   const distinct = new Set(Array.isArray(sources) ? sources.map((source) => bytesOf(source, "sources").toString("hex")) : []);
   if (distinct.size === 0 || distinct.size < sources.length) {
     throw new TypeError(`sources must be a list of one or more different account ids; got ${JSON.stringify(sources)}`);

@@ -3,17 +3,18 @@
 import type { Ledger } from "./accounts.js";
 import { type FinancialStatements, type StatementsMessage, statementsOf } from "./books.js";
 import { line, oneOf, ownersMessage, refuse, whole } from "./checks.js";
+import type { LedgerName } from "./ledgers.js";
 import { dateOf, nanoseconds } from "./times.js";
 
 const SUMS = ["opening", "debits", "credits", "debitBalance", "creditBalance", "balance"] as const;
 
 /** Selects the accounts and the time of totals. All given filters apply. */
-export interface TotalsSearch {
+export interface TotalsSearch<Name extends LedgerName = number> {
   /** Only accounts with this name, or with this prefix if it ends in an asterisk. Case and accents matter. */
   name?: string;
   codes?: readonly number[];
-  /** The ledger's number. */
-  ledger?: number;
+  /** The ledger's number or code. */
+  ledger?: Name;
   /** The time of the totals, inclusive. The default is now. */
   at?: Date;
   /** The start of a period, inclusive. Earlier entries form `opening`. */

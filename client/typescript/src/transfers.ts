@@ -5,6 +5,7 @@ import { type Kind, KINDS, oneOf, refuse, type Texts, textsMessage, whole } from
 import { memberOf, tookEffect } from "./contract.js";
 import { Fault, type StatusMessage, toldBy } from "./faults.js";
 import { bytesOf, referenceBytes } from "./ids.js";
+import type { LedgerName } from "./ledgers.js";
 import { valueDateNanoseconds } from "./times.js";
 
 export const TRANSFER_FLAGS = [
@@ -14,8 +15,8 @@ export const TRANSFER_FLAGS = [
 
 export type TransferFlag = (typeof TRANSFER_FLAGS)[number];
 
-/** An instruction to move an amount from the debit account to the credit account. Ids are UUID strings. */
-export interface Transfer extends Texts {
+/** An instruction to move an amount from the debit account to the credit account. An id is a UUID, name:NAME or key:KEY~NAME. */
+export interface Transfer<Name extends LedgerName = number> extends Texts {
   /**
    * The idempotency key. Store it before posting and reuse it for retries, so that the money moves once. The default is
    * a new id.
@@ -25,8 +26,8 @@ export interface Transfer extends Texts {
   credit: string;
   /** The amount in minor units: 1250n is 12.50 EUR. See `minorUnits`. */
   amount: bigint;
-  /** The ledger's number. */
-  ledger: number;
+  /** The ledger's number or code. */
+  ledger: Name;
   /** The operation to perform. The default is POST. */
   kind?: Kind;
   /** Options such as LINKED, which makes this transfer and the next one take effect together or not at all. */
@@ -54,7 +55,7 @@ export interface Transfer extends Texts {
 }
 
 /** The original transfer to commit, release or reverse, as it was posted or as a search returned it. */
-export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledger">>;
+export type Followed<Name extends LedgerName = number> = Required<Pick<Transfer<Name>, "id" | "debit" | "credit" | "ledger">>;
 
 /** The own fields of a commit, release or reversal, such as its id and amount. */
 export type Follower = Partial<
@@ -62,13 +63,13 @@ export type Follower = Partial<
 >;
 
 /** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
-export function following(kind: Kind, followed: Followed, follower: Follower, amount: bigint): Transfer {
+export function following<Name extends LedgerName>(kind: Kind, followed: Followed<Name>, follower: Follower, amount: bigint): Transfer<Name> {
   const { id, debit, credit, ledger } = followed;
   return { amount, ...follower, debit, credit, ledger, kind, followed: id };
 }
 
 /** Returns a copy of the transfer that has the flag. */
-export function withFlag(transfer: Transfer, flag: TransferFlag): Transfer {
+export function withFlag<Name extends LedgerName>(transfer: Transfer<Name>, flag: TransferFlag): Transfer<Name> {
   return { ...transfer, flags: [...new Set([...(transfer.flags ?? []), flag])] };
 }
 
