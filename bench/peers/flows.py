@@ -39,6 +39,7 @@ from bench.harness.process_pool import LoadProcess
 from bench.harness.usage import read_each_tree_cpu_s
 from bench.options import at_least, parse_positive, resolve_program, subset_type
 from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, build_go_program, start_go_process
+from bench.peers.payment_ledger import PaymentConnector
 from bench.peers.postgres import FOLDER_MODE, Postgres, create_certificates
 from bench.peers.postgres_flows import POOL_CONNECTIONS, SESSION_OPTIONS, STATEMENTS, PostgresConnector, PostgresSystem
 from bench.tables import format_markdown_table
@@ -52,7 +53,8 @@ POSTGRESQL: Final = "PostgreSQL"
 FLOW_OPTIONS: Final = frozenset(
     ["flows", "groups", "clients", "callers", "processes", "history", "secure", "payer_during"]
 ) | {"router_processes", "beside", "beside_secure"}
-POSTGRES_CLIENTS: Final = dict.fromkeys(GO_CLIENTS, "pgx") | {"http": "asyncio"}
+ASYNCIO_PAYMENTS: Final = "asyncio-payments"
+POSTGRES_CLIENTS: Final = dict.fromkeys(GO_CLIENTS, "pgx") | {"http": "asyncio", ASYNCIO_PAYMENTS: "asyncio"}
 """The client of PostgreSQL with which a client of the engine is compared, if its name differs."""
 CONNECTIONS_PER_ROUTER_PROCESS: Final = 4
 FLOW_SECONDS: Final = 2.0
@@ -134,7 +136,7 @@ def add_flow_options(parser: argparse.ArgumentParser) -> None:
         help="compare only a wallet's flows, such as `card balance=4,fee`; without a mix: app",
     )
     add("--groups", nargs="+", type=at_least(1, 8), default=[1], help="one engine cluster per number of groups")
-    clients = list(dict.fromkeys([*GO_CLIENTS, *CLIENTS]))
+    clients = list(dict.fromkeys([*GO_CLIENTS, *CLIENTS, ASYNCIO_PAYMENTS]))
     add("--clients", type=subset_type("client", clients), default="grpc,grpc-transfers", help=",".join(clients))
     add("--callers", nargs="+", type=at_least(1, 10_000), default=[8, 64, 256], help="numbers of concurrent callers")
     add("--router-processes", type=at_least(1, ROUTER_PROCESSES_MAX), default=1, help="workers of each router")
@@ -250,6 +252,7 @@ def _start_engine(
     with suppress(RuntimeError):  # A cluster that stays busy is measured as it is.
         asyncio.run(wait_until_idle(servers))
     connectors: dict[str, Connector] = {"asyncio": client, "blocking": client._replace(is_blocking=True), PAYER: client}
+    connectors[ASYNCIO_PAYMENTS] = PaymentConnector(client)
     if servers.gateway_url is not None:
         connectors["http"] = HttpConnector(servers.gateway_url, LEDGER_DEFAULT, LEDGER_SCALE, TIMEOUT_S)
     connection = {"Address": servers.router, "LedgerCode": LEDGER_DEFAULT, "Ledger": cluster.ledger}

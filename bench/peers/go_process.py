@@ -1,4 +1,4 @@
-"""Builds and runs the load process in `go/`, which sends flows through generated stubs or through pgx."""
+"""Builds and runs the load process in `go/`, which sends flows through generated stubs, the Go client or pgx."""
 
 import os
 import random
@@ -21,8 +21,8 @@ from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS
 from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, BalanceChanges, Wallet
 from bench.harness.process_pool import LoadProcess
 
-GO_CLIENTS: Final = ("grpc", "grpc-posting", "grpc-transfers")
-"""PaymentService, the payments of PostingService, and legs that the caller builds for PostTransfers."""
+GO_CLIENTS: Final = ("grpc", "grpc-posting", "grpc-transfers", "go-payments")
+"""PaymentService, the payments of PostingService, legs that the caller builds for PostTransfers, and the Go client."""
 GO_FLOWS: Final = (
     *("balance", "lookup", "recent", "post", "described", "declined", "fee", "card", "promo", "refund"),
     *("basket", "promo-card"),

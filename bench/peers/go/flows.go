@@ -83,9 +83,11 @@ func (w *wallet) connect(settings connection) {
 	case "postgresql":
 		w.ledger = connectPostgreSQL(settings)
 	case "grpc":
-		w.ledger = payments{connectEngine(settings), false}
+		w.ledger = payments{engine: connectEngine(settings)}
 	case "grpc-posting":
-		w.ledger = payments{connectEngine(settings), true}
+		w.ledger = payments{engine: connectEngine(settings), usesPostingService: true}
+	case "go-payments":
+		w.ledger = connectClient(settings)
 	case "grpc-transfers":
 		w.ledger = transfers{connectEngine(settings)}
 	default:

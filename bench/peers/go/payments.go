@@ -1,10 +1,13 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
 
+	"postingengine"
 	api "postingengine/v1"
 )
 
@@ -13,6 +16,8 @@ import (
 type payments struct {
 	*engine
 	usesPostingService bool
+	// client sends the payments instead of the stubs, unless it is nil.
+	client *postingengine.Client
 }
 
 func formatID(value id) string {
@@ -39,6 +44,13 @@ func (p payments) build(main leg, capped ...leg) (*api.Payment, *api.Payment_Pay
 
 // send returns the legs of a payment, or nil if the payment was refused.
 func (p payments) send(payment *api.Payment) []*api.PaymentLeg {
+	if p.client != nil {
+		result, err := p.client.PostPayment(context.Background(), payment, postingengine.PaymentOptions{})
+		if errors.Is(err, postingengine.ErrRefused) {
+			return nil
+		}
+		return must(result, err).Legs
+	}
 	request := &api.PostPaymentsRequest{Payments: []*api.Payment{payment}}
 	var response *api.PostPaymentsResponse
 	if p.usesPostingService {
