@@ -11,8 +11,8 @@ from typing import Final, TypeAlias, cast
 from postingengine.common.faults import invalid, wrong_type
 from postingengine.common.id_bytes import ID_BYTES
 
-Id: TypeAlias = bytes | uuid.UUID | int
-"""An id as 16 bytes, a `uuid.UUID`, or an int from 0 to 2^128-1 that is converted in big-endian order."""
+Id: TypeAlias = bytes | uuid.UUID | int | str
+"""An id as 16 bytes, a `uuid.UUID`, "name:NAME", "key:KEY~NAME", or a big-endian int from 0 to 2^128-1."""
 
 NO_ID: Final = bytes(ID_BYTES)
 
@@ -41,7 +41,12 @@ def as_id(value: Id, field: str = "id") -> bytes:
         if 0 <= value < 1 << 128:
             return value.to_bytes(ID_BYTES, "big")
         raise invalid(f"{field} is {value}; as an int it must be from 0 to 2^128-1", field)
-    advice = ". Convert a name with id_of_name" if isinstance(value, str) else ""
+    if isinstance(value, str) and value.startswith(NAMED_PREFIXES):
+        try:
+            return parse_named_id(value).bytes
+        except ValueError as error:
+            raise invalid(f"{field} is not a valid name: {error}", field) from None
+    advice = ". Write a name as name:NAME, or convert it with id_of_name" if isinstance(value, str) else ""
     raise wrong_type(f"{field} is a {type(value).__name__}; it must be 16 bytes, a uuid.UUID or an int{advice}", field)
 
 

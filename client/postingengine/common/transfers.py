@@ -281,7 +281,7 @@ def pack(
             amount & _MASK_64,
             amount >> 64,
             followed if followed is NO_ID else as_id(followed, "followed"),
-            reference if reference is NO_ID else as_id(reference, "reference"),  # type: ignore[arg-type]
+            reference if reference is NO_ID else as_id(reference, "reference"),
             effective_at if effective_at == 0 else time_ns(effective_at, "effective_at"),
             0,
             ledger,

@@ -2,21 +2,24 @@
 
 from collections.abc import Sequence
 
-from postingengine.common import wire
 from postingengine.common.faults import ErrorStatus, Fault
 from postingengine.common.spelling import parse_id
 from postingengine.faults import decode_status, fault_of
-from postingengine.messages import log_index_pairs
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import Attempts
+from postingengine.sending.shared_payments import SharedPayments, call_payments
 from postingengine.sending.stream import AttemptFailed
-from postingengine.v1.payment_pb2 import Payment, PaymentResult, PostPaymentsRequest, PostPaymentsResponse
+from postingengine.v1.payment_pb2 import Payment, PaymentResult, PostPaymentsRequest
 
 
 class PaymentCall:
     """The payments of one call, with the results that they have so far."""
 
-    def __init__(self, payments: Sequence[Payment], *, dry_run: bool, with_balances: bool) -> None:
+    def __init__(
+        self, payments: Sequence[Payment], shared: SharedPayments | None, *, dry_run: bool, with_balances: bool
+    ) -> None:
+        """The first attempt of a single payment goes through `shared`, unless that is None."""
+        self._shared = shared if len(payments) == 1 and not dry_run else None
         self._payments, self._is_dry_run, self._with_balances = payments, dry_run, with_balances
         self._results = dict[int, PaymentResult | Fault]()
         self.log_indexes = list[tuple[int, int]]()
@@ -50,10 +53,17 @@ class PaymentCall:
             with_balances=self._with_balances,
             attempt=number,
         )
-        data = await endpoint.call(wire.POST_PAYMENTS, request.SerializeToString(), timeout_s)
-        response = PostPaymentsResponse.FromString(data)
-        self.log_indexes += log_index_pairs(response.log_indexes)
-        for index, result in zip(indexes, response.results, strict=True):
+        if self._shared is None or number > 1:
+            results, log_indexes = await call_payments(endpoint, request.SerializeToString(), timeout_s)
+        elif isinstance(reply := await self._shared.send(endpoint, request, timeout_s), ErrorStatus):
+            attempts.may_be_logged |= reply.may_be_logged
+            attempts.count += 1
+            await self._attempt(attempts, endpoint, attempts.count, min(timeout_s, attempts.left_s()))
+            return
+        else:
+            results, log_indexes = reply
+        self.log_indexes += log_indexes
+        for index, result in zip(indexes, results, strict=True):
             if not result.HasField("fault"):
                 self._results[index] = result
             elif (status := decode_status(result.fault)).is_transient:
