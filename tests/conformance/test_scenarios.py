@@ -95,12 +95,14 @@ def variables(cluster: Cluster, accounts: Accounts, observer: Client, scenario: 
     "conditions",
     "schemes",
     "whole_payments",
+    "names",
+    "backward_refunds",
 )
 def test_scenario(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)
 
 
-@for_each_scenario("payments", "options", "faults", clients=["java_futures"])
+@for_each_scenario("payments", "options", "faults", "backward_refunds", clients=["java_futures"])
 def test_scenario_with_futures(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)
 

@@ -151,3 +151,39 @@
         payment: {id: $fill, ledger: EUR, amount: 3.00, pay: {sources: [$alice], destinations: [{account: $empty, cap: 1.00}, {account: $shop}]}}
       replayed: true
     - balances: {$shop: 9.50, $alice: 22.33}
+
+- name: concurrent payments each get their own result
+  steps:
+    - *fund
+    - together:
+        - {post_payment: {payment: {id: $new, ledger: EUR, amount: 1.00, pay: &gift {sources: [$bank], destinations: [{account: $shop}]}}}}
+        - post_payment: {payment: {id: $new, ledger: EUR, amount: 2.00, pay: *gift}, balances: true}
+          expect: {outcome: POSTED, legs: [{amount: 2.00, debit_balance: "~."}]}
+        - {post_payment: {payment: {id: $new, ledger: EUR, amount: 4.00, pay: *gift}, dry_run: true}}
+        - {post_payment: {payment: {id: $new, ledger: EUR, amount: 99.00, pay: *sale}}, expect: {outcome: INSUFFICIENT_FUNDS}}
+        - {post_payment: {payment: {id: $new, ledger: EUR, amount: 0.00, pay: *gift}}, expect: {error: invalid}}
+        - {post_payment: {payment: {id: $same, ledger: EUR, amount: 0.50, pay: *gift}}, expect: {id: $same, outcome: POSTED}}
+      copies: 12
+    - balances: {$shop: 36.50, $alice: 30.00}
+
+- name: a basket is committed, released and refunded per destination
+  steps:
+    - *fund
+    - post_payment:
+        payment: &basket
+          id: $basket
+          ledger: EUR
+          pay:
+            sources: [$alice]
+            destinations: [{account: $shop, amount: 20.00, fees: [{account: $bank, percent: 2.9, fixed: 0.25}]}, {account: $empty, amount: 5.00}]
+            reserve: true
+      expect: {amount: 25.00, legs: [{amount: 19.17}, {amount: 0.83}, {amount: 5.00}]}
+    - {post_payment: {payment: *basket}, expect: {status: RESERVED}, only: [go, java, typescript]}
+    - post_payment: {payment: {id: $new, commit: {payment: $basket, destinations: [{account: $shop, amount: all}]}}}
+      expect: {amount: 20.00}
+    - post_payment: {payment: {id: $new, partial_release: {payment: $basket, destinations: [{account: $empty, amount: all}]}}}
+      expect: {amount: 5.00}
+    - post_payment: {payment: {id: $new, refund: {payment: $basket, destinations: [{account: $shop, amount: 4.00, keep_fees: true}]}}}
+    - get_payment: {id: $basket}
+      expect: {destinations: [{account: $shop, posted: 20.00, refundable: 16.00}, {account: $empty, released: 5.00}]}
+    - balances: {$shop: 15.17, $alice: [14.00, 14.00]}

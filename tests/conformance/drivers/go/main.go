@@ -359,6 +359,9 @@ func (c command) refund(ctx context.Context) (object, error) {
 		}
 		legs = append(legs, chain...)
 	}
+	if c.RefundedBefore == "" {
+		return c.postLegs(ctx)(pe.RefundBackwards(c.ID, legs, pe.Decimal(c.Amount), nil, nil))
+	}
 	if c.FindsAttempt || c.Backwards {
 		earlierAttempt, err := client.GetChain(ctx, c.ID)
 		if err != nil && !errors.Is(err, pe.ErrNotFound) {

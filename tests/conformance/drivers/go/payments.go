@@ -13,7 +13,7 @@ import (
 	pb "postingengine/v1"
 )
 
-var enumPrefixPattern = regexp.MustCompile(`"(OUTCOME|TRANSFER_KIND|PAYMENT_STATUS)_`)
+var enumPrefixPattern = regexp.MustCompile(`"(OUTCOME|TRANSFER_KIND|PAYMENT_STATUS|RESULT_STATUS)_`)
 
 func (c command) postPayment(ctx context.Context) (object, error) {
 	result, err := client.PostPayment(ctx, parsePayment(c.Payment), c.paymentOptions())

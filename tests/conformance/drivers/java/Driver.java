@@ -2,6 +2,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.gson.Gson;
 import com.google.gson.GsonBuilder;
+import com.google.gson.JsonDeserializer;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.annotations.SerializedName;
@@ -457,6 +458,10 @@ public class Driver {
     List<Result> refund() {
       List<StoredTransfer> legs = Stream.concat(Stream.of(leg), otherChains.stream())
           .flatMap(anyLeg -> client.getChain(Ids.parse(anyLeg)).stream()).toList();
+      if (refundedBefore == null) {
+        List<Transfer> reversals = Refunds.backwards(Ids.parse(id), legs, amount, BigDecimal.ZERO, null);
+        return async ? await(client.postChainAsync(reversals)) : client.postChain(reversals);
+      }
       if (findsAttempt || backwards) {
         List<StoredTransfer> earlierAttempt =
             client.getTransfer(Ids.parse(id)).isPresent() ? client.getChain(Ids.parse(id)) : List.of();
@@ -555,7 +560,9 @@ public class Driver {
 
   public static void main(String[] arguments) throws IOException {
     async = List.of(arguments).contains("futures");
-    Gson json = new GsonBuilder().serializeNulls().create();
+    Gson json = new GsonBuilder()
+        .registerTypeAdapter(UUID.class, (JsonDeserializer<UUID>) (text, type, context) -> Ids.parse(text.getAsString()))
+        .serializeNulls().create();
     BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     PrintStream responses = new PrintStream(System.out, true, UTF_8);
     for (String line; (line = commands.readLine()) != null; ) {
@@ -669,7 +676,7 @@ public class Driver {
     if (value instanceof Message message) {
       return formatMessage(message);
     } else if (value instanceof EnumValueDescriptor member) {
-      return member.getName().replaceFirst("^(OUTCOME|TRANSFER_KIND|PAYMENT_STATUS)_", "");
+      return member.getName().replaceFirst("^(OUTCOME|TRANSFER_KIND|PAYMENT_STATUS|RESULT_STATUS)_", "");
     }
     return value instanceof List<?> items ? items.stream().map(Driver::formatValue).toList() : value;
   }

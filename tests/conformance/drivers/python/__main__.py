@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -49,15 +50,15 @@ from postingengine import (
     whole_units,
     with_conditions,
 )
-from postingengine.common.ids import NAMED_PREFIXES, parse_named_id
+from postingengine.common.ids import NAMED_PREFIXES
 from tests.conformance.drivers.python.payments import format_payment, parse_payment
 
 Json = dict[str, Any]
 SCALE = 2
 
 
-def parse_id(text: str) -> uuid.UUID:
-    return parse_named_id(text) if text.startswith(NAMED_PREFIXES) else uuid.UUID(text)
+def parse_id(text: str) -> uuid.UUID | str:
+    return text if text.startswith(NAMED_PREFIXES) else uuid.UUID(text)
 
 
 def parse_flags(names: list[str]) -> Flag:
@@ -147,6 +148,7 @@ class Commands:
     client: Client | None = None
 
     def respond(self, command: Json) -> Json:
+        time.sleep(command.pop("delay_ms", 0) / 1000)
         try:
             return getattr(self, command.pop("op"))(**command)
         except Fault as fault:
@@ -211,8 +213,9 @@ class Commands:
         requests = [fields.pop("balances", False) for fields in transfers]
         return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers], balances=any(requests))
 
-    def post_payment(self, payment: Json, **options: bool) -> Json:
-        return format_payment(self.client.post_payment(parse_payment(payment), **options))
+    def post_payment(self, payment: Json, timeout_ms: int | None = None, **options: bool) -> Json:
+        timeout_s = timeout_ms and timeout_ms / 1000
+        return format_payment(self.client.post_payment(parse_payment(payment), timeout_s=timeout_s, **options))
 
     def post_payments(self, payments: list[Json], **options: bool) -> Json:
         results = self.client.post_payments(map(parse_payment, payments), **options)
@@ -271,9 +274,11 @@ class Commands:
         ]
         return self._post_chain(key_legs(legs) if options.get("keyed_legs") else legs)
 
-    def refund(self, id: str, leg: str, amount: str, refunded_before: str, **fields: Any) -> Json:
+    def refund(self, id: str, leg: str, amount: str, refunded_before: str | None = None, **fields: Any) -> Json:
         chains = [leg, *fields.pop("other_chains", ())]
         legs = [stored for any_leg in chains for stored in self.client.chain(parse_id(any_leg))]
+        if refunded_before is None:
+            return self._post_chain(refund_backwards(legs, Decimal(amount), id=parse_id(id), scale=SCALE))
         before, attempt = Decimal(refunded_before), None
         if fields.pop("finds_attempt", False):
             attempt = self.client.chain(parse_id(id)) if any(self.client.transfers([parse_id(id)])) else []

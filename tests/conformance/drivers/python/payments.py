@@ -7,32 +7,60 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 
-from postingengine import AMOUNT_ALL, Adjust, Commit, Condition, Destination, Flag, Part, Pay, Payment, Refund, Release
+from postingengine import (
+    AMOUNT_ALL,
+    Adjust,
+    BasketItem,
+    Commit,
+    Condition,
+    Destination,
+    DestinationAmount,
+    Fee,
+    Flag,
+    Part,
+    Pay,
+    Payment,
+    Refund,
+    Release,
+)
 
 Json = dict[str, Any]
-ACTIONS = {"pay": Pay, "commit": Commit, "release": Release, "adjust": Adjust, "refund": Refund}
+ACTIONS = {
+    "pay": Pay,
+    "commit": Commit,
+    "release": Release,
+    "adjust": Adjust,
+    "refund": Refund,
+    "partial_release": Release,
+}
 
 
 def parse_payment(payment: Json) -> Payment:
     (name,) = payment.keys() & ACTIONS
     arguments = _parse_fields(payment)
-    return Payment(ACTIONS[name](**_parse_fields(arguments.pop(name))), **arguments)
+    action = _parse_fields(arguments.pop(name))
+    if "destinations" in action:
+        parse = _parse_destination if name == "pay" else DestinationAmount
+        action["destinations"] = [parse(**_parse_fields(item)) for item in action["destinations"]]
+    return Payment(ACTIONS[name](**action), **arguments)
 
 
 def _parse_fields(message: Json) -> Json:
     parsers = dict.fromkeys(("id", "payment", "account", "via"), uuid.UUID)
-    parsers |= dict.fromkeys(("share", "percent", "cap", "at_least", "at_most", "refunded_before"), Decimal)
+    parsers |= dict.fromkeys(("share", "percent", "cap", "fixed", "at_least", "at_most", "refunded_before"), Decimal)
     parsers |= {
         "amount": lambda text: AMOUNT_ALL if text == "all" else Decimal(text),
         "sources": lambda ids: list(map(uuid.UUID, ids)),
-        "destinations": lambda items: [_parse_destination(_parse_fields(item)) for item in items],
+        "fees": lambda items: [Fee(**_parse_fields(item)) for item in items],
         "conditions": lambda items: [Condition(**_parse_fields(item)) for item in items],
         "flags": lambda names: Flag(sum(Flag[name.removeprefix("TRANSFER_FLAG_")] for name in names)),
     }
     return {name: parsers[name](value) if name in parsers else value for name, value in message.items()}
 
 
-def _parse_destination(item: Json) -> Part | Destination:
+def _parse_destination(**item: Any) -> Part | Destination | BasketItem:
+    if "amount" in item:
+        return BasketItem(**item)
     return Part(**item) if item.keys() & {"share", "percent"} else Destination(item["account"], item.get("cap"))
 
 

@@ -5,19 +5,13 @@ import { createInterface } from "node:readline";
 import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
-import { Fault, formatAmount, idFor, idOfKeyedName, idOfName, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
+import { Fault, formatAmount, idFor, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
 import { amountsMoved, refundBackwards, refundInProportion, splitByPercentages, splitByShares, withConditions } from "posting-engine-client";
 
-const LEDGERS = { EUR: 1 };
 const SCALE = 2;
 
 let connected;
 
-const parseId = (text) => {
-  const keyed = /^key:([^~]*)~(.*)$/s.exec(text);
-  if (keyed) return idOfKeyedName(keyed[1], keyed[2]);
-  return text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text;
-};
 const format = (minor) => formatAmount(minor, SCALE);
 const formatTime = (date) => date?.toISOString().replace(/\.\d+/, "");
 const parseBalance = (text) => text && (text.startsWith("-") ? -minorUnits(text.slice(1), SCALE) : minorUnits(text, SCALE));
@@ -40,11 +34,11 @@ function formatRevision({ version, askedBy, created, change: { id, ...settings }
 
 function parseTransfer({ id, debit, credit, amount, ledger, reference, description, metadata, effective_at, balances, linked, flags = [] }) {
   return {
-    id: parseId(id),
-    debit: parseId(debit),
-    credit: parseId(credit),
+    id,
+    debit,
+    credit,
     amount: minorUnits(amount, SCALE),
-    ledger: LEDGERS[ledger],
+    ledger,
     referenceText: reference,
     description,
     metadata,
@@ -55,7 +49,7 @@ function parseTransfer({ id, debit, credit, amount, ledger, reference, descripti
 }
 
 function postDependent(client, { op, id, original, amount }) {
-  return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
+  return client[op](parseTransfer(original), { id, ...(amount && { amount: minorUnits(amount, SCALE) }) });
 }
 
 function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining, ...rest }) {
@@ -123,7 +117,7 @@ const commandsFor = (client) => ({
   },
   create_account({ id, ledger, no_overdraft, metadata, owner, ...controls }) {
     const flags = no_overdraft ? ["DEBITS_MUST_NOT_EXCEED_CREDITS"] : [];
-    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata, owner, ...parseControls(controls) });
+    return client.createAccount({ id, ledger, flags, metadata, owner, ...parseControls(controls) });
   },
   async update_account({ id, account, description, metadata, frozen, closed, redact, no_overdraft, owner, ...controls }) {
     const addBalanceLimit = no_overdraft ? "DEBITS_MUST_NOT_EXCEED_CREDITS" : undefined;
@@ -181,11 +175,14 @@ const commandsFor = (client) => ({
     const shares = parts.map(({ credit, share }) => [credit, share]);
     const amounts = (by === "shares" ? splitByShares : splitByPercentages)(minorUnits(amount, SCALE), shares, { remainderTo: remainder_to });
     const legs = [...amounts].map(([credit, part], index) => {
-      return { id: index ? legId(id, String(index)) : id, debit, credit, amount: part, ledger: LEDGERS[ledger] };
+      return { id: index ? legId(id, String(index)) : id, debit, credit, amount: part, ledger };
     });
     return { results: await client.postChain(keyed_legs ? keyLegs(legs) : legs) };
   },
   async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, backwards, metadata, keyed_legs }) {
+    if (refunded_before === undefined) {
+      return { results: await client.postChain(refundBackwards(await client.chain(leg), minorUnits(amount, SCALE), { id })) };
+    }
     const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
     const chains = await Promise.all([leg, ...other_chains].map((anyLeg) => client.chain(anyLeg)));
     if (finds_attempt) options.earlierAttempt = (await client.transfers([id]))[0] ? await client.chain(id) : [];
@@ -193,11 +190,11 @@ const commandsFor = (client) => ({
     return { results: await client.postChain((keyed_legs ? keyLegs(reversals) : reversals).map((reversal) => ({ ...reversal, metadata }))) };
   },
   annotate({ id, original, set, remove, expected_version, redact }) {
-    return client.annotate({ id: parseId(id), transfer: parseId(original.id), set, remove, expectedVersion: expected_version, redact });
+    return client.annotate({ id, transfer: original.id, set, remove, expectedVersion: expected_version, redact });
   },
-  annotation_history: async ({ id }) => ({ changes: ((await client.history(parseId(id))).annotationChanges ?? []).map(formatChange) }),
+  annotation_history: async ({ id }) => ({ changes: ((await client.history(id)).annotationChanges ?? []).map(formatChange) }),
   async balance({ account, consistency }) {
-    const [balance] = await client.balances([parseId(account)], { stale: consistency === "stale", partial: consistency === "partial" });
+    const [balance] = await client.balances([account], { stale: consistency === "stale", partial: consistency === "partial" });
     return { balance: balance ? { ...balance, left_today: balance.debitAllowance?.leftToday ?? null } : null };
   },
   balance_at: async ({ account, at, basis }) => ({ posted: await client.balanceAt(account, new Date(at), { basis }) }),
@@ -253,16 +250,16 @@ const commandsFor = (client) => ({
     return Object.fromEntries(Object.entries(reads).map(([name, read]) => [name, "isUnordered" in read]));
   },
   async lookup({ id, account }) {
-    const [found] = await client.transfers([parseId(id)], { account });
+    const [found] = await client.transfers([id], { account });
     return { transfer: found ? formatStored(found) : null };
   },
   async lookup_chain({ id }) {
-    const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
+    const legs = await client.chain(id).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
     return { transfers: legs && legs.map(formatStored) };
   },
-  amounts_moved: async ({ id }) => ({ amounts: [...amountsMoved(await client.chain(parseId(id))).values()].map(format) }),
+  amounts_moved: async ({ id }) => ({ amounts: [...amountsMoved(await client.chain(id)).values()].map(format) }),
   async search({ account, reference, metadata, code, since, only_refusals, annotations, flags, caller, owners }) {
-    const byKey = account ? { account: parseId(account), onlyRefusals: only_refusals } : { referenceText: reference, metadata };
+    const byKey = account ? { account, onlyRefusals: only_refusals } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
     return { transfers: await collect(client.findTransfers({ ...criteria, annotations, flags, caller, owners }), formatStored) };
   },
@@ -270,7 +267,7 @@ const commandsFor = (client) => ({
     const formatAccount = ([id, , { name = "", description, metadata = {}, debitBlock = "", creditBlock = "", balanceMax, redacted, owner = "" }]) => {
       return { id, name, description, metadata, owner, ...formatControls({ debitBlock, creditBlock, balanceMax, redacted }) };
     };
-    const bounds = { ledger: LEDGERS[ledger], balanceMin: parseBalance(balance_min), balanceMax: parseBalance(balance_max) };
+    const bounds = { ledger, balanceMin: parseBalance(balance_min), balanceMax: parseBalance(balance_max) };
     return { accounts: await collect(client.findAccounts({ name, metadata, statuses, overdrawn, owners, ...bounds }), formatAccount) };
   },
   async account_history({ account, newest_first }) {
@@ -284,10 +281,10 @@ const commandsFor = (client) => ({
     return { ledgers: ledgers.map(formatTotal), codes: codes?.map(formatTotal) };
   },
   async statement({ account, newest_first, omit_zero }) {
-    return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first, omitZero: omit_zero }), formatEntry) };
+    return { entries: await collect(client.statement(account, { newestFirst: newest_first, omitZero: omit_zero }), formatEntry) };
   },
   async events({ account, owners, count, cursor, kind = "POST", subscription }) {
-    const events = client.events({ from: cursor ?? new Date(0), accounts: account && [parseId(account)], owners, kinds: [kind], subscription });
+    const events = client.events({ from: cursor ?? new Date(0), accounts: account && [account], owners, kinds: [kind], subscription });
     const formatEvent = ({ id, kind, amount, metadata = kind === "POST" ? {} : null, newDescription = null, adjustedBy, controls, cursor, ...rest }) => {
       const { eventId, description = "", flags, askedBy, redacted = false, followed, annotation, owner = "" } = rest;
       const details = { event_id: eventId, description, owner, flags, caller: askedBy, redacted, original: followed, annotation: annotation ? formatChange(annotation) : null };
