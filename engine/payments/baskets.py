@@ -10,10 +10,10 @@ from fractions import Fraction
 from typing import Final, NamedTuple
 
 from engine.payments.new_legs import BALANCING_FLAGS
-from engine.payments.terms import Basket, FeeRule, Payee, Terms
-from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
+from engine.payments.terms import Basket, FeeRule, Payee, Terms, convert_field
+from postingengine.common.amounts import AMOUNT_ALL, Amount, whole_units
 from postingengine.common.destinations import LEGS_MAX
-from postingengine.common.faults import InvalidItem, invalid
+from postingengine.common.faults import invalid
 from postingengine.common.ids import as_id
 from postingengine.common.payments import BasketItem, DestinationAmount, Pay, Payment
 
@@ -125,11 +125,7 @@ def _add_once(accounts: set[bytes], account: bytes, field: str) -> None:
 
 
 def _convert_amount(amount: Amount, scale: int, field: str) -> int:
-    try:
-        units = minor_units(amount, scale)
-    except InvalidItem as error:
-        raise invalid(f"{field} is invalid: {error.told.message}", field, error.told.reason) from None
-    if not units:
+    if not (units := convert_field(amount, scale, field)):
         raise invalid(f"{field} must be above zero; got 0", field)
     return units
 

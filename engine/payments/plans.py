@@ -13,7 +13,7 @@ import msgspec
 from engine.messages.row_results import Rows, join_rows
 from engine.payments.baskets import parse_named_amounts
 from engine.payments.request_fields import Row, add_texts, convert_amount, convert_conditions
-from postingengine.common.amounts import minor_units
+from engine.payments.terms import convert_field
 from postingengine.common.ids import as_id
 from postingengine.common.ledgers import Ledger
 from postingengine.common.payments import Adjust, Commit, Pay, Payment, Refund, Release
@@ -104,7 +104,11 @@ def describe_change(payment: Payment, ledger: Ledger) -> Change:
     """Return the identity of a later request. Raises `InvalidItem`."""
     action, expected, timeout_s = payment.action, "", 0
     if isinstance(action, Adjust):
-        expected = "" if action.expected_total is None else str(minor_units(action.expected_total, ledger.scale))
+        expected = (
+            ""
+            if action.expected_total is None
+            else str(convert_field(action.expected_total, ledger.scale, "expected_total"))
+        )
         timeout_s = action.expires_after_s
     refund_options = (action.backwards, action.up_to_available) if isinstance(action, Refund) else (False, False)
     details: list[object] = [

@@ -9,6 +9,7 @@ import msgspec
 
 from engine.messages.row_results import Rows
 from engine.messages.texts import TextRefused, Texts, register_texts
+from engine.payments.terms import convert_field
 from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units
 from postingengine.common.conditions import Condition, with_conditions
 from postingengine.common.faults import invalid
@@ -59,13 +60,18 @@ def convert_conditions(payment: Payment, ledger: Ledger) -> list[Condition]:
     if not payment.conditions:
         return []
 
-    def convert(bound: Amount | None) -> int | None:
+    def convert(bound: Amount | None, field: str) -> int | None:
         if isinstance(bound, Decimal):
-            return minor_units(bound.copy_abs(), ledger.scale) * (-1 if bound < 0 else 1)
+            return convert_field(bound.copy_abs(), ledger.scale, field) * (-1 if bound < 0 else 1)
         return bound
 
     return [
-        replace(item, at_least=convert(item.at_least), at_most=convert(item.at_most)) for item in payment.conditions
+        replace(
+            item,
+            at_least=convert(item.at_least, f"conditions[{index}].at_least"),
+            at_most=convert(item.at_most, f"conditions[{index}].at_most"),
+        )
+        for index, item in enumerate(payment.conditions)
     ]
 
 

@@ -14,9 +14,9 @@ from typing import Final
 import msgspec
 
 from engine.payments.stored_legs import Leg
-from postingengine.common.amounts import AMOUNT_ALL, minor_units
+from postingengine.common.amounts import AMOUNT_ALL, Amount, minor_units
 from postingengine.common.destinations import Destination
-from postingengine.common.faults import invalid
+from postingengine.common.faults import InvalidItem, invalid
 from postingengine.common.ids import Id, as_id, copy_placement_key, has_placement_key
 from postingengine.common.leg_ids import hash_label
 from postingengine.common.money_flow import MoneyFlow, sort_by_destination, sort_by_money_flow
@@ -98,6 +98,14 @@ def name_stored_terms(legs: Sequence[Leg]) -> bytes:
     return name_terms((leg.debit, leg.credit, leg.amount) for leg in legs)
 
 
+def convert_field(amount: Amount, scale: int, field: str) -> int:
+    """Return a further amount of a request in minor units. Raises `InvalidItem`, naming `field`."""
+    try:
+        return minor_units(amount, scale)
+    except InvalidItem as error:
+        raise invalid(f"{field} is invalid: {error.told.message}", field, error.told.reason) from None
+
+
 def parse_terms(pay: Pay, amount: int, scale: int) -> Terms:
     """Return the terms of a new payment of `amount` minor units, without its legs. Raises `InvalidItem`."""
     if Part in map(type, pay.destinations):
@@ -106,10 +114,10 @@ def parse_terms(pay: Pay, amount: int, scale: int) -> Terms:
         payees = [Payee(account, str(weight)) for account, weight in weights]
     else:
         payees = [
-            Payee(get_account(item), "", str(minor_units(item.cap, scale)))
+            Payee(get_account(item), "", str(convert_field(item.cap, scale, f"destinations[{index}].cap")))
             if isinstance(item, Destination) and item.cap is not None
             else Payee(get_account(item))
-            for item in pay.destinations
+            for index, item in enumerate(pay.destinations)
         ]
     return Terms(str(amount), tuple(map(as_id, pay.sources)), tuple(payees), b"" if pay.via is None else as_id(pay.via))
 

@@ -196,6 +196,7 @@ def test_concurrent_backward_refunds_end_like_one_refund_of_their_sum(on_cluster
         (follow("release", "c", "f1", "1"), "VALUE_OUT_OF_RANGE amount"),
         (pay("p", "all", "cash", "shop"), "VALUE_OUT_OF_RANGE amount"),
         (pay("p", "1.001", "cash", "shop"), "AMOUNT_INEXACT amount"),
+        (pay("p", "1", "cash", "fees:cap=0.001 shop"), "AMOUNT_INEXACT destinations[0].cap"),
         (pay("p", "1e3", "cash", "shop"), "FIELD_INVALID amount"),
         (pay("p", "1", "cash", "fees shop"), "FIELD_INVALID destinations[0]"),
         (pay("p", "1", "cash", "loan:debt"), "FIELD_INVALID destinations[0].debt"),

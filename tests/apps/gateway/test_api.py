@@ -430,7 +430,6 @@ def test_a_payment_names_the_condition_that_is_invalid_or_has_refused_it(books: 
         assert books.post(path, refund, status)["field"] == field
 
 
-@pytest.mark.xfail(strict=True, reason="the server names the field `amount` for an inexact bound")
 def test_a_payment_names_the_condition_whose_bound_is_inexact(books: Books) -> None:
     refund = {
         "id": books.id("refund"),
