@@ -166,7 +166,7 @@ class LegResult(NamedTuple):
     """The transfer's position in the journal of `group`."""
     replayed: bool
     moved: int | None = None
-    """The amount that moved, or None in a history of an earlier release."""
+    """The amount that moved, or None if the history does not record it."""
 
 
 class ObservedBalance(NamedTuple):
@@ -187,7 +187,7 @@ class ObservedBalance(NamedTuple):
     has_texts: bool = False
     """Whether the account had a name, a description or metadata."""
     group: int | None = None
-    """The account's home group, or None in a history of an earlier release."""
+    """The account's home group, or None if the history does not record it."""
     version: int = 0
 
 

@@ -101,7 +101,7 @@ def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
         lines, values = dict[str, int](), dict[str, Any]()
         for key, value in node.value:
             name, line = str(key.value), key.start_mark.line + 1
-            # Scripts for earlier releases append `unique_ids: true` to a file in which `init` now writes that line.
+            # A setup script may append `unique_ids: true` to a file in which `init` has written that line.
             if name in lines and not (name == "unique_ids" and value.value == values[name]):
                 yield f"{name} is set twice, in lines {lines[name]} and {line}; keep one of them"
             lines[name], values[name] = line, value.value
@@ -747,8 +747,8 @@ def get_effective_roles(config: ClusterConfig, settings: Settings) -> Roles:
     """Return the roles by which a replica must check its callers.
 
     These are the logged roles, except in a cluster that began without TLS, has it now, and has never changed its roles.
-    That cluster enforces roles like a new secure cluster. A cluster of release 0.4.0 or earlier began without any
-    grant, and keeps its policy because its callers may have no roles.
+    That cluster enforces roles like a new secure cluster. A cluster whose log began without any grant keeps its
+    policy, because its callers may have no roles.
     """
     if not settings.roles.version and settings.roles.grants and requires_tls(config):
         return _build_initial_roles(settings.cluster_id, is_enforced=True)

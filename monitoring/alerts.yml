@@ -252,7 +252,7 @@ groups:
   - name: posting-engine-business
     interval: 1m
     rules:
-      # The current share counts refusals, because a router of 0.2.2 has no series for `posted` until it posts.
+      # The current share counts refusals, because a router may have no series for `posted` until it posts.
       - alert: PostingEngineApprovalRateDropped
         expr: |
           1 - sum by (cluster) (increase(posting_engine_router_transfers_total{outcome!="posted"}[15m]))

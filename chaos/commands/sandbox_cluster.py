@@ -37,7 +37,7 @@ HOT_ACCOUNTS_CONFIG: Final = f"""
   {{policy: automatic, window_s: 2, share_percent_min: 5, transfers_per_s_min: 1, windows_min: 2, accounts_max: 4}}
 """
 _NAMESPACE_ADDRESS: Final = re.compile(r"\b10\.77\.0\.\d+\b")
-"""An address in the sandbox of an earlier release, whose replicas ran in network namespaces."""
+"""An address in a stored sandbox whose replicas were configured for network namespaces."""
 
 
 class SandboxCluster(NamedTuple):

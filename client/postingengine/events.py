@@ -243,7 +243,7 @@ class Event(Extended, _Event):
 
     @property
     def cluster_id(self) -> str:
-        """The id of the cluster that logged the event, which a restore keeps. It is "" from an earlier release."""
+        """The id of the cluster that logged the event, which a restore keeps. It is "" if the server omits it."""
         return self._origin.cluster_id
 
     @property

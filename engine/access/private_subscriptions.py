@@ -1,8 +1,8 @@
 """Gives each caller that may not read all accounts its own names for subscriptions.
 
 The engine stores such a subscription under its name plus a suffix for the caller, so no other limited caller can name
-it. Up to 0.3.0, callers that are limited to ledgers used the shared names. The first group therefore lets such a caller
-keep a shared subscription, until another caller stores that subscription's cursor.
+it. A caller that is limited to ledgers can have a stored subscription under a shared name. The first group lets such a
+caller keep it, until another caller stores that subscription's cursor.
 
 The names also apply under the policy `trial`, because a subscription must keep its cursor when the policy changes.
 """

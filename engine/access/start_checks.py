@@ -20,7 +20,7 @@ from engine.core.roles import Policy
 from engine.exit_codes import EngineStopped, ExitCode
 
 PUBLISHED_CLUSTER_IDS: Final = frozenset({"6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90", "1a9709c0c0de4c1a8d3e5b7f2a6c4e10"})
-"""The ids of the development clusters in this repository. The manual of earlier releases used the first id too."""
+"""The ids that this repository has published, in its development clusters and examples."""
 
 TOKEN_ISSUER_MISSING: Final = (
     "tokens need `token_issuer` in the `security` section of cluster.yml, because identity providers sign the tokens "

@@ -27,7 +27,7 @@ def make_new_files_private() -> None:
 
 
 def make_private(path: Path) -> None:
-    """Restrict a file or folder to its owner if every user has access to it, as earlier releases allowed.
+    """Restrict a file or folder to its owner if every user has access to it.
 
     If a folder belongs to another user, as a mounted volume can, its entries are restricted instead. A missing path and
     a file system without permissions are ignored.

@@ -203,7 +203,7 @@ def _measure_available(state: AccountState | None) -> int:
 
 
 async def _is_stored_as_stated(call: PaymentCall, planned: PlannedPayment, id: bytes) -> bool:
-    """Return whether the ledger has the legs of `_plan_as_stated` under an id, as release 0.5.0 has posted them."""
+    """Return whether the ledger has the legs of `_plan_as_stated` under an id."""
     legs = await call.session.read_legs_if_stored(id)
     stated = RECORD.iter_unpack(planned.rows.packed[planned.condition_count * RECORD_BYTES :])
     return name_stored_terms(legs) == name_terms(
@@ -220,7 +220,7 @@ async def _replay_or_reject(call: PaymentCall, request: _Request) -> PlannedPaym
 
 
 class _BalancingPayment(PlannedPayment):
-    """A balancing payment to several destinations, whose first attempt may be stored with the legs of release 0.5.0."""
+    """A balancing payment to several destinations, whose first attempt may be stored as `_plan_as_stated`."""
 
     def __init__(self, call: PaymentCall, request: _Request, planned: PlannedPayment) -> None:
         super().__init__(planned.ledger, planned.rows, planned.condition_count)

@@ -1,6 +1,6 @@
 """Recognizes the retry of a later request whose legs are stored without a plan.
 
-Release 0.5.0 stored no plans, and neither do the client's functions for PostTransfers. The functions here compare what
+A group below format level 13 stores no plans, and neither does PostTransfers. The functions here compare what
 only the whole chain shows: its kind, its payment and its amount. The stored legs are then posted again with the retry's
 own fields, so that the ledger compares the rest.
 """

@@ -3,9 +3,9 @@
 from typing import Final
 
 LEVEL_12: Final = 12
-"""The format level of 0.5.0, which added log record 23."""
+"""The format level of 0.5.0, which allows log records up to version 23."""
 LEVEL_13: Final = 13
-"""The format level of 0.6.0, which added log record 24."""
+"""The format level of 0.6.0, which allows log records up to version 24."""
 PREVIOUS_LEVEL: Final = LEVEL_12
 """The lowest level of a process that may run in one cluster with this release."""
 FORMAT_LEVEL: Final = LEVEL_13
