@@ -30,16 +30,14 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start: [index.md, choosing.md, tutorial.md, grpc.md, clients.md, http.md, testing.md, glossary.md]
+  - Start: [index.md, choosing.md, tutorial.md, grpc.md, clients.md, http.md, testing.md]
   - Concepts:
       - concepts/guarantees.md
       - concepts/accounts.md
-      - concepts/transfers.md
       - concepts/payments.md
       - concepts/idempotency.md
       - concepts/metadata.md
       - concepts/annotations.md
-      - concepts/results.md
       - concepts/time.md
       - concepts/totals.md
       - concepts/limits.md
@@ -78,13 +76,14 @@ nav:
       - operating/console.md
       - operating/upgrade.md
       - operating/scaling.md
-      - operating/faults.md
       - operating/recover.md
-      - operating/overrides.md
       - operating/day.md
       - operating/matching.md
       - operating/jobs.md
   - Reference:
+      - reference/glossary.md
+      - reference/payments.md
+      - reference/bulk-load.md
       - reference/commands.md
       - reference/configuration.md
       - reference/grpc.md
@@ -100,14 +99,16 @@ nav:
       - reference/limits.md
       - reference/scope.md
       - reference/books.md
-      - reference/payments.md
       - reference/edge-cases.md
       - reference/payment-schemes.md
       - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md
+      - reference/runbook.md
+      - reference/overrides.md
       - reference/network.md
       - reference/operations.md
+      - reference/older-data.md
       - reference/benchmarks.md
       - reference/measurements.md
       - reference/chaos.md

@@ -43,7 +43,7 @@ def render_metrics() -> Iterator[str]:
 def render_alerts() -> Iterator[str]:
     """Yield the Markdown blocks of the page of alerts."""
     yield "# Alerts"
-    yield "These rules are in `monitoring/alerts.yml`. The [runbook](../operating/faults.md) has the remedies."
+    yield "These rules are in `monitoring/alerts.yml`. The [runbook](runbook.md) has the remedies."
     for group in yaml.safe_load((ROOT / "monitoring" / "alerts.yml").read_text())["groups"]:
         for rule in group["rules"]:
             delay = f"after the condition has held for {rule['for']}" if "for" in rule else "at once"

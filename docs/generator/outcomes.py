@@ -16,7 +16,7 @@ SECTIONS: Final = {
         "A fault is an error without an outcome. Either nothing was logged, or the outcome is unknown and you must "
         "retry with the same id. [Idempotency](../concepts/idempotency.md) explains how to tell the two cases apart."
     ),
-    "exit-codes": "Every command and server exits with one of these codes. The [runbook](../operating/faults.md) says "
+    "exit-codes": "Every command and server exits with one of these codes. The [runbook](runbook.md) says "
     "what to do about each.",
 }
 

@@ -42,6 +42,7 @@ OTHER_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "client/README.md",
     ROOT / "docs/http.md",
+    ROOT / "docs/reference/bulk-load.md",
     CLIENT_GUIDE,
     *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
 ]

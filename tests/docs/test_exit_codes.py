@@ -7,7 +7,7 @@ from cli.cluster.children import FATAL_EXIT_CODES
 from engine.exit_codes import ExitCode
 from tests.support.paths import ROOT
 
-PAGE: Final = ROOT / "docs" / "operating" / "faults.md"
+PAGE: Final = ROOT / "docs" / "reference" / "runbook.md"
 ROW: Final = re.compile(r"\| (\d+) \| (\w+) \| (.+?) \|")
 DOWN: Final = re.compile(r"leaves a process down after ([\d,\s]+ and \d+);")
 

@@ -15,11 +15,16 @@ from tests.support.manual.placeholders import fill_in
 from tests.support.paths import ROOT
 
 OPERATING: Final = ROOT / "docs" / "operating"
+REFERENCE: Final = ROOT / "docs" / "reference"
 PAGES: Final = [
     *sorted(OPERATING.glob("*.md")),
     ROOT / "docs" / "security.md",
     ROOT / "docs" / "performance.md",
-    *(ROOT / "docs" / "reference" / f"{name}.md" for name in ("benchmarks", "chaos", "measurements", "operations")),
+    *(
+        REFERENCE / f"{name}.md"
+        for name in ("benchmarks", "chaos", "measurements", "operations", "overrides", "runbook")
+    ),
+    REFERENCE / "older-data.md",
     ROOT / "UPGRADING.md",
     ROOT / "CHANGELOG.md",
 ]
@@ -74,7 +79,7 @@ def test_every_command_and_flag_in_the_operations_docs_exists_in_the_cli(
 
 
 def test_the_overrides_page_has_a_row_for_every_override_flag(flags_by_command: dict[str, set[str]]) -> None:
-    first_cells = re.findall(r"^\| (`.+?`) \|", (OPERATING / "overrides.md").read_text(), re.MULTILINE)
+    first_cells = re.findall(r"^\| (`.+?`) \|", (REFERENCE / "overrides.md").read_text(), re.MULTILINE)
     documented = set(re.findall(r"`([a-z -]+?) (--[a-z-]+)`", " ".join(first_cells)))
     existing = {(name, flag) for name, flags in flags_by_command.items() if name != "match" for flag in flags}
     assert documented <= existing

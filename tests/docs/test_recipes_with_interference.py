@@ -5,6 +5,7 @@ A disturbed recipe must end with the balances and the states of disputes that an
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -12,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 import postingengine
-from postingengine import Account, AccountFlag, Client, Id, Result, Side, as_id, id_for, id_of_name
+from postingengine import Account, AccountFlag, Client, Id, Pay, Payment, Side, as_id, id_for, id_of_name
 from tests.support.manual.example_cluster import ExampleCluster
 from tests.support.manual.examples import read_examples, run_examples
 from tests.support.paths import ROOT
@@ -24,20 +25,7 @@ RECIPES: Final = [
     for page in sorted(ROOT.glob("docs/recipes/*.md"))
     if page.stem == "lending" or all(example.language == "python" for example in read_examples(page))
 ]
-WRITES: Final = (
-    *(
-        "post",
-        "post_transfer",
-        "post_chain",
-        "post_from",
-        "post_to",
-        "reserve",
-        "reserve_from",
-        "commit",
-        "commit_from",
-    ),
-    *("adjust", "release", "reverse", "annotate", "update_account", "post_payment"),
-)
+WRITES: Final = ("post_payment", "post_chain", "commit", "annotate", "update_account")
 VOUCHER_CENTS: Final = 500
 _run_numbers: Final = count()
 for_each_recipe: Final = pytest.mark.parametrize("page", RECIPES, ids=lambda page: page.stem)
@@ -102,9 +90,8 @@ class RecipeRun:
             self.write_count += 1
             if self.write_count == self.change_at:
                 self._change_everything()
-            is_payment = name == "post" and "flags" not in fields and self.accounts[as_id(arguments[0])].code == 200
-            if is_payment and self.uses_vouchers:
-                return self._pay_with_voucher(*arguments, **fields)
+            if name == "post_payment" and self.uses_vouchers and self._is_purchase(arguments[0]):
+                arguments = (self._add_voucher(arguments[0]),)
             result = getattr(Client, name)(client, *arguments, **fields)
             if self.write_count == self.crash_at:
                 raise Crash
@@ -121,12 +108,20 @@ class RecipeRun:
         }:
             assert self.observer.annotate(transfer_id, {"reconciled": "yes"}).applied
 
-    def _pay_with_voucher(self, debit: Id, credit: Id, amount: Any, **fields: Any) -> Result:
-        """Move a part of the payer's money to a voucher, and pay from both accounts."""
-        voucher, ledger = self.vouchers.setdefault(as_id(debit), id_for(debit, "voucher")), fields["ledger"]
+    def _is_purchase(self, payment: Payment) -> bool:
+        """Return whether a customer pays at once from one account."""
+        action = payment.action
+        if not isinstance(action, Pay) or action.reserve or payment.flags or len(action.sources) > 1:
+            return False
+        return self.accounts[as_id(action.sources[0])].code == 200
+
+    def _add_voucher(self, payment: Payment) -> Payment:
+        """Move a part of the payer's money to a voucher, and return the payment from both accounts."""
+        (payer,), ledger = payment.action.sources, payment.ledger
+        voucher = self.vouchers.setdefault(as_id(payer), id_for(payer, "voucher"))
         self.observer.create_account(Account(voucher, ledger, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
-        self.observer.post(debit, voucher, VOUCHER_CENTS, ledger=ledger, id=id_for(fields["id"], "voucher"))
-        return self.observer.post_from([voucher, debit], credit, amount, **fields)[0]
+        self.observer.post(payer, voucher, VOUCHER_CENTS, ledger=ledger, id=id_for(payment.id, "voucher"))
+        return replace(payment, action=payment.action._replace(sources=[voucher, payer]))
 
 
 def run_undisturbed(page: Path, cluster: ExampleCluster, observer: Client) -> tuple[list[object], int]:

@@ -21,19 +21,16 @@ from tests.support.servers.postgres_server import postgres_server
 
 pytestmark = pytest.mark.long
 
-POST: Final = re.compile(r"posting-engine post (\S+) (\S+) (\S+) (.*)")
+PAY: Final = re.compile(r"posting-engine pay (?P<amount>\S+) --from (?P<source>\S+) --to (?P<destination>\S+) .*")
 WRITE: Final = re.compile(r"posting-engine (post|pay|accounts (create|update)|day close|job run) ")
 VOUCHER: Final = Account(id_of_name("voucher"), "EUR", 999, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 
 
 def add_leg(command: str) -> str:
-    """Turn a payment into a chain, with an empty first source or, if `pay` lacks its options, with a condition."""
-    if (post := POST.fullmatch(command)) is None:
-        return command
-    debit, credit, amount, options = post.groups()
-    if options.startswith("--id"):
-        return f"posting-engine pay {amount} --from name:voucher --from {debit} --to {credit} {options}"
-    return f"posting-engine post {debit} {credit} {amount} --if 'name:voucher:balance<=0' {options}"
+    """Give a payment an empty first source, and a forced transfer a condition."""
+    if PAY.fullmatch(command):
+        return command.replace(" --from ", " --from name:voucher --from ")
+    return command.replace(" --force ", " --if 'name:voucher:balance<=0' --force ")
 
 
 def change_everything(cluster: ExampleCluster, number: int) -> None:
@@ -152,11 +149,11 @@ def test_tenants_session_has_the_same_balances_with_chains_retries_and_changes(c
     cluster.start()
     balances = Counter[str]()
     for example in read_examples(page):
-        if post := POST.fullmatch(example.code):
-            chain = example._replace(code=f"{example.code} --if '{post[1]}:balance<=1000'")
-            change = Example("console", f"posting-engine accounts update {post[1]} --description reviewed")
+        if pay := PAY.fullmatch(example.code):
+            chain = example._replace(code=f"{example.code} --if '{pay['source']}:balance<=1000'")
+            change = Example("console", f"posting-engine accounts update {pay['source']} --description reviewed")
             run_examples([chain, change, chain], cluster, variables)
-            balances.update({post[1]: -int(post[3]), post[2]: int(post[3])})
+            balances.update({pay["source"]: -int(pay["amount"]), pay["destination"]: int(pay["amount"])})
         elif "--block-debits" in example.code:
             break
         else:

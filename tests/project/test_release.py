@@ -40,7 +40,7 @@ def test_only_the_table_of_releases_names_commits() -> None:
     commit = re.compile(r"(?<![\w+/.@-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w-])")
     table_row = re.compile(r"^\| \d+\.\d+\.\d+ \|.*", re.MULTILINE)
     upgrading = ROOT / "UPGRADING.md"
-    assert "e1690eda" in commit.findall("".join(table_row.findall(upgrading.read_text())))
+    assert "f18ea56e" in commit.findall("".join(table_row.findall(upgrading.read_text())))
     patterns = ("*.md", "docs/**/*.md", "client/*.md", "client/*/*.md", "deploy/**/*.md", "monitoring/*.md")
     pages = {page: page.read_text() for pattern in patterns for page in ROOT.glob(pattern)}
     pages[upgrading] = table_row.sub("", pages[upgrading])

@@ -10,7 +10,7 @@ COMMAND = re.compile(r"`posting-engine ([^`]+)`")
 
 def alarms_told() -> dict[str, str]:
     """Return the runbook's section for each alert, by the alert's name without its prefix."""
-    page = (ROOT / "docs/operating/faults.md").read_text()
+    page = (ROOT / "docs/reference/runbook.md").read_text()
     return dict(re.findall(r"^### (\w+)\n(.+?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
 
 

@@ -41,7 +41,7 @@ def named() -> dict[str, str]:
                     for words in COMMAND.findall(text):
                         found[" ".join(words.split())] = str(path.relative_to(ROOT))
     for alarm in alarms_told().values():
-        found |= dict.fromkeys(COMMAND.findall(alarm), "docs/operating/faults.md")
+        found |= dict.fromkeys(COMMAND.findall(alarm), "docs/reference/runbook.md")
     return found
 
 
