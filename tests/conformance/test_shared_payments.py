@@ -60,7 +60,9 @@ class PaymentRouter(PostingServiceServicer):
             context.abort_with_status(rpc_status.to_status(fault_to_status(INVALID)))
         if "lost" in references and request.shared:
             context.abort(grpc.StatusCode.UNAVAILABLE, "the connection was reset")
-        if references & {"lost", "slow, then denied"} and not request.shared:
+        if "proxied" in references and request.shared:
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "a proxy has rejected the response")
+        if references & {"lost", "proxied", "slow, then denied"} and not request.shared:
             context.abort_with_status(rpc_status.to_status(fault_to_status(INVALID._replace(code=PERMISSION_DENIED))))
         return PostPaymentsResponse(results=[self._respond(item, request.shared) for item in request.payments])
 
@@ -128,6 +130,7 @@ def test_only_small_payments_with_equal_options_share_a_call(running_driver: Dri
         ("slow", "POSTED"),
         ("slow, then denied", "unknown_outcome"),
         ("lost", "unknown_outcome"),
+        ("proxied", "unknown_outcome"),
     ],
 )
 def test_a_payment_with_a_fault_in_a_shared_call_is_retried_alone_and_spares_the_others(
@@ -145,6 +148,12 @@ def test_a_payment_with_a_fault_in_a_shared_call_is_retried_alone_and_spares_the
     assert router.list_attempts(id) == [True, False]
     assert (response.get("error") or response["outcome"]) == expected
     assert expected != "unknown_outcome" or response["ids"] == [id]
+
+
+def test_a_shared_call_has_at_most_128_payments(running_driver: Driver, router: PaymentRouter) -> None:
+    responses = run_behind_other_payments(running_driver, [pay("plain") for _ in range(400)])
+    assert {response.get("outcome") for response in responses} == {"POSTED"}
+    assert 1 < max(len(request.payments) for request in router.requests) <= 128
 
 
 def test_a_slow_shared_call_does_not_hold_back_the_next_one(running_driver: Driver, router: PaymentRouter) -> None:
