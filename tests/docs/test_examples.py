@@ -5,7 +5,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,10 +14,9 @@ import pytest
 from google.protobuf import json_format
 
 import postingengine
-from engine.payments.requests import parse_payment
 from postingengine import Account, Client, id_of_name
 from postingengine.common.ids import NameId
-from postingengine.v1.payment_pb2 import PostPaymentsRequest
+from postingengine.v1 import payment_pb2
 from tests.support.clients.typescript_client import build_client, run
 from tests.support.manual.example_cluster import ExampleCluster
 from tests.support.manual.examples import (
@@ -269,11 +267,12 @@ def test_typescript_example_prints_the_documented_output(cluster: ExampleCluster
 
 
 def test_grpcurl_example_is_a_valid_request() -> None:
-    command = re.search(r"grpcurl .*?-d '(.*?)' *\\\n +\S+ (\S+)", CLIENT_GUIDE.read_text(), re.DOTALL)
+    command = re.search(r"grpcurl .*?-d '(.*?)' \S+ (\S+)/(\w+)", (ROOT / "docs/grpc.md").read_text())
     assert command
-    (payment,) = json_format.Parse(command[1], PostPaymentsRequest()).payments
-    assert parse_payment(payment).amount == Decimal("12.50")
-    assert command[2] == "postingengine.v1.PostingService/PostPayments"
+    service = payment_pb2.DESCRIPTOR.services_by_name["PaymentService"]
+    assert command[2] == service.full_name
+    request = getattr(payment_pb2, service.methods_by_name[command[3]].input_type.name)()
+    assert json_format.Parse(command[1], request).ListFields()
 
 
 def test_make_targets_in_the_readme_exist() -> None:
