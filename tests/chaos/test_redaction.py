@@ -350,7 +350,7 @@ def test_the_marker_test_covers_every_read_rpc_route_and_relay() -> None:
     assert {read.name for read in list_rpc_reads()} | {"Subscribe", BACKUP_RPC} == METHODS.keys() - WRITE_RPCS
     routes = {operation.path for operation in OPERATIONS if operation.method == "GET"}
     assert {read.name for read in list_http_reads()} | {"/v1/events", ONE_PROPOSAL} == routes
-    assert relay_commands.commands.keys() - {"compare", "dead", "retry"} == RELAYS
+    assert relay_commands.commands.keys() - {"compare", "dead", "retry", "proposals"} == RELAYS  # These send no texts.
 
 
 @pytest.mark.long

@@ -12,9 +12,9 @@ from engine.rpc.faults import fault_from_rpc_error
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_FORCE
 from tests.equality.cluster import OTHER_ROUTER
+from tests.equality.payment_cluster import BALANCING, Scenario, run_on
 from tests.equality.play import Player
 from tests.equality.reports import call
-from tests.equality.test_payment_log import BALANCING, Scenario, run_on
 from tests.support.payments import follow, pay, post, read_balances, read_state, send, spell
 
 CARD_FEE = {"account": spell("fees"), "percent": "2.9", "fixed": "0.25"}

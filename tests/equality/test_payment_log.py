@@ -1,7 +1,7 @@
 """Tests that the stored terms and plans of payments keep later requests right, also in races and after crashes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import date
 from typing import Any
 from unittest import mock
@@ -17,37 +17,15 @@ from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PostPayment
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.transfer_pb2 import (
     TRANSFER_FLAG_BALANCING_CREDIT,
-    TRANSFER_FLAG_BALANCING_DEBIT,
     TRANSFER_FLAG_FORCE,
 )
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.equality.payment_cluster import BALANCING, HOLD, HOMES, Scenario, run_on
 from tests.equality.play import Player, id_of
 from tests.equality.reports import call, play, read_reason
 from tests.simulation.groups.wire import failed
 from tests.support.payments import follow, pay, post, read_balances, read_state, send, spell
-from tests.support.router.split_cluster import Call, SplitCluster, run_scenario
-
-HOMES = {"bank": 0, "gift": 1, "wallet": 1, "shop": 2, "fees": 0, "loan": 2}
-ACCOUNTS = """
-account bank
-account gift limit=debits
-account wallet limit=debits
-account shop
-account fees
-account loan limit=credits
-post bank gift 4000 id=f1
-post bank wallet 6000 id=f2
-post loan bank 3000 id=f3
-"""
-HOLD = pay("h", "100", "gift wallet", "shop", reserve=True)
-BALANCING = [TRANSFER_FLAG_BALANCING_DEBIT]
-
-type Scenario = Callable[[SplitCluster, Player], Awaitable[None]]
-
-
-def run_on(group_count: int, scenario: Scenario, grows: tuple[int, ...] = ()) -> None:
-    homes = {name: home % group_count for name, home in HOMES.items()}
-    run_scenario(homes, ACCOUNTS, lambda cluster: scenario(cluster, Player(cluster.simulated)), grows, unique_ids=True)
+from tests.support.router.split_cluster import Call, SplitCluster
 
 
 @pytest.fixture(params=[1, 3])

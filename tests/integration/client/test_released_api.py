@@ -34,7 +34,11 @@ from tests.support.paths import TESTS
 from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
 RELEASED = json.loads((TESTS / "golden" / "released_api.json").read_text())
-CHANGED_CLIENT_NAMES = set[str]()
+CHANGED_CLIENT_NAMES = {
+    "Commit as a tuple",
+    "Release as a tuple",
+    "Refund as a tuple",
+}
 """The names whose signature has changed deliberately. The changelog has an upgrade step for each."""
 CHANGED_OPTIONS = set[tuple[str, str]]()
 """The commands and options that were removed or have another default. The changelog has an upgrade step for each."""
