@@ -18,7 +18,9 @@ from postingengine.results import PACKED_RESULT
 from postingengine.sending import retry
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.full_collections import FULL_COLLECTIONS
+from postingengine.sending.load_shedding import BACKLOG_CALLS_MIN
 from postingengine.sending.stream import BATCH_TIMED_OUT, AttemptFailed
+from postingengine.v1.payment_pb2 import Payment as PaymentMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse, PostTransfersRequest, PostTransfersResponse
 from tests.simulation.virtual_loop import virtually
 
@@ -308,3 +310,16 @@ def test_shedding_starts_before_a_long_timeout_if_the_backlog_slows_the_event_lo
 
     (calls,) = run(caller)
     assert calls.keys() == {"succeeded", "rejected"}, calls
+
+
+async def test_a_backlog_of_payments_gets_further_payments_rejected(monkeypatch):
+    monkeypatch.setattr(AsyncClient, "_post_payment_messages", lambda *_: asyncio.Event().wait())
+    async with AsyncClient("127.0.0.1:1", backlog_s_max=0.01) as client:
+        post = partial(client.post_payment_message, PaymentMessage(id="name:order"))
+        backlog = [asyncio.create_task(post()) for _ in range(BACKLOG_CALLS_MIN)]
+        await asyncio.sleep(0)
+        await asyncio.sleep(0.05)
+        with pytest.raises(NotAdmitted):
+            await asyncio.wait_for(post(), 30)
+        for task in backlog:
+            task.cancel()
