@@ -103,7 +103,7 @@ class Outcome(IntEnum):
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131
-    """A group could not prepare the cross-group transaction in time, or it deadlocked during an upgrade."""
+    """Two attempts of the cross-group transaction blocked each other, or a restore lost its outcome."""
     WITHDRAWN = 132
     """An attempt of a chain was withdrawn, and the chain can run again. This outcome appears only in journals."""
 

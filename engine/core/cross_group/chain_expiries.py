@@ -5,8 +5,7 @@ the total work would grow with the square of the chain's length.
 
 1. The worker sends the coordinator a *reservation query*: an ASK with the attempt `RESERVATION_QUERY_ATTEMPT`, for a
    chain of only the overdue legs.
-2. The coordinator reports the reservations with those ids. A group of an earlier release ignores the attempt, and
-   reports the whole chain, which includes them.
+2. The coordinator reports the reservations with those ids.
 3. The worker sends its own group an EXPIRE for each reservation that the coordinator has expired.
 
 As for any other transaction, only the coordinator decides an expiry. The query logs nothing, so after a crash the next

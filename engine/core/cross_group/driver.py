@@ -97,10 +97,7 @@ class DriverContext(NamedTuple):
     deadline.
     """
     must_abort: bool = False
-    """Whether the recovery worker must have the transaction refused, because it cannot run again under its plan.
-
-    Either a leader of the previous release cannot withdraw it, or its original transfer has a different plan.
-    """
+    """Whether the recovery worker must have the transaction refused, because its groups accept no common plan."""
     must_withdraw: bool = False
     """Whether the driver must withdraw the prepares, unless the transaction is already decided or refused."""
     confirmed_digest: bytes = b""

@@ -8,8 +8,7 @@ has the chain's id, coordinator and state, but its own digest.
 No driver may ever send steps for an excerpt. A driver drives only the transactions that have its own id, so a group
 sends an excerpt in just two cases:
 
-- The step is a *probe*, which is an ASK with the attempt `PROBE_ATTEMPT`. Its response never reaches a driver. A group
-  of an earlier release ignores the attempt, and responds with the whole chain.
+- The step is a *probe*, which is an ASK with the attempt `PROBE_ATTEMPT`. Its response never reaches a driver.
 - The step has met a long chain with another id, and carries all of its own transfers. The excerpt then has every leg
   whose id those transfers reuse or refer to.
 """

@@ -53,13 +53,10 @@ from typing import Final
 from engine.core.cross_group.move_legs import has_same_transfers
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_responses import ON_RECORD, StepReply
 from engine.core.outcomes import Outcome
 
 NO_PREPARE_NS: Final = (1 << 64) - 1
 """The `attempt_ns` of a DECIDE that relies on no participant, and therefore passes every fence."""
-FENCE_LEAD_NS_MAX: Final = 1_000_000_000
-"""How far a fence may be ahead of a group that ignores it, for drivers to keep preparing until its time has passed."""
 
 
 def omit_fences(states: Mapping[int, TransactionState]) -> dict[int, TransactionState]:
@@ -95,12 +92,6 @@ def pass_fence(command: StepCommand, states: Mapping[int, TransactionState]) -> 
         return command
     times_ns = (states[group].timestamp_ns for group in command.transaction.participants)
     return command._replace(attempt_ns=min(times_ns, default=NO_PREPARE_NS))
-
-
-def ignores_fence(command: StepCommand, reply: StepReply) -> bool:
-    """Return whether a group has logged a RESERVE far below the fence that it names, as groups before version 22 do."""
-    is_new_prepare = reply.logged is not None and reply.logged.state is State.RESERVED and not reply.flags & ON_RECORD
-    return is_new_prepare and reply.timestamp_ns + FENCE_LEAD_NS_MAX < command.attempt_ns
 
 
 def build_fence_step(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> StepCommand:
