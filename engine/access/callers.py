@@ -25,7 +25,7 @@ from engine.core.roles import Policy, Role
 from engine.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.groups.group_client import CALLER_KEY, LIMITED_CALLER
-from engine.rpc.grpc.server import Context, Handlers, Server, UnaryHandler, deadline_s
+from engine.rpc.grpc.server import Context, Handlers, Server, UnaryHandler, deadline_s, is_inner_call
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.tls.certificates import Security, read_certificate_expiry
 from engine.rpc.tls.mixed_tls_port import PEER_ADDRESS_SEPARATOR
@@ -498,6 +498,8 @@ class _SecuredMethod:
                 await access.wait_until_loaded()
             if self._handler.unary_unary is None:
                 return await self._serve_stream_while_allowed(self._requirement, request, trusted_context)
+            if is_inner_call(context):
+                return await self._authorize_and_serve(self._requirement, request, trusted_context)
             name, size = trusted_context.identity.name, len(request)
             limits.enter(name, size)
             try:

@@ -21,7 +21,7 @@ from engine.rpc.faults import (
     status_code_number,
 )
 from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.read_batches.internal_reads import NestedCall
+from engine.rpc.read_batches.internal_reads import InnerCall
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.account_pb2 import AccountAnswer, AccountState
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -98,7 +98,7 @@ class CallerSession(LedgerReads):
 
     def __init__(self, handlers: Mapping[str, UnaryHandler], context: Context, deadline_s: float) -> None:
         """Bind the handlers that check roles, by RPC name. `deadline_s` is in event loop time."""
-        self._handlers, self._context = handlers, cast(Context, NestedCall(context, deadline_s))
+        self._handlers, self._context = handlers, cast(Context, InnerCall(context, deadline_s))
         self.deadline_s = deadline_s
 
     async def call[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:

@@ -13,7 +13,7 @@ from engine.access.owner_scope import is_condition_message
 from engine.reading.page_tokens import resolve_page_size
 from engine.rpc.faults import CODES, CallFailed, Reason, invalid
 from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.read_batches.internal_reads import InternalContext, NestedCall
+from engine.rpc.read_batches.internal_reads import InternalContext, InnerCall
 from postingengine.common.amounts import LedgerName
 from postingengine.common.ids import NO_ID
 from postingengine.common.ledger_codes import LedgerCodes
@@ -59,7 +59,7 @@ class ServiceCall:
 
     async def send[Response: Message](self, rpc: str, request: Message, response_type: type[Response]) -> Response:
         """Call an RPC of PostingService as this call's caller."""
-        context = cast(Context, NestedCall(self.context, self.deadline_s))
+        context = cast(Context, InnerCall(self.context, self.deadline_s))
         return response_type.FromString(await self.backend.secured_handlers[rpc](request.SerializeToString(), context))
 
     async def find_ledger(self, name: LedgerName) -> Ledger:

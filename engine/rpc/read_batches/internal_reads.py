@@ -63,6 +63,12 @@ class NestedCall:
         """Do nothing, so that the handler raises its `CallFailed` and the outer call continues."""
 
 
+class InnerCall(NestedCall):
+    """A step of a unary call. Its roles are checked, but only the outer call counts in limits and metrics."""
+
+    is_inner = True
+
+
 async def read_when_admitted[Response: Message](
     read: ReadRpc, rpc: str, request: Message, response_type: type[Response], deadline_s: float
 ) -> Response:

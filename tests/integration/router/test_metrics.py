@@ -25,7 +25,10 @@ from engine.rpc.groups.group_client import ResponsivenessTracker
 from engine.telemetry.requests import TransferCounters
 from operations.common.connection import status_of
 from postingengine import AsyncClient, Transfer
+from postingengine.common.spelling import format_id
 from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.payment_pb2 import GetAccountRequest
+from postingengine.v1.payment_pb2_grpc import PaymentServiceStub
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetBalanceAtRequest,
@@ -66,7 +69,9 @@ async def test_each_request_and_transfer_is_counted_once_by_result(tmp_path: Pat
         batches = [PostTransfersRequest(transfers=[transfer(number, bank, shop)] * 2) for number in (5, 6, 7)]
         stream = here.node.posting.StreamTransfers(StreamTransfersRequest(batch=one) for one in batches)
         assert len([answer async for answer in stream]) == 3
+        await PaymentServiceStub(here.node.channel).GetAccount(GetAccountRequest(id=format_id(bank)))
         found = await told(config)
+    assert (found[REQUESTS, "GetAccount", "answered"], found.get((REQUESTS, "GetAccounts", "answered"), 0)) == (1, 0)
     assert found[REQUESTS, "CreateAccounts", "answered"] == 2
     assert found[REQUESTS, "PostTransfers", "answered"] == 2
     assert found[REQUESTS, "StreamTransfers", "answered"] == 3
