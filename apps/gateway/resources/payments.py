@@ -169,6 +169,11 @@ async def _describe_refusal(call: Call, payment: api.Payment, result: api.Paymen
         )
     elif leg and problem.field in ("debit", "credit"):
         problem.field = _locate_account(payment.pay, getattr(leg, problem.field)) or problem.field
+    items = getattr(getattr(payment, payment.WhichOneof("action") or "pay"), "destinations", ())
+    if items and not payment.amount and problem.field in ("amount", "original", "debit", "credit"):
+        accounts, credit = [format_id(parse_id(item.account, "account")) for item in items], leg.credit if leg else ""
+        is_named = credit in accounts and not payment.HasField("pay")
+        problem.field = f"destinations[{accounts.index(credit)}]" if is_named else "destinations"
     return problem
 
 

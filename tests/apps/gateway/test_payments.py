@@ -203,3 +203,12 @@ def test_an_empty_value_cannot_commit_or_release_a_whole_payment_or_skip_a_check
     prediction = market.post(f"dry-runs/holds/{market.id('hold')}/adjust", {"id": market.id("end"), "amount": "9"}, 200)
     assert (prediction["status"], prediction["amount"]) == ("dry_run_passed", "9.00")
     assert market.http.get(f"/v1/payments/{market.id('hold')}").json()["reserved"] == "5.00"
+
+
+def test_a_refusal_of_a_basket_names_its_destinations(protocols) -> None:
+    market = Market(protocols, "refusals")
+    ann, ben = ({"account": market.id(name), "amount": "5.00"} for name in ("ann", "ben"))
+    market.pay_over_http(market.build_payment("order", "", "cards", ann, ben))
+    path, body = f"payments/{market.id('order')}/refunds", {"destinations": [ben | {"amount": "3.00"}]}
+    market.post(path, body | {"id": market.id("first")})
+    assert market.post(path, body | {"id": market.id("second")}, 422)["field"].startswith("destinations")
