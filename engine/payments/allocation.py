@@ -155,7 +155,14 @@ def measure_refunds(legs: Sequence[PaidLeg]) -> tuple[int, int]:
 def allocate_refund(legs: Sequence[PaidLeg], amount: int, *, is_backward: bool) -> list[int]:
     """Return the amount to reverse of each leg. The amount must not exceed what `measure_refunds` says is left."""
     flow = trace_money(legs, [leg.totals.moved for leg in legs])
-    return flow.distribute_next([leg.totals.left for leg in legs], amount, is_backward)
+    remaining = [leg.totals.left for leg in legs]
+    if not is_backward and any(leg.totals.count > 1 for leg in legs):
+        # A commit after an earlier refund has changed the proportions, so this refund makes up the difference.
+        targets = flow.distribute(flow.total - flow.trace_remaining(remaining).total + amount, False)
+        parts = [target - leg.totals.reversed for target, leg in zip(targets, legs, strict=True)]
+        if min(parts) >= 0 and trace_money(legs, parts).total == amount:
+            return parts
+    return flow.distribute_next(remaining, amount, is_backward)
 
 
 def keeps_money(legs: Sequence[PaidLeg]) -> bool:

@@ -136,7 +136,11 @@ def build_refund(
             [refunded.legs[index] for index in indexes], [refunded.commits[index] for index in indexes]
         )
         posted, refundable = measure_refunds(legs)
-        if not posted or posted < item.amount < AMOUNT_ALL:
+        if not posted:
+            raise invalid(
+                f"{field} cannot be refunded, because nothing was paid: release the destination instead", field
+            )
+        if posted < item.amount < AMOUNT_ALL:
             limit = whole_units(posted, ledger.scale)
             raise invalid(f"{field} must be above zero and at most the {limit} that this destination was paid", field)
         amount = refundable if item.amount == AMOUNT_ALL and refundable else item.amount

@@ -147,7 +147,9 @@ def build_adjustment(id: Id, action: Adjust, hold: Sequence[Leg], total: int, le
     old_total, adjusted = sum(leg.total for leg in hold), choose_adjusted_leg(hold, total)
     if total != old_total and has_several_payees(hold):
         problem = "payment has several destinations, so its total cannot be changed"
-        raise invalid(f"{problem}: adjust one of its legs, or state its total to change only the deadline", "payment")
+        raise invalid(
+            f"{problem}: state its total to change only the deadline, or reserve more with a new payment", "payment"
+        )
     other_total = old_total - adjusted.total
     minimum = whole_units(other_total, ledger.scale)
     expected = None if action.expected_total is None else minor_units(action.expected_total, ledger.scale) - other_total
@@ -191,6 +193,8 @@ def require_refundable(payment: RefundedPayment, ledger: Ledger, field: str) -> 
     for leg in payment.legs:
         if not leg.is_posted:
             raise invalid(f"{field} has not taken effect, so there is nothing to refund", field)
+        if payment.legs[0].kind == Kind.REVERSE:
+            raise invalid(f"{field} is a refund, which cannot be refunded: send a new payment instead", field)
         if leg.kind in (Kind.REVERSE, Kind.ADJUST) or leg.ledger != ledger.ledger:
             problem = f"{field} must consist of payments, reservations and commits in one ledger"
             raise invalid(f"{problem}, but the leg {format_id(leg.id)} does not: reverse its legs", field)

@@ -102,7 +102,8 @@ def encode_reference(reference: bytes, text: str, description: str, metadata: Ma
     try:
         return register_texts(reference, text, description, metadata, texts)
     except TextRefused as error:
-        raise invalid(str(error), error.field.removesuffix("_text"), "TEXT_INVALID") from None
+        field = error.field.removesuffix("_text")  # A payment has one field for both kinds of reference.
+        raise invalid(str(error).replace(error.field, field, 1), field, "TEXT_INVALID") from None
 
 
 def add_texts(rows: Sequence[Row], condition_count: int, description: str, metadata: Mapping[str, str]) -> Rows:

@@ -115,7 +115,8 @@ def _set_amounts(
 ) -> api.PaymentStatus | None:
     """Set the amounts of some successful legs with their commits, and return their status if there are any legs."""
     legs = [leg for leg, _ in pairs]
-    posted, refundable = measure_refunds(list_paid_legs(legs, [commits for _, commits in pairs]))
+    is_refund = bool(legs) and legs[0].kind == Kind.REVERSE  # Its posts are kept fees, which cannot be refunded.
+    posted, refundable = measure_refunds([] if is_refund else list_paid_legs(legs, [commits for _, commits in pairs]))
     reserved, released = sum(leg.remaining for leg in legs), sum(leg.given_back for leg in legs)
     totals = [(leg.kind, leg.debit, leg.credit, leg.total if leg.kind == Kind.RESERVE else leg.moved) for leg in legs]
     state.amount, state.reserved, state.posted, state.released, state.refunded, state.refundable = (

@@ -69,7 +69,7 @@ async def list_payments(call: ServiceCall, request: api.ListPaymentsRequest) -> 
 def _build_search(request: api.ListPaymentsRequest) -> ListTransfersRequest:
     status, (from_ns, to_ns) = request.status, parse_period(request.start_time, request.end_time)
     if status not in _STATUSES:
-        raise MisspelledField("status", f"must be a known status other than PENDING; got {status}")
+        raise MisspelledField("status", "must be a known status, and not that of a pending payment")
     search = ListTransfersRequest(
         account=parse_id(request.account, "account") if request.account else None,
         kinds=[TRANSFER_KIND_RESERVE, *[TRANSFER_KIND_POST] * (status not in _RESERVATION_STATUSES)],

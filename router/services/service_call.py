@@ -13,7 +13,7 @@ from engine.access.owner_scope import is_condition_message
 from engine.reading.page_tokens import resolve_page_size
 from engine.rpc.faults import CODES, CallFailed, Reason, invalid
 from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.read_batches.internal_reads import InternalContext, InnerCall
+from engine.rpc.read_batches.internal_reads import InnerCall, InternalContext
 from postingengine.common.amounts import LedgerName
 from postingengine.common.ids import NO_ID
 from postingengine.common.ledger_codes import LedgerCodes
@@ -21,7 +21,7 @@ from postingengine.common.ledgers import Ledger
 from postingengine.common.spelling import format_id, parse_id, parse_reference, parse_time, spell_reference
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
-from postingengine.v1.transfer_pb2 import StoredTransfer
+from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, TRANSFER_KIND_REVERSE, StoredTransfer
 from postingengine.v1.types_pb2 import Consistency
 
 NAMES_S_MAX: Final = 1.0
@@ -82,6 +82,9 @@ class ServiceCall:
         caller must be allowed to read the leg, which entitles it to both ids.
         """
         request_id, leg = await self._read_leg(leg_id)
+        if leg.transfer.kind == TRANSFER_KIND_POST and leg_id != request_id:  # It may be the kept fee of a refund.
+            _, first_leg = await self._read_leg(request_id)
+            leg = first_leg if first_leg.transfer.kind == TRANSFER_KIND_REVERSE else leg
         payment_id = request_id
         while leg.transfer.followed and leg.outcome == OUTCOME_POSTED:
             payment_id, leg = await self._read_leg(leg.transfer.followed)

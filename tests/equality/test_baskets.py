@@ -9,11 +9,13 @@ import pytest
 
 from engine.payments.groups import PaymentGroups
 from engine.rpc.faults import fault_from_rpc_error
+from postingengine.common.spelling import parse_id
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment
+from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_FORCE
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.payment_cluster import BALANCING, Scenario, run_on
-from tests.equality.play import Player
+from tests.equality.play import Player, id_of
 from tests.equality.reports import call
 from tests.support.payments import follow, pay, post, read_balances, read_state, send, spell
 
@@ -85,6 +87,37 @@ def test_partial_commits_pay_the_fixed_fee_once_and_end_like_a_direct_payment(on
         assert await post(player, follow("commit", "c5", "b", "all")) == "POSTED 20.00 = 18.00 2.00"
 
     on_cluster(scenario)
+
+
+def test_refunds_between_commits_end_like_one_refund_of_their_sum(on_cluster: Any) -> None:
+    async def scenario(_: Any, player: Player) -> None:
+        await post(player, basket("b"))
+        await post(player, name("commit", "c1", "shop=10", keep_rest=True))
+        await post(player, name("refund", "r1", "shop=10"))
+        await post(player, name("commit", "c2", "shop=50"))
+        await post(player, name("refund", "r2", "shop=25"))
+        assert await read_balances(player, "shop fees") == [2417, 83]
+
+    on_cluster(scenario)
+
+
+def test_a_kept_fee_belongs_to_the_refunded_payment_and_is_not_refundable(on_cluster: Any) -> None:
+    async def scenario(_: Any, player: Player) -> None:
+        await post(player, basket("b", reserve=False))
+        await post(player, name("refund", "r", "shop=20=keep"))
+        assert await read_state(player, "r") == "POSTED amount=20.00"
+        entries = (await call(player, ListEntriesRequest(account=id_of("shop"), with_payments=True))).entries
+        assert [entry.payment_id for entry in entries] == [parse_id(spell("b"), "id")] * 3
+
+    on_cluster(scenario)
+
+
+def test_a_fee_needs_a_percentage_or_a_fixed_amount() -> None:
+    async def scenario(_: Any, player: Player) -> None:
+        (payment := basket("b")).pay.destinations[0].fees.add(account=spell("fees"))
+        assert await send(player, payment) == ["FIELD_MISSING destinations[0].fees[1].percent"]
+
+    run_on(1, scenario)
 
 
 def test_kept_fees_stay_whole(on_cluster: Any) -> None:

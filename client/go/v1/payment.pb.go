@@ -3293,7 +3293,7 @@ type Payment_Fee struct {
 	Account string `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
 	// The percentage of the destination's amount, such as "2.9", or empty. The result is rounded half up.
 	Percent string `protobuf:"bytes,2,opt,name=percent,proto3" json:"percent,omitempty"`
-	// The amount that is added, such as "0.25", or empty.
+	// The amount that is added, such as "0.25". It may be empty only if `percent` is not.
 	Fixed string `protobuf:"bytes,3,opt,name=fixed,proto3" json:"fixed,omitempty"`
 }
 

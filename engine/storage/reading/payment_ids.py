@@ -62,8 +62,13 @@ def find_payment_ids(machine: StateMachine, positions: Positions) -> list[Paymen
     """Return the ids of the transfers and expiries at some journal positions, shape (n,)."""
     rows = machine.store.journal.rows_at(positions)
     kinds, outcomes = extract_kinds(rows[:, LAST_WORD]), extract_outcomes(rows[:, LAST_WORD])
-    request_ids = _find_request_ids(machine, rows, positions)
-    payment_ids, indexes = request_ids.copy(), np.flatnonzero(_HAS_ORIGINAL[kinds])
+    first_rows, first_positions = _find_first_legs(machine, rows, positions)
+    request_ids = _list_ids(first_rows)
+    # A post that follows a reversal in its chain, such as a kept fee, belongs to the payment that is refunded.
+    is_kept = (kinds == Kind.POST) & (outcomes == Outcome.POSTED)
+    is_kept &= extract_kinds(first_rows[:, LAST_WORD]) == Kind.REVERSE
+    rows, positions = np.where(is_kept[:, None], first_rows, rows), np.where(is_kept, first_positions, positions)
+    payment_ids, indexes = request_ids.copy(), np.flatnonzero(_HAS_ORIGINAL[kinds] | is_kept)
     for index in indexes[outcomes[indexes] == Outcome.POSTED].tolist():
         payment_ids[index] = b""  # The original exists, but another bucket of a split account may store it.
     for index in np.flatnonzero(outcomes == Outcome.RESERVATION_PREVENTED).tolist():
@@ -74,7 +79,7 @@ def find_payment_ids(machine: StateMachine, positions: Positions) -> list[Paymen
             break
         found, rows, positions = read_originals(machine, rows, positions)
         indexes, is_end = indexes[found], ~_HAS_ORIGINAL[extract_kinds(rows[:, LAST_WORD])]
-        ids = _find_request_ids(machine, rows[is_end], positions[is_end])
+        ids = _list_ids(_find_first_legs(machine, rows[is_end], positions[is_end])[0])
         for index, id in zip(indexes[is_end].tolist(), ids, strict=True):
             payment_ids[index] = id
         indexes, rows, positions = indexes[~is_end], rows[~is_end], positions[~is_end]
@@ -100,7 +105,8 @@ def read_originals(machine: StateMachine, rows: Words, positions: Positions) -> 
     return indexes[fits], originals[fits], original_positions[fits]
 
 
-def _find_request_ids(machine: StateMachine, rows: Words, positions: Positions) -> list[bytes]:
+def _find_first_legs(machine: StateMachine, rows: Words, positions: Positions) -> tuple[Words, Positions]:
+    """Return the row and the position of the first leg of each row's chain, not counting conditions."""
     journal, first_rows, positions = machine.store.journal, rows.copy(), positions.copy()
     legs = rows[:, LAST_WORD] >> LEG_SHIFT & LEG_MASK
     # A later step of a cross-group transaction has only this group's legs, whereas the first step has all of them.
@@ -116,5 +122,9 @@ def _find_request_ids(machine: StateMachine, rows: Words, positions: Positions) 
         is_skipped = (is_move | mask_conditions(candidates[:, LAST_WORD])) & (starts[indexes] < positions[indexes])
         indexes = indexes[is_skipped]
         starts[indexes] += np.uint64(1)
-    ids: list[bytes] = as_records(first_rows)["id"].tolist()
+    return first_rows, starts
+
+
+def _list_ids(rows: Words) -> list[bytes]:
+    ids: list[bytes] = as_records(rows)["id"].tolist()
     return ids

@@ -29,7 +29,7 @@ class ServiceModel:
             if legs := [leg for leg in chain if leg.kind != Kind.POST or Flag.KEEP_REST not in leg.flags]:
                 self.requests[legs[0].id] = legs
                 self._request_ids |= {leg.id: legs[0].id for leg in legs}
-                self._originals |= {leg.id: leg.of for leg in legs}
+                self._originals |= {leg.id: leg.of or legs[0].of * (legs[0].kind == Kind.REVERSE) for leg in legs}
 
     def find_request(self, leg: str) -> str:
         return self._request_ids.get(leg, leg)
