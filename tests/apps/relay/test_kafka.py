@@ -229,11 +229,11 @@ def test_oversized_message_is_reported_and_retried_until_accepted(
     for amount in (5, 6):
         client.post(alice, shop, amount, ledger=1)
     properties, whole = tmp_path / "kafka.properties", runner.encode_envelope
-    properties.write_text("message.max.bytes=1000")
+    properties.write_text("message.max.bytes=2000")
 
     def large(event: Event, *source: Any) -> bytes:
         """The first one, too large at first."""
-        return whole(event, *source) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
+        return whole(event, *source) + b" " * (2000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
 
     slept = list[float]()
     monkeypatch.setattr(runner, "encode_envelope", large)

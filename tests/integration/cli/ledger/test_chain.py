@@ -34,7 +34,7 @@ def test_cli_lists_a_chains_legs_by_any_leg_id_and_finds_them_by_transfer_code(p
     assert all(leg_id in run(posting_engine, "chain", ids[0]).output for leg_id in ids)
     assert list_ids(posting_engine, "transfers", "--code", str(CODE), "--from", start) == ids
     assert run(posting_engine, "transfers", "--kind", "post").exit_code == ExitCode.USAGE
-    assert "no transfer with that id" in str(run(posting_engine, "chain", str(new_id())).exception)
+    assert "no group has a transfer or a payment" in str(run(posting_engine, "chain", str(new_id())).exception)
 
 
 def test_cli_heads_a_chain_with_its_amount_and_omits_empty_legs_on_request(posting_engine: Engine) -> None:

@@ -7,10 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count, product
 
 import pytest
-from grpc_health.v1 import health_pb2_grpc
+from grpc_health.v1 import health, health_pb2_grpc
 
 from engine.rpc import faults
-from engine.rpc.grpc.server import _HealthServicer
 from postingengine import AsyncClient, Client, Transfer
 from postingengine.common.wire import PROCESS_KEY
 from postingengine.sending import balancer, direct
@@ -40,11 +39,22 @@ def identity(cluster: str = "ours") -> tuple[tuple[str, str], ...]:
     return ((PROCESS_KEY, f"{cluster} 1 {next(PROCESS_IDS)}"),)
 
 
+class IdentifiedHealth(health.aio.HealthServicer):
+    """Sends a router's identity in the headers of each health check."""
+
+    def __init__(self, metadata: tuple[tuple[str, str], ...]) -> None:
+        super().__init__()
+        self._metadata = metadata
+
+    async def Check(self, request, context):  # noqa: N802
+        await context.send_initial_metadata(self._metadata)
+        return await super().Check(request, context)
+
+
 @asynccontextmanager
 async def router(metadata: tuple[tuple[str, str], ...]) -> AsyncIterator[tuple[str, FakePosting]]:
-    fake, health = FakePosting(), _HealthServicer()
-    server, health.metadata = ServingStreams(fake, tells=metadata), metadata
-    health_pb2_grpc.add_HealthServicer_to_server(health, server.server)
+    server = ServingStreams(fake := FakePosting(), tells=metadata)
+    health_pb2_grpc.add_HealthServicer_to_server(IdentifiedHealth(metadata), server.server)
     async with server:
         yield server.address, fake
 
