@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn
 import grpc
 
 from engine.rpc.grpc.completions import CORE
+from engine.rpc.grpc.phases import Phases
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -48,12 +49,14 @@ class ServerCall:
         "_metadata",
         "_on_end",
         "_peer",
+        "_phases",
         "_task",
     )
 
-    def __init__(self, arrival: Any, on_end: Callable[[ServerCall], object]) -> None:
+    def __init__(self, arrival: Any, phases: Phases, on_end: Callable[[ServerCall], object]) -> None:
         """Take the event of a new call. `on_end` is called once, after the call needs the core no more."""
         self._call, self._metadata, self._on_end = arrival.call, arrival.invocation_metadata, on_end
+        self._phases = phases
         self._deadline_s: float = arrival.call_details.deadline
         self._peer: bytes = self._call.peer()
         self._auth_context: dict[str, list[bytes]] | None = None
@@ -70,7 +73,7 @@ class ServerCall:
         if not self._is_unary:
             self.watch()
         if handler.request_streaming:
-            self._task = asyncio.Task(self._serve(None), loop=asyncio.get_running_loop(), eager_start=True)
+            self._start_handler(None)
         else:
             self._call.start_server_batch((CORE.ReceiveMessageOperation(0),), self._take_request)
 
@@ -131,7 +134,11 @@ class ServerCall:
     def _take_request(self, event: Any) -> None:
         if (request := event.batch_operations[0].message()) is None:
             self._send_status(CORE.StatusCode.unimplemented, "the call must have exactly one request; got none")
-        elif self._call is not None:
+        else:
+            self._phases.add(self._behavior, self._start_handler, request)
+
+    def _start_handler(self, request: bytes | None) -> None:
+        if self._call is not None:
             self._task = asyncio.Task(self._serve(request), loop=asyncio.get_running_loop(), eager_start=True)
 
     async def _serve(self, request: bytes | None) -> None:
@@ -143,7 +150,10 @@ class ServerCall:
             LOG.exception("a call failed with an unexpected error: report this as a bug")
             self._send_status(CORE.StatusCode.unknown, _UNEXPECTED)
         else:
-            self._send_status(_OK, "", (), response if self._is_unary else None)
+            self._phases.add(_OK, self._succeed, response if self._is_unary else None)
+
+    def _succeed(self, response: bytes | None) -> None:
+        self._send_status(_OK, "", (), response)
 
     def _take_close(self, event: Any) -> None:
         if event.batch_operations[0].cancelled():

@@ -8,6 +8,7 @@ import grpc
 
 from engine.rpc.grpc.calls import ServerCall
 from engine.rpc.grpc.completions import CORE, Completions
+from engine.rpc.grpc.phases import Phases
 
 OPEN_REQUESTS: Final = 128
 """The number of calls that the core can hand over before the event loop has taken the first of them."""
@@ -25,7 +26,7 @@ class GrpcListener:
         self._handlers = {path.encode(): handler for path, handler in handlers.items()}
         self._server, self._completions = CORE.Server(tuple(options), False), Completions()
         self._server.register_completion_queue(self._completions.queue)
-        self._loop, self._calls = asyncio.get_running_loop(), set[ServerCall]()
+        self._loop, self._calls, self._phases = asyncio.get_running_loop(), set[ServerCall](), Phases()
         self._earlier_calls = set[ServerCall]()
         """The calls that were running when the timer last fired."""
         self._watch_timer: asyncio.TimerHandle | None = None
@@ -74,7 +75,7 @@ class GrpcListener:
             return
         if self._stopping is None:
             self._request_call()
-        self._calls.add(call := ServerCall(arrival, self._calls.discard))
+        self._calls.add(call := ServerCall(arrival, self._phases, self._calls.discard))
         if self._watch_timer is None:
             self._watch_timer = self._loop.call_later(WATCH_S, self._watch_calls)
         call.start(self._handlers.get(arrival.call_details.method))
