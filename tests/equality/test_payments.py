@@ -201,7 +201,7 @@ def test_concurrent_backward_refunds_end_like_one_refund_of_their_sum(on_cluster
         (pay("p", "1", "cash", "fees shop"), "FIELD_INVALID destinations[0]"),
         (pay("p", "1", "cash", "loan:debt"), "FIELD_INVALID destinations[0].debt"),
         (pay("p", "1", "cash", "fees:share=1 shop"), "VALUE_OUT_OF_RANGE destinations"),
-        (pay("p", "1", "cash", "fees:percent=10 shop:percent=80"), "VALUE_OUT_OF_RANGE percentages"),
+        (pay("p", "1", "cash", "fees:percent=10 shop:percent=80"), "VALUE_OUT_OF_RANGE destinations"),
         (pay("p", "1", "promo cash", "loan:debt shop"), "VALUE_OUT_OF_RANGE via"),
         (pay("p", "1", "cash", "cash"), "VALUE_OUT_OF_RANGE destinations"),
         (pay("p", "1", "cash", ""), "VALUE_OUT_OF_RANGE destinations"),

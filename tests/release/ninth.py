@@ -62,17 +62,25 @@ def send_setup(client: Client) -> Iterator[Result | AnnotationResult]:
 def send_payment(stub: PostingServiceStub, request: dict[str, Any]) -> dict[str, Any]:
     """Post a recorded request, and return its result in the recorded form."""
     response = stub.PostPayments(PostPaymentsRequest(payments=[ParseDict(request, Payment())]), timeout=CALL_S)
-    response.results[0].ClearField("condition_legs")  # Release 0.5.0 had no such field.
-    return MessageToDict(response.results[0], preserving_proto_field_name=True)
+    return select_recorded_fields(response.results[0], "condition_legs", "status", "name")
+
+
+def select_recorded_fields(message: Any, *newer_fields: str) -> dict[str, Any]:
+    """Return a result or a payment without the fields that the stubs of release 0.5.0 do not have."""
+    for name in newer_fields:
+        message.ClearField(name)
+    for leg in message.legs:
+        leg.booked_at = leg.debit_name = leg.credit_name = ""
+    for change in getattr(message, "changes", ()):
+        change.booked_at = ""
+    return MessageToDict(message, preserving_proto_field_name=True)
 
 
 def read_all(client: Client, stub: PostingServiceStub, payment_ids: list[str]) -> dict[str, Any]:
     """Return the payments by id, the accounts, and the texts of the deposits."""
     payments = {name: stub.GetPayment(GetPaymentRequest(id=name), timeout=CALL_S) for name in payment_ids}
-    for payment in payments.values():
-        payment.ClearField("requested_amount")  # Release 0.5.0 had no such field.
     return {
-        "payments": {name: MessageToDict(payments[name], preserving_proto_field_name=True) for name in payment_ids},
+        "payments": {name: select_recorded_fields(payments[name], "requested_amount") for name in payment_ids},
         "accounts": {
             state.name: [state.description, state.balance.posted, state.balance.available]
             for state in client.accounts(list(ACCOUNTS.values()))

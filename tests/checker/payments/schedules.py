@@ -20,7 +20,7 @@ EPISODES: Final = 3
 LIMITS: Final = dict.fromkeys(("bank", "shop", "fees"), "") | dict.fromkeys(("promo", "cash", "escrow"), "debits")
 LIMITS["loan"] = "credits"
 CALL_NUMBERS: Final = (*range(1, 17), *range(8, 14))
-"""The positions of interruptions. A change usually stores its plan and sends its legs in its calls 8 to 13."""
+"""The positions of interruptions. A change stores its plan in its third call, and then sends its legs."""
 TEXT_CALLS: Final = 10
 """About this many calls between groups follow a plan with a description, before its legs are sent."""
 HOLDING_ACTIONS: Final = (Action.DELAY, Action.STOP, Action.DELIVER_LATE, Action.LOSE_RESPONSE)

@@ -13,7 +13,7 @@ account shop home=2
 account fees home=1
 post bank promo 5 id=f1 ; post bank cash 50 id=f2
 """
-CALL_NUMBERS = range(7, 16)
+CALL_NUMBERS = range(2, 11)
 """The calls from the last lookup of the payment to the last step of its legs."""
 
 

@@ -122,8 +122,8 @@ SCRIPTS = {
 """For each fault, a part of its violation and the script."""
 SEEDS = {"request-overtakes-one-without-outcome": 6}
 """The seeds for the scripts that need a certain random rejection."""
-OTHER_CALL_NUMBERS = {"prevention-releases-one-leg": range(3, 9), "routers-finish-no-plans": range(19, 23)}
-"""A prevention reads less than a commit, and a description adds ten calls before the legs."""
+OTHER_CALL_NUMBERS = {"prevention-releases-one-leg": range(1, 9), "routers-finish-no-plans": range(14, 18)}
+"""A prevention has other calls than a commit, and a description adds ten calls before the legs."""
 
 
 def list_runs(name: str) -> list[tuple[str, int, int]]:
