@@ -56,7 +56,8 @@ async def list_payments(call: ServiceCall, request: api.ListPaymentsRequest) -> 
                     continue
                 if request.status in (api.PAYMENT_STATUS_UNSPECIFIED, payment.status):
                     response.payments.append(payment)
-        if not search.page_token or len(response.payments) == size:
+        # A short page of legs has used up a search's limit on examined rows, which makes it the slowest kind of page.
+        if not search.page_token or len(response.payments) == size or len(page.transfers) < search.page_size:
             break
     if search.page_token:
         remembered = seen_ids[-REMEMBERED_PAYMENTS:] if search.account else []
