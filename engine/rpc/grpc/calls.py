@@ -36,8 +36,6 @@ class ServerCall:
     Its caller's address, metadata and certificate stay readable afterwards.
     """
 
-    is_inner = False
-
     __slots__ = (
         "_auth_context",
         "_behavior",
