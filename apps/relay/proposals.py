@@ -34,7 +34,7 @@ class Publisher(Protocol):
     """A destination for single messages."""
 
     target: str
-    """Tells this destination from all others. It is valid after `open`."""
+    """The name that identifies this destination. It is valid after `open`."""
 
     def open(self) -> object:
         """Connect. Raises `SinkUnavailable`."""

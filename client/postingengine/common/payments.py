@@ -132,7 +132,7 @@ class Payment:
     """A request whose legs all take effect or none does. After an unknown outcome, post the same `Payment` again."""
 
     action: Pay | Commit | Release | Adjust | Refund
-    """What the request does."""
+    """The action of the request."""
     amount: Amount | None = None
     """The amount. `AMOUNT_ALL` commits or refunds everything that is left. Minor units need `ledger`. It must be None
     if the action's destinations have their own amounts."""

@@ -18,7 +18,7 @@ class Phases:
         self._steps = defaultdict[object, list[tuple[Callable[[Any], None], object]]](list)
 
     def add[T](self, kind: object, step: Callable[[T], None], argument: T) -> None:
-        """Queue a step. Each call has at most one, so the limit on calls bounds their number."""
+        """Queue a step. Each call has at most one, so gRPC's limit on streams bounds their number."""
         if not self._steps:
             self._loop.call_soon(self._run)
         self._steps[kind].append((step, argument))

@@ -28,7 +28,7 @@ class Seller(NamedTuple):
 
 
 class Demand(NamedTuple):
-    """What a request takes from one destination. The amount is never "all"."""
+    """The amount that a request takes from one destination, which is never "all"."""
 
     seller: Seller
     amount: int
