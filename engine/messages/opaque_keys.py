@@ -97,7 +97,7 @@ class SecondAttempt(NamedTuple):
 
 def choose_keys(batch: Batch) -> Batch:
     """Return a batch in which the descriptions and metadata have opaque keys, unless they belong to bulk traffic."""
-    keys = {key for key, value in batch.texts.items() if value[0] != _REFERENCE_KIND}
+    keys = set(_select_descriptions(batch.texts))
     if keys and len(batch.words) >= BULK_PAIRS_MIN:
         keys -= _select_bulk_keys(batch.words, batch.texts)
     if not keys:
@@ -138,8 +138,7 @@ def plan_second_attempt(
         other_key = sent_key
         if used_key == sent_key and may_be_opaque:
             if opaque_rows is None:
-                own_texts = {key: text for key, text in sent.texts.items() if text[0] != _REFERENCE_KIND}
-                opaque_rows, _ = _replace_keys(sent.words, own_texts)
+                opaque_rows, _ = _replace_keys(sent.words, _select_descriptions(sent.texts))
             other_key = _read_key(opaque_rows, item)
         if stored is None:
             if other_key != used_key and results["outcome"][item] == Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE:
@@ -157,6 +156,18 @@ def plan_second_attempt(
     is_changed[list(new_keys)] = True
     items = np.flatnonzero(spread_over_chains(rows, is_changed))
     return SecondAttempt(items, rows[items], select_referenced_texts(rows[items], sent.texts | texts))
+
+
+def switch_keys(sent: Batch, items: npt.NDArray[np.int64], rows: Words) -> Words:
+    """Return the complete chains `rows`, which were made from the `items` of `sent`, with their other kind of key."""
+    hashed_rows = sent.words[items]
+    is_opaque = spread_over_chains(rows, (rows != hashed_rows).any(axis=1))
+    return np.where(is_opaque[:, None], hashed_rows, _replace_keys(hashed_rows, _select_descriptions(sent.texts))[0])
+
+
+def _select_descriptions(texts: Texts) -> Texts:
+    """Return the texts that have a description or metadata."""
+    return {key: value for key, value in texts.items() if value[0] != _REFERENCE_KIND}
 
 
 def _read_key(rows: Words, item: int) -> bytes:

@@ -3,13 +3,14 @@
 import asyncio
 from typing import Any
 
+import grpc
 import pytest
 
 from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import is_opaque_key
 from engine.core.outcomes import Outcome
 from engine.messages.opaque_keys import BULK_PAIRS_MIN
-from engine.rpc.faults import fault_from_status
+from engine.rpc.faults import fault_from_status, unreachable_fault
 from engine.upgrade_gate.levels import LEVEL_12
 from engine.upgrade_gate.log_gate import UpgradeGate
 from postingengine.common.amounts import uint128
@@ -23,6 +24,8 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
 )
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
+from router.cross_group.id_claims import IdClaimer
+from router.posting.text_keys import TextKeys
 from tests.equality.cluster import Layout
 from tests.equality.erasure import redact, wait
 from tests.equality.play import Player, id_of, name_of
@@ -153,6 +156,36 @@ def test_a_retry_is_compared_with_the_stored_texts_until_they_are_redacted(
         assert await wait(player, 40) == set()
 
     on_cluster(test, is_upgraded=is_upgraded)
+
+
+@pytest.mark.parametrize("unreachable_group", [0, 1, 2])
+@pytest.mark.parametrize("starts_upgraded", [True, False])
+def test_a_chain_posts_after_attempts_with_both_kinds_of_key_have_each_claimed_some_ids(
+    monkeypatch, starts_upgraded: bool, unreachable_group: int
+) -> None:
+    request, ids = IdClaimer._request, [f"leg{index}" for index in range(12)]
+    chain = [*(build(id, is_linked=True) for id in ids[:-1]), build(ids[-1], **TEXTS)]
+
+    async def request_reachable(claimer: IdClaimer, group: int, *arguments: Any) -> Any:
+        if group == unreachable_group:
+            return unreachable_fault(group, "the group is down")
+        return await request(claimer, group, *arguments)
+
+    async def post_with(player: Player, legs: list[Transfer], *, is_opaque: bool) -> list[str]:
+        monkeypatch.setattr(TextKeys, "may_be_opaque", is_opaque)
+        return await post(player, *legs)
+
+    async def test(player: Player) -> None:
+        with monkeypatch.context() as outage, pytest.raises(grpc.RpcError, match="the group is down"):
+            outage.setattr(IdClaimer, "_request", request_reachable)
+            await post_with(player, chain, is_opaque=starts_upgraded)
+        assert await post_with(player, chain, is_opaque=not starts_upgraded) == ["POSTED"] * len(ids)
+        for is_opaque in (True, False):
+            assert await post_with(player, chain, is_opaque=is_opaque) == ["POSTED*"] * len(ids)
+            changed_chain = [*chain[:-1], build(ids[-1], description="other")]
+            assert (await post_with(player, changed_chain, is_opaque=is_opaque))[-1] == "REFERENCE"
+
+    run(Layout(3, tuple(HOMES.items()), unique_ids=True), SCRIPT, test)
 
 
 def test_the_first_of_two_texts_under_one_id_wins(on_cluster: Any) -> None:
