@@ -184,6 +184,22 @@ def test_a_stalled_payment_of_a_shared_request_leaves_the_others_and_posts_once_
     run_on(3, scenario)
 
 
+@pytest.mark.parametrize("pause_s", [0, 3])
+def test_one_retry_gets_the_outcome_of_a_slow_payment_of_a_shared_request_as_new(pause_s: int) -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        await post(player, HOLD)
+        await asyncio.sleep(1)
+        cluster.before(lambda call: call.is_method("LogPayments"), lambda: asyncio.sleep(0.5))
+        commit = follow("commit", "c", "h", "30")
+        assert (await send(player, commit, pay("p", "5", "bank", "fees"), shared=True))[0] == "FATE_UNKNOWN"
+        await asyncio.sleep(pause_s)
+        assert await read_balances(player, "shop") == [3000 if pause_s else 0]
+        assert await send(player, commit, attempt=2) == ["POSTED 30.00 = 30.00 60.00"]
+        assert await send(player, commit, attempt=3) == ["POSTED* 30.00 = 30.00 60.00"]
+
+    run_on(3, scenario)
+
+
 def test_concurrent_refunds_of_overlapping_payments_all_end(on_cluster: Any) -> None:
     async def scenario(_: SplitCluster, player: Player) -> None:
         await send(player, pay("p", "20", "gift", "shop"), pay("q", "20", "wallet", "fees"))

@@ -57,7 +57,7 @@ def describe(result: Any) -> str:
     return f"{Outcome(result.outcome).name}{'*' * result.replayed} {result.amount}{legs}"
 
 
-async def send(player: Player, *payments: Payment, router: str = ROUTER, **options: bool) -> list[str]:
+async def send(player: Player, *payments: Payment, router: str = ROUTER, **options: int) -> list[str]:
     request = PostPaymentsRequest(payments=payments, **options)
     response = await player.cluster.call("PostPayments", request, PostPaymentsResponse, CALL_S, router)
     return list(map(describe, response.results))
