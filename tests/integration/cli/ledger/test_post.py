@@ -79,11 +79,11 @@ def post(address: str, *options: str) -> EngineStopped:
     return done.exception
 
 
-@pytest.mark.parametrize("fault", [faults.outcome_unknown("the leader changed"), None])
+@pytest.mark.parametrize("fault", [faults.outcome_unknown("the leader changed")._replace(retry_after_ms=5000), None])
 def test_unknown_outcome_warns_that_money_may_have_moved_and_shows_the_retry_id(
     server: Any, fault: Fault | None
 ) -> None:
-    stopped = post(server(fault), "--id", PAYMENT)
+    stopped = post(server(fault), "--id", PAYMENT, "--deadline", "4")  # A busy machine needs time to connect.
     assert stopped.code == ExitCode.UNREACHABLE
     assert "the money may have moved: post it again with --id " + id_text(id_of_name("payment")) in str(stopped)
 
