@@ -1,7 +1,7 @@
 """Lets the slow payments of a shared request continue after its response, so that they delay no other caller.
 
-Such a payment gets a fault, and its client retries it. The ledger reports that retry as a replay, although no caller has
-seen the outcome. The server therefore remembers the attempt, and reports its outcome to one retry as new.
+Such a payment gets a fault, and its client retries it. The ledger reports that retry as a replay, although no caller
+has seen the outcome. The server therefore remembers the attempt, and reports its outcome to one retry as new.
 """
 
 import asyncio
