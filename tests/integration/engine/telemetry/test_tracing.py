@@ -69,8 +69,11 @@ async def test_cross_group_transfer_produces_one_trace_that_identifies_the_slow_
     assert {one.attributes["postingengine.steps"] for one in asked} >= {"reserve", "decide"}
     answered = [one for one in spans if one.name == STEP and one.process != "router/0"]
     assert {by_id[one.parent].attributes["postingengine.group"] for one in answered} == {0, 1}
-    slowest = max((one for one in spans if one.name in {"queue", "sync", "apply"}), key=lambda one: one.seconds)
-    assert (slowest.process, slowest.name) == ("node/1/a", "sync")
+    # A busy machine can delay any other span, but cannot shorten this one.
+    slowest = max(
+        (one for one in spans if (one.process, one.name) == ("node/1/a", "sync")), key=lambda one: one.seconds
+    )
+    assert slowest.seconds >= SLOW_S
     assert slowest.attributes["postingengine.replica"] == "a"
     assert by_id[slowest.parent].process == "node/1/a"
 

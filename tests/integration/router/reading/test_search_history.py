@@ -57,7 +57,8 @@ def held(value: Any) -> int:
 
 
 async def test_single_group_payment_history_is_one_event_with_caller_and_balances(cluster: Running) -> None:
-    alice, shop = cluster.accounts(0, 2)
+    *_, alice, shop = cluster.accounts(0, 14)  # No other test changes these balances.
+    await cluster.node.make_accounts(alice, shop)
     payment = cluster.pay(alice, shop, 7)
     await cluster.node.posting.PostTransfers(PostTransfersRequest(transfers=[payment], attempt=3), timeout=WAIT_S)
     before = await history(cluster, payment.id, 1)
