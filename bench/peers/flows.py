@@ -38,7 +38,7 @@ from bench.harness.local_cluster import wait_until_idle
 from bench.harness.process_pool import LoadProcess
 from bench.harness.usage import read_each_tree_cpu_s
 from bench.options import at_least, parse_positive, resolve_program, subset_type
-from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, build_go_program, start_go_process
+from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, GO_HTTP, build_go_program, start_go_process
 from bench.peers.payment_ledger import PaymentConnector
 from bench.peers.postgres import FOLDER_MODE, Postgres, create_certificates
 from bench.peers.postgres_flows import POOL_CONNECTIONS, SESSION_OPTIONS, STATEMENTS, PostgresConnector, PostgresSystem
@@ -56,6 +56,7 @@ FLOW_OPTIONS: Final = frozenset(
 ASYNCIO_PAYMENTS: Final = "asyncio-payments"
 POSTGRES_CLIENTS: Final = dict.fromkeys(GO_CLIENTS, "pgx") | {"http": "asyncio", ASYNCIO_PAYMENTS: "asyncio"}
 """The client of PostgreSQL with which a client of the engine is compared, if its name differs."""
+HTTP_CLIENTS: Final = frozenset({"http", GO_HTTP})
 CONNECTIONS_PER_ROUTER_PROCESS: Final = 4
 FLOW_SECONDS: Final = 2.0
 WARM_UP_S: Final = 0.7
@@ -171,7 +172,7 @@ def _parse_paced_mix(text: str) -> tuple[Mix, float]:
 
 def find_option_problem(options: argparse.Namespace) -> str:
     """Return the reason why the options of the flows cannot be measured together, or an empty string."""
-    if (options.secure or options.beside_secure) and "http" in options.clients:
+    if (options.secure or options.beside_secure) and HTTP_CLIENTS.intersection(options.clients):
         return "the gateway of a secure cluster needs tokens: measure TLS and --clients http separately"
     for client, mix in product(options.clients, [*(options.flows or ()), *(mix for mix, _ in options.payer_during)]):
         if missing := mix.shares.keys() - (GO_FLOWS if client in GO_CLIENTS else FLOWS.keys()):
@@ -239,7 +240,7 @@ def _start_engine(
     is_secure: bool,
     program: Path | None,
 ) -> RunningSystem:
-    http_port = find_free_ports(1)[0] if "http" in options.clients else None
+    http_port = find_free_ports(1)[0] if HTTP_CLIENTS.intersection(options.clients) else None
     shape = ClusterShape(groups, REPLICAS, router_processes=options.router_processes, http_port=http_port)
     cluster, servers = stack.enter_context(
         run_temporary_cluster(shape, LEDGER_DEFAULT, None, TIMEOUT_S, secure=is_secure, program=program)
@@ -261,6 +262,7 @@ def _start_engine(
         cert, key = certificate_paths(Path(security.folder), client_name(OPERATOR))
         connection |= {"CA": f"{security.folder}/{AUTHORITY_FILE}", "Cert": str(cert), "Key": str(key)}
     go_connections = {interface: connection | {"Interface": interface} for interface in GO_CLIENTS}
+    go_connections[GO_HTTP]["Address"] = servers.gateway_url
     with cluster.target.connect() as server:
         if server.is_missing_symbol(GetAccountRequest.DESCRIPTOR.full_name):
             print_progress(f"{name} has no PaymentService, so only grpc-posting measures its payments")

@@ -21,8 +21,9 @@ from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS
 from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, BalanceChanges, Wallet
 from bench.harness.process_pool import LoadProcess
 
-GO_CLIENTS: Final = ("grpc", "grpc-posting", "grpc-transfers", "go-payments")
-"""PaymentService, the payments of PostingService, legs that the caller builds for PostTransfers, and the Go client."""
+GO_HTTP: Final = "go-http"
+GO_CLIENTS: Final = ("grpc", "grpc-posting", "grpc-transfers", "go-payments", GO_HTTP)
+"""PaymentService, the payments of PostingService, the caller's legs for PostTransfers, the Go client, and HTTP."""
 GO_FLOWS: Final = (
     *("balance", "lookup", "recent", "post", "described", "declined", "fee", "card", "promo", "refund"),
     *("basket", "promo-card"),

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from bench.harness.batches import account_ids, build_commits, build_reserves, uniform_batch
-from bench.peers.go_process import GO_CLIENTS, GO_FLOWS
+from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, GO_HTTP
 from bench.peers.mixes import MIXES
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
@@ -150,17 +150,19 @@ def test_payment_flow_benchmark_compares_with_postgres_through_every_client(
     ]
 
 
+@pytest.mark.parametrize(("clients", "security"), [(GO_CLIENTS[:-1], "--secure"), ((GO_HTTP,), "")])
 def test_go_callers_send_every_flow_through_every_interface_and_leave_the_right_balances(
-    tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch, clients: tuple[str, ...], security: str
 ) -> None:
     require_packages((*GO_PACKAGES, "golang-github-jackc-pgx-v4-dev"))
     monkeypatch.setattr("bench.peers.flows.REPLICAS", 1)
-    short = f"--flows {','.join(GO_FLOWS)} --rounds 1 --seconds 0.6 --accounts 300 --history 100 --callers 8 --secure"
-    done = bench_run("bench.peers", *short.split(), "--clients", ",".join(GO_CLIENTS), "--report", str(tmp_path))
+    short = f"--flows {','.join(GO_FLOWS)} --rounds 1 --seconds 0.6 --accounts 300 --history 100 --callers 8"
+    options = f"{short} {security} --clients {','.join(clients)}".split()
+    done = bench_run("bench.peers", *options, "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     postgres, *engine_rows = json.loads(done.stdout)["flows"]
     assert list(postgres["process_cpu_us"]) == ["primary", "standby one", "standby two"]
-    assert tuple(row["client"] for row in engine_rows) == GO_CLIENTS
+    assert tuple(row["client"] for row in engine_rows) == clients
     for row in engine_rows:
         assert min(row["ratio"], row["records_per_1000"], row["requests_per_1000"]) > 0
         assert sum(row["process_cpu_us"].values()) == pytest.approx(row["server_cpu_us"], abs=0.1)

@@ -2,19 +2,32 @@ package main
 
 import (
 	"context"
+	"errors"
 
 	"postingengine"
+	api "postingengine/v1"
 )
 
 // clientPayments sends payments and reads through the Go client, which merges concurrent requests.
-type clientPayments struct{ payments }
+type clientPayments struct {
+	payments
+	client *postingengine.Client
+}
 
 func connectClient(settings connection) clientPayments {
 	config := postingengine.Config{Routers: []string{settings.Address}, Timeout: callTimeout}
 	if settings.CA != "" {
 		config.TLS = must(postingengine.LoadTLS(settings.CA, settings.Cert, settings.Key))
 	}
-	return clientPayments{payments{engine: &engine{connection: settings}, client: must(postingengine.NewClient(config))}}
+	client := must(postingengine.NewClient(config))
+	send := func(payment *api.Payment) []*api.PaymentLeg {
+		result, err := client.PostPayment(context.Background(), payment, postingengine.PaymentOptions{})
+		if errors.Is(err, postingengine.ErrRefused) {
+			return nil
+		}
+		return must(result, err).Legs
+	}
+	return clientPayments{payments{engine: &engine{connection: settings}, sendInstead: send}, client}
 }
 
 func (c clientPayments) readBalance(owner *account) int64 {

@@ -53,6 +53,12 @@ func (e *engine) paymentService() api.PaymentServiceClient {
 
 var retries, retriesLock = map[string]int{}, sync.Mutex{}
 
+func countRetry(reason string) {
+	retriesLock.Lock()
+	defer retriesLock.Unlock()
+	retries[reason+", and were retried"]++
+}
+
 // takeRetries returns the retries since its last call, by reason.
 func takeRetries() map[string]int {
 	retriesLock.Lock()
@@ -77,9 +83,7 @@ func call[Request, Response any](
 		if code != codes.Unavailable && code != codes.ResourceExhausted && code != codes.Aborted {
 			return must(response, err)
 		}
-		retriesLock.Lock()
-		retries[code.String()+", and were retried"]++
-		retriesLock.Unlock()
+		countRetry(code.String())
 		time.Sleep(retryPause)
 	}
 }

@@ -88,6 +88,8 @@ func (w *wallet) connect(settings connection) {
 		w.ledger = payments{engine: connectEngine(settings), usesPostingService: true}
 	case "go-payments":
 		w.ledger = connectClient(settings)
+	case "go-http":
+		w.ledger = connectGateway(settings)
 	case "grpc-transfers":
 		w.ledger = transfers{connectEngine(settings)}
 	default:

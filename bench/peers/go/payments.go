@@ -1,13 +1,10 @@
 package main
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"strconv"
 	"strings"
 
-	"postingengine"
 	api "postingengine/v1"
 )
 
@@ -16,8 +13,8 @@ import (
 type payments struct {
 	*engine
 	usesPostingService bool
-	// client sends the payments instead of the stubs, unless it is nil.
-	client *postingengine.Client
+	// sendInstead replaces the stubs in send, unless it is nil.
+	sendInstead func(*api.Payment) []*api.PaymentLeg
 }
 
 func formatID(value id) string {
@@ -44,12 +41,8 @@ func (p payments) build(main leg, capped ...leg) (*api.Payment, *api.Payment_Pay
 
 // send returns the legs of a payment, or nil if the payment was refused.
 func (p payments) send(payment *api.Payment) []*api.PaymentLeg {
-	if p.client != nil {
-		result, err := p.client.PostPayment(context.Background(), payment, postingengine.PaymentOptions{})
-		if errors.Is(err, postingengine.ErrRefused) {
-			return nil
-		}
-		return must(result, err).Legs
+	if p.sendInstead != nil {
+		return p.sendInstead(payment)
 	}
 	request := &api.PostPaymentsRequest{Payments: []*api.Payment{payment}}
 	var response *api.PostPaymentsResponse
