@@ -1,15 +1,11 @@
 """Plans a payment with the action `pay`, and stores its terms before its legs are posted.
 
-A payment with BALANCING_DEBIT and shares must divide the amount that really moves, which the ledger cannot do. The
-server therefore reads what the sources have, and stores that as a fact, so that a retry has the same legs. The legs
-then have fixed amounts, which the ledger refuses as a whole if a source has lost that money in the meantime.
+A payment with BALANCING_DEBIT and shares divides what its sources have, in the steps that `funds` lists.
 """
 
 from collections.abc import Sequence
-from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
-import msgspec
 from msgspec.structs import replace
 
 from engine.access.callers import may_post_anything
@@ -17,15 +13,15 @@ from engine.core.outcomes import is_conflict
 from engine.core.payment_log import SetFact
 from engine.messages.row_results import RowResult, Rows
 from engine.messages.texts import Texts
-from engine.payments.allocation import allocate
 from engine.payments.baskets import parse_basket
+from engine.payments.funds import Funds, FundsStore, name_rows
 from engine.payments.new_legs import BALANCING_FLAGS, NewLeg, build_legs, check_accounts, list_debts
 from engine.payments.payment_call import PaymentCall, PlannedPayment
 from engine.payments.preventions import honor_prevention
 from engine.payments.request_fields import build_chain, convert_amount, convert_conditions, encode_reference
-from engine.payments.results import build_conflict
+from engine.payments.results import build_conflict, require_outcomes
 from engine.payments.terms import Basket, Terms, encode_terms, name_stored_terms, name_terms, parse_terms
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Reason, unavailable
 from postingengine.common.amounts import unsigned
 from postingengine.common.conditions import Condition
 from postingengine.common.destinations import build_overpaid_debt_fault
@@ -36,28 +32,19 @@ from postingengine.common.payments import BasketItem, Part, Pay, Payment
 from postingengine.common.rows import RECORD, RECORD_BYTES, Flag, Kind
 from postingengine.common.spelling import format_id
 from postingengine.common.transfers import Transfer
-from postingengine.v1.account_pb2 import (
-    ACCOUNT_FLAG_BUCKET,
-    ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
-    ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS,
-    AccountState,
-)
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import PaymentResult
 
 _POST: Final = int(Kind.POST)
 _RESERVE: Final = int(Kind.RESERVE)
-
-
-class Funds(msgspec.Struct, frozen=True, array_like=True):
-    """The stored fact of what each source contributes to a balancing payment with shares, in minor units."""
-
-    parts: tuple[str, ...]
-    tested_sources: tuple[int, ...]
-    """The sources whose parts conditions must confirm, because no balance limit stops the last source.
-
-    A split account is left out, because it allows no condition.
-    """
+TENTATIVE_POSTS_MAX: Final = 32
+"""The most plans of a balancing payment with shares in one attempt."""
+_FUNDS_MISSING: Final = (Outcome.INSUFFICIENT_FUNDS, Outcome.CONDITION_FAILED)
+_FUNDS_KEEP_CHANGING: Final = unavailable(
+    Reason.NOT_READY,
+    "the payment was not posted, because other transfers kept spending its sources' money: retry with the same id",
+)
 
 
 class _Request(NamedTuple):
@@ -79,7 +66,7 @@ def divides_balance(payment: Payment) -> bool:
 
 
 async def plan_new_payment(call: PaymentCall, payment: Payment, pay: Pay) -> PlannedPayment | PaymentResult:
-    """Return a payment that is ready to be posted, or its conflict. Raises `CallFailed` or the client's `Fault`."""
+    """Return a payment that is ready to be posted, or its result. Raises `CallFailed` or the client's `Fault`."""
     if payment.ledger is None:
         raise invalid('ledger is required for a new payment, such as "EUR"', "ledger", "FIELD_MISSING")
     ledger = await call.find_ledger(payment.ledger)
@@ -132,17 +119,24 @@ def _to_transfer(leg: NewLeg, ledger: Ledger) -> Transfer:
     return Transfer(leg.debit, leg.credit, leg.amount, ledger.ledger, id=leg.id)
 
 
-async def _plan_with_terms(call: PaymentCall, stated: _Request) -> PlannedPayment | PaymentResult:
-    payment, ledger, terms, _, flags, _ = request = stated
+async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayment | PaymentResult:
+    if request.flags & BALANCING_FLAGS and request.terms.weights is not None:
+        plan = _replay_or_reject if request.flags & Flag.BALANCING_CREDIT else _plan_from_funds
+        return await plan(call, request)
+    if debts := list_debts(request.terms):
+        await _check_debts(call, debts, as_id(request.payment.id))
+    return await _store_terms(call, request, request)
+
+
+async def _store_terms(
+    call: PaymentCall, stated: _Request, request: _Request, counted_rows: int = 0
+) -> PlannedPayment | PaymentResult:
+    """Plan the legs of `request`, and store the terms with them. Earlier plans have counted `counted_rows`."""
+    payment, ledger, terms, _, flags, _ = stated
     id, is_balancing = as_id(payment.id), bool(flags & BALANCING_FLAGS)
-    if is_balancing and terms.weights is not None:
-        if flags & Flag.BALANCING_CREDIT:
-            return await _replay_or_reject(call, stated)
-        request = await _fix_amount(call, stated)
-    if debts := list_debts(terms):
-        await _check_debts(call, debts, id)
     legs = _build_legs(request, uses_tranches=not is_balancing)
-    call.count_legs(len(request.conditions) + len(legs))
+    if (row_count := len(request.conditions) + len(legs)) > counted_rows:
+        call.count_legs(row_count - counted_rows)
     planned = _pack(request, legs)
     if not (call.is_dry_run or may_post_anything(call.context)):
         await call.check(planned.rows)
@@ -150,9 +144,14 @@ async def _plan_with_terms(call: PaymentCall, stated: _Request) -> PlannedPaymen
     value = encode_terms(replace(terms, leg_destinations=tuple([leg.destination for leg in legs])))
     if await call.set_fact(terms.sources[0], SetFact(id, name, value), needs_log=type(terms) is Basket) != value:
         return build_conflict(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, ledger)
-    if cast(Pay, payment.action).reserve and legs[0].credit != terms.destinations[0].account:
+    if _skips_first_destination(request, legs):
         await honor_prevention(call, _to_transfer(legs[0], ledger), terms.destinations[0].account)
     return _BalancingPayment(call, stated, planned) if is_balancing else planned
+
+
+def _skips_first_destination(request: _Request, legs: Sequence[NewLeg]) -> bool:
+    """Return whether the legs are a reservation whose first leg has another account than a prevention would name."""
+    return cast(Pay, request.payment.action).reserve and legs[0].credit != request.terms.destinations[0].account
 
 
 async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> None:
@@ -170,45 +169,59 @@ async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> 
             raise
 
 
-async def _fix_amount(call: PaymentCall, request: _Request) -> _Request:
-    """Return the request whose legs divide what the sources have."""
-    payment, ledger, terms, _, flags, conditions = request
+async def _plan_from_funds(call: PaymentCall, stated: _Request) -> PlannedPayment | PaymentResult:
+    """Take the steps of `engine.payments.funds`. Return the payment's result if a tentative post has succeeded."""
     if not (call.is_dry_run or may_post_anything(call.context)):
-        await call.check(_plan_as_stated(request).rows)
-    accounts = await call.own_session.accounts(terms.sources)
-    parts = allocate(int(terms.amount), list(map(_measure_available, accounts)))
-    has_limit = accounts[-1] is not None and ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in accounts[-1].account.flags
-    testable = [
-        index
-        for index, item in enumerate(accounts)
-        if parts[index] and item and ACCOUNT_FLAG_BUCKET not in item.account.flags
-    ]
-    funds = Funds(tuple(map(str, parts)), () if has_limit and Flag.FORCE not in payment.flags else tuple(testable))
-    name = b"a" + blake2b(encode_terms((ledger.ledger, terms)), digest_size=8).digest()
-    fact = SetFact(as_id(payment.id), name, msgspec.msgpack.encode(funds))
-    funds = msgspec.msgpack.decode(await call.set_fact(terms.sources[0], fact), type=Funds)
+        await call.check(_plan_as_stated(stated).rows)
+    store, is_forced, counted_rows = _open_funds(call, stated), Flag.FORCE in stated.payment.flags, 0
+    has_one_group = await call.groups.cluster.find_only_group(call.deadline_s) is not None
+    if has_one_group and (funds := await store.find()):
+        return await _store_terms(call, stated, _apply_funds(stated, funds))
+    measured = await store.measure(is_forced=is_forced)
+    for _ in range(TENTATIVE_POSTS_MAX):
+        request = _apply_funds(stated, measured.funds)
+        if call.is_dry_run or not has_one_group:
+            break
+        # The account of such a first leg becomes a fact for preventions, so another plan could not change it.
+        if _skips_first_destination(request, _build_legs(request, uses_tranches=False)):
+            break
+        if isinstance(planned := await _store_terms(call, stated, request, counted_rows), PaymentResult):
+            return planned
+        counted_rows = max(counted_rows, len(planned.rows.packed) // RECORD_BYTES)
+        await store.record(measured.funds, planned.rows.packed)
+        if (results := await call.send_tentatively(planned.rows)) is None:
+            break
+        if any(is_conflict(result.outcome) for result in results):
+            return planned  # Only the ordinary post hides the conflicts that the caller's roles do not cover.
+        if (first := results[0]).outcome or first.fault:
+            return await planned.complete(require_outcomes(results))
+        # A result without an outcome has the reason as its timestamp, and the failed leg as its position.
+        is_underfunded = first.timestamp in _FUNDS_MISSING and (first.position or 0) >= len(stated.conditions)
+        if not measured.is_outdated(newer := await store.measure(is_forced=is_forced), is_underfunded=is_underfunded):
+            break
+        measured = newer
+    else:
+        raise CallFailed(_FUNDS_KEEP_CHANGING)
+    return await _store_terms(call, stated, _apply_funds(stated, await store.pin(measured.funds)), counted_rows)
+
+
+def _open_funds(call: PaymentCall, request: _Request) -> FundsStore:
+    return FundsStore(call, as_id(request.payment.id), request.ledger.ledger, request.terms)
+
+
+def _apply_funds(request: _Request, funds: Funds) -> _Request:
+    """Return the request whose legs divide some funds."""
+    _, _, terms, _, flags, conditions = request
     if (amount := sum(map(int, funds.parts))) <= 1:  # One minor unit has one leg per source, which can be balancing.
         return request._replace(amount=1)
     tests = (Condition(terms.sources[index], int(funds.parts[index]), available=True) for index in funds.tested_sources)
     return request._replace(amount=amount, flags=flags & ~Flag.BALANCING_DEBIT.value, conditions=[*conditions, *tests])
 
 
-def _measure_available(state: AccountState | None) -> int:
-    """Return the minor units that a transfer with BALANCING_DEBIT could take from an account."""
-    if state is None:
-        return 0
-    balances, has_limit = state.balances, ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in state.account.flags
-    funds = unsigned(balances.credits_posted) + has_limit * unsigned(state.account.overdraft_limit)
-    return max(0, funds - unsigned(balances.debits_posted) - unsigned(balances.debits_reserved))
-
-
 async def _is_stored_as_stated(call: PaymentCall, planned: PlannedPayment, id: bytes) -> bool:
     """Return whether the ledger has the legs of `_plan_as_stated` under an id."""
     legs = await call.session.read_legs_if_stored(id)
-    stated = RECORD.iter_unpack(planned.rows.packed[planned.condition_count * RECORD_BYTES :])
-    return name_stored_terms(legs) == name_terms(
-        (debit, credit, low | high << 64) for _, debit, credit, low, high, *_ in stated
-    )
+    return name_stored_terms(legs) == name_rows(planned.rows.packed[planned.condition_count * RECORD_BYTES :])
 
 
 async def _replay_or_reject(call: PaymentCall, request: _Request) -> PlannedPayment:
@@ -220,7 +233,7 @@ async def _replay_or_reject(call: PaymentCall, request: _Request) -> PlannedPaym
 
 
 class _BalancingPayment(PlannedPayment):
-    """A balancing payment to several destinations, whose first attempt may be stored as `_plan_as_stated`."""
+    """A balancing payment to several destinations, of which another attempt may have stored other legs."""
 
     def __init__(self, call: PaymentCall, request: _Request, planned: PlannedPayment) -> None:
         super().__init__(planned.ledger, planned.rows, planned.condition_count)
@@ -228,11 +241,19 @@ class _BalancingPayment(PlannedPayment):
 
     async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Return the result, or that of the stored attempt if the legs conflict with it."""
-        result, request = await super().complete(results), self._request
-        if result.failed_condition >= len(request.conditions) and result.HasField("failed_condition"):
+        result = await super().complete(results)
+        if is_conflict(result.outcome) and (stored := await self._plan_stored()):
+            result = await stored.complete(await self._call.post(stored.rows))
+        if result.failed_condition >= len(self._request.conditions) and result.HasField("failed_condition"):
             result.ClearField("failed_condition")
-        if is_conflict(result.outcome):
-            stated = _plan_as_stated(request)
-            if stated.rows != self.rows and await _is_stored_as_stated(self._call, stated, as_id(request.payment.id)):
-                return await stated.complete(await self._call.post(stated.rows))
         return result
+
+    async def _plan_stored(self) -> PlannedPayment | None:
+        """Plan a stored attempt that has divided other funds, or the stated amount as release 0.5.0 does."""
+        call, request = self._call, self._request
+        if request.terms.weights is not None and (funds := await _open_funds(call, request).find()):
+            funded = _apply_funds(request, funds)
+            if (planned := _pack(funded, _build_legs(funded, uses_tranches=False))).rows != self.rows:
+                return planned
+        stated, id = _plan_as_stated(request), as_id(request.payment.id)
+        return stated if stated.rows != self.rows and await _is_stored_as_stated(call, stated, id) else None

@@ -177,7 +177,22 @@ class PaymentCall:
         """Post the rows of several payments as one batch, or predict their results."""
         if self.is_dry_run:
             return await DryRun(self.session, self.context).predict(rows.to_batch())
-        posted = await self.groups.cluster.post(rows, self._attempt, self.deadline_s, self.context)
+        return await self._read_results(
+            rows, await self.groups.cluster.post(rows, self._attempt, self.deadline_s, self.context)
+        )
+
+    async def send_tentatively(self, rows: Rows) -> Sequence[RowResult] | None:
+        """Do the work of `PaymentCluster.post_tentatively` for a chain that has passed `check`."""
+        context = self._act_for(self.caller)
+        if (
+            posted := await self.groups.cluster.post_tentatively(rows, self._attempt, self.deadline_s, context)
+        ) is None:
+            return None
+        return (
+            await self._read_results(rows, posted) if posted[0].results["outcome"].any() else list_row_results(posted)
+        )
+
+    async def _read_results(self, rows: Rows, posted: PostedRows) -> Sequence[RowResult]:
         for group, log_index in posted[0].log_indexes:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
         results = list_row_results(posted)

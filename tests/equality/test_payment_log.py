@@ -76,6 +76,49 @@ def test_a_balancing_payment_divides_the_amount_that_moves(
     on_cluster(scenario)
 
 
+SWEEP = pay("p", "500", "gift", "fees:percent=10 shop", flags=BALANCING)
+
+
+def test_a_balancing_payment_is_planned_again_and_replayed_after_its_group_was_divided() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        spending = pay("s", "30", "gift", "bank")
+        cluster.before(is_posting, lambda: send(player, spending, router=OTHER_ROUTER))
+        assert await send(player, SWEEP) == ["POSTED 10.00 = 1.00 9.00"]
+        await play(player, "post bank gift 700 id=more")
+        assert await send(player, SWEEP) == ["POSTED* 10.00 = 1.00 9.00"]
+        await cluster.simulated.grow()
+        assert await send(player, SWEEP) == ["POSTED* 10.00 = 1.00 9.00"]
+        assert await read_balances(player, "gift") == [700]
+
+    run_on(1, scenario, grows=(0,))
+
+
+def test_a_balancing_payment_is_not_refused_for_money_that_has_left_and_returned() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        async def spend() -> None:
+            await send(player, pay("s", "30", "gift", "bank"), router=OTHER_ROUTER)
+            cluster.before(lambda call: call.is_method("GetAccounts"), refill)
+
+        async def refill() -> None:
+            await send(player, pay("r", "30", "bank", "gift"), router=OTHER_ROUTER)
+            cluster.before(is_posting, lambda: send(player, pay("t", "20", "gift", "bank"), router=OTHER_ROUTER))
+
+        cluster.before(is_posting, spend)
+        assert await send(player, SWEEP) == ["POSTED 20.00 = 2.00 18.00"]
+
+    run_on(1, scenario)
+
+
+def test_a_balancing_payment_that_is_refused_for_another_reason_stays_refused(on_cluster: Any) -> None:
+    async def scenario(_: SplitCluster, player: Player) -> None:
+        payment = pay("p", "500", "wallet", "fees:percent=10 loan", flags=BALANCING)
+        assert await post(player, payment) == "CREDIT_LIMIT_EXCEEDED 0.00"
+        await play(player, "post wallet bank 5000 id=less")
+        assert await send(player, payment) == ["CREDIT_LIMIT_EXCEEDED* 0.00"]
+
+    on_cluster(scenario)
+
+
 def test_shares_of_unknown_debts_are_rejected() -> None:
     async def scenario(_: SplitCluster, player: Player) -> None:
         payment = pay("p", "50", "bank", "loan:share=1 shop:share=1", flags=[TRANSFER_FLAG_BALANCING_CREDIT])

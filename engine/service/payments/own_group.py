@@ -1,6 +1,7 @@
 """Lets a node serve the payments of its own group, without a router."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import cast
 
 import numpy as np
 
@@ -20,7 +21,9 @@ from engine.rpc.faults import (
     fault_from_status,
     with_item_index,
 )
+from engine.rpc.groups.group_client import TENTATIVE_POST, epoch_metadata
 from engine.rpc.grpc.server import Context, UnaryHandler
+from engine.rpc.read_batches.internal_reads import InternalContext
 from engine.rpc.tcp_transport.frames import READ_PAYMENTS
 from engine.service.callers import build_router_fault
 from engine.service.payments.log_writer import PaymentLogWriter
@@ -69,6 +72,20 @@ class OwnGroup:
         if not len(moved):
             moved, _ = start_moved_amounts(rows.to_batch().words, results, None)
         return BatchResponse(results, faults, [(item.group, item.log_index) for item in response.log_indexes]), moved
+
+    async def post_tentatively(
+        self, rows: Rows, attempt: int, deadline_s: float, context: Context
+    ) -> PostedRows | None:
+        """Post a chain as a router's tentative request would, if this is the only group."""
+        if (settings := self._replica.settings()).only_group is None:
+            return None
+        metadata = *(context.invocation_metadata() or ()), *epoch_metadata(settings.placement_epoch), TENTATIVE_POST
+        try:
+            return await self.post(rows, attempt, deadline_s, cast(Context, InternalContext(deadline_s, metadata)))
+        except CallFailed as error:
+            if error.fault.reason != Reason.PLACEMENT_STALE:
+                raise
+            return None
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of an operation that has run out of time."""

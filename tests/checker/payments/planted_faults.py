@@ -18,10 +18,6 @@ async def _give_each_leg_a_destination(_change, _state, legs):
     return Terms("", (legs[0].debit,), tuple(Payee(leg.credit) for leg in legs), b"", tuple(range(len(legs))))
 
 
-async def _keep_stated_amount(_call, request):
-    return request
-
-
 def _group_legs_without_fees(terms):
     return {account: legs._replace(payees=legs.payees[:1]) for account, legs in group_legs(terms).items()}
 
@@ -31,7 +27,8 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "commit-fills-legs-in-their-order": {
         "engine.payments.changes.PlannedChange._read_terms": _give_each_leg_a_destination
     },
-    "balancing-divides-the-stated-amount": {"engine.payments.new_payments._fix_amount": _keep_stated_amount},
+    "balancing-divides-the-stated-amount": {"engine.payments.new_payments._apply_funds": lambda request, _: request},
+    "outdated-funds-are-refused": {"engine.payments.payment_call.PaymentCall.send_tentatively": _do_nothing},
     "open-plans-are-ignored": {f"{_STATE_READER}._read_open_plan": lambda *_: None},
     "plans-are-not-stored": {"engine.payments.changes.append_plan": _do_nothing},
     "retry-ignores-its-first-attempt": {

@@ -7,7 +7,8 @@ correctly. These rules say whether it was the right chain:
 2. A refused request is repeated with the amounts of `model`, on a copy of the ledger. That copy must refuse it too.
 3. A rejected request must be invalid in some state between its start and its response.
 
-A race between requests of PostPayments excuses nothing. Only a transfer from PostTransfers can excuse a refusal.
+A race between later requests excuses nothing. A transfer from PostTransfers can excuse the refusal of a later request.
+A race for the sources of a balancing payment can excuse its refusal only in a cluster of several groups.
 """
 
 from collections import Counter
@@ -57,6 +58,7 @@ class StoredPayment(NamedTuple):
     """Whether a concurrent transfer can have outdated what the server has read, as the manual allows."""
     has_split_source: bool
     """Whether a source is a split account, whose balance no condition can protect from a concurrent transfer."""
+    has_several_groups: bool
 
 
 class PaymentState(NamedTuple):
@@ -310,7 +312,7 @@ def _check_new_payment(model: LedgerModel, payment: StoredPayment) -> Iterator[s
         return
     funds = [max(0, accounts[id_of(name)].available_to_debit()) for name in sources]
     amount = min(request.amount, sum(funds)) if request.flags & Flag.BALANCING_DEBIT else request.amount
-    if payment.is_contested:
+    if payment.is_contested and (result.is_posted or payment.has_several_groups):
         amount = min(request.amount if payment.has_split_source else amount, result.amount)
     paid = Counter(dict(zip(sources, fill(amount, funds), strict=True)))
     debts = {name: max(0, accounts[id_of(name)].available_to_credit()) for name in destinations}

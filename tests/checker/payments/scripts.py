@@ -1,5 +1,7 @@
 """Runs short scripts of payments on a fixed set of accounts."""
 
+import re
+
 from tests.checker.history import History
 from tests.checker.modes import MODES
 from tests.checker.scenario import parse_script
@@ -18,7 +20,9 @@ CALL_NUMBERS = range(2, 11)
 
 
 def check(script: str, call_number: int = 0, seed: int = 1) -> History:
-    return MODES["payments"].check(parse_script(ACCOUNTS + script).at_call(call_number), seed)
+    """Run a script on three groups, or on one if the script has the line `groups 1`."""
+    accounts = re.sub(r"groups 3| home=\d", "", ACCOUNTS) if "groups 1" in script else ACCOUNTS
+    return MODES["payments"].check(parse_script(accounts + script).at_call(call_number), seed)
 
 
 def play(script: str, call_number: int = 0, seed: int = 1) -> History:

@@ -21,6 +21,14 @@ SCRIPTS = {
         "does not divide the amount that it has moved",
         "payments pay p amount=100 sources=promo to=fees:percent=20,shop flags=BALANCING_DEBIT",
     ),
+    "outdated-funds-are-refused": (
+        "must be posted, but it got INSUFFICIENT_FUNDS",
+        """
+        groups 1
+        payments pay p amount=100 sources=cash to=fees:percent=20,shop flags=BALANCING_DEBIT ! delay
+        & post cash bank 30 id=spend @other
+        """,
+    ),
     "open-plans-are-ignored": (
         "must get its part of the 8 that are left",
         f"""

@@ -68,6 +68,15 @@ def test_a_forced_commit_divides_its_excess_like_a_payment_or_is_rejected() -> N
     """)
 
 
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("call_number", range(4, 9))
+@pytest.mark.parametrize("action", ["delay", "kill", "deliver-late", "lose-response"])
+@pytest.mark.parametrize("start", ["pay p sources=promo,cash", "reserve p sources=cash,bank description=sweep"])
+def test_one_group_divides_what_a_concurrent_transfer_has_left(start: str, action: str, call_number: int) -> None:
+    payment = f"payments {start} amount=100 to=fees:percent=20,shop flags=BALANCING_DEBIT"
+    play(f"groups 1\n{payment} ! {action}\n& post cash shop 30 id=spend @other\n& {payment} @other", call_number)
+
+
 def test_a_split_account_pays_a_balancing_payment_with_shares() -> None:
     play("""
     split bank
