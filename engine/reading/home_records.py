@@ -139,7 +139,7 @@ def is_final_lookup(transfers: Sequence[api.TransferAnswer], account: bytes, *, 
     """
     for item in transfers:
         stored = item.stored
-        if stored.outcome != _POSTED or not _is_coordinators_record(stored):
+        if not is_posted_by_own_group(stored):
             return False
         if not ids_always_unique and account not in (stored.transfer.debit_account, stored.transfer.credit_account):
             return False
@@ -161,6 +161,11 @@ def find_named_coordinator(transfers: Sequence[api.TransferAnswer], own_group: i
 def _read_fault_group(status: bytes) -> int | None:
     fault = faults.fault_from_status(Status.FromString(status))
     return None if fault is None else fault.group
+
+
+def is_posted_by_own_group(stored: StoredTransfer) -> bool:
+    """Return whether the group that stores a transfer has decided to post it."""
+    return stored.outcome == _POSTED and _is_coordinators_record(stored)
 
 
 def _is_coordinators_record(stored: StoredTransfer) -> bool:

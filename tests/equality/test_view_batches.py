@@ -29,7 +29,7 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesResponse,
 )
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN
-from router.reading import account_lists
+from router.reading import account_lists, chains
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of
 from tests.support.router.paging import TWO, lived, without_location
@@ -167,11 +167,23 @@ def test_stale_newest_first_statement_omits_an_entry_that_its_closing_balance_is
 @pytest.mark.long
 def test_concurrent_chain_lookups_each_return_only_their_own_legs():
     async def scenario(caller):
-        chains = await asyncio.gather(*(caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "wxv"))
-        legs = [[leg.transfer.id for leg in chain.legs] for chain in chains]
+        pages = await asyncio.gather(*(caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "wxv"))
+        legs = [[leg.transfer.id for leg in page.legs] for page in pages]
         assert legs == [[*map(id_of, names)] for names in ("vw", "xyz", "vw")]
 
     lived(TWO, "post a h 1 id=v + post a b 1 id=w\npost a b 1 id=x + post a h 1 id=y + post a h 1 id=z", scenario)
+
+
+def test_only_the_lookup_of_a_refused_chain_leaves_its_batch():
+    async def scenario(caller):
+        with mock.patch.object(chains, "get_chain", wraps=chains.get_chain) as read_alone:
+            reads = (caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "uwx")
+            legs = [[leg.transfer.id for leg in chain.legs] for chain in await asyncio.gather(*reads)]
+        assert legs == [[*map(id_of, names)] for names in ("u", "vw", "xy")]
+        assert [call.args[1].id for call in read_alone.call_args_list] == [id_of("x")]
+
+    refused_chain = "post a b 1 id=x + reverse a b 9 id=y of=u"
+    lived(TWO, f"post a b 1 id=u\npost a h 1 id=v + post a b 1 id=w\n{refused_chain}", scenario)
 
 
 def test_reads_see_a_new_payment_without_forcing_a_checkpoint():
