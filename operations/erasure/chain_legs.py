@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NamedTuple
 
+from engine.core.conditions import CONDITION_FLAGS
 from engine.messages.payment_legs import is_payment
 from operations.common.connection import Server, read_pages
 from postingengine.v1.event_pb2 import EventKind
@@ -115,7 +116,8 @@ def divide_other_legs(chain: Chain, accounts: Set[bytes]) -> tuple[list[StoredTr
     it names the same accounts.
     """
     is_partly_redacted = any(leg.redacted and _touches(leg.transfer, accounts) for leg in chain)
-    are_all_copies = is_partly_redacted and is_payment(chain[0].transfer.id, chain)
+    first_ids = (leg.transfer.id for leg in chain if sum(leg.transfer.flags) & CONDITION_FLAGS != CONDITION_FLAGS)
+    are_all_copies = is_partly_redacted and is_payment(next(first_ids, chain[0].transfer.id), chain)
     own_texts, payees = set[object](), defaultdict[bytes, set[bytes]](set)
     for transfer in (leg.transfer for leg in chain):
         payees[transfer.debit_account].add(transfer.credit_account)

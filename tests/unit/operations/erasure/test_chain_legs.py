@@ -2,7 +2,10 @@
 
 import pytest
 
+from engine.core.conditions import CONDITION_FLAGS
 from operations.erasure.chain_legs import divide_other_legs
+from postingengine import Flag, id_of_name
+from postingengine.common.leg_ids import hash_label
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 
 
@@ -27,3 +30,11 @@ def build_leg(number: int, text: str) -> StoredTransfer:
 def test_legs_that_repeat_the_customers_texts_or_carry_her_money_are_selected(chain, copies, others) -> None:
     legs = [build_leg(*item) for item in enumerate(chain.split(", "))]
     assert [[leg.leg for leg in part] for part in divide_other_legs(legs, {b"ann"})] == [copies, others]
+
+
+def test_the_other_legs_of_a_partly_redacted_payment_with_a_condition_are_copies() -> None:
+    id, legs = id_of_name("order").bytes, [build_leg(*item) for item in enumerate(("a b", "ann shop", "gift shop x"))]
+    legs[0].transfer.id, legs[1].transfer.id = hash_label(id, "condition:0"), id
+    legs[0].transfer.flags.extend(map(int, Flag(CONDITION_FLAGS)))
+    legs[1].redacted, legs[2].transfer.id = True, hash_label(id, "source:1")
+    assert divide_other_legs(legs, {b"ann"}) == ([legs[2]], [])
