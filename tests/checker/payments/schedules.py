@@ -19,7 +19,7 @@ ROUTERS: Final = (ROUTER, OTHER_ROUTER)
 EPISODES: Final = 3
 LIMITS: Final = dict.fromkeys(("bank", "shop", "fees"), "") | dict.fromkeys(("promo", "cash", "escrow"), "debits")
 LIMITS["loan"] = "credits"
-CALL_NUMBERS: Final = (*range(1, 17), *range(8, 14))
+CALL_NUMBERS: Final = (*range(1, 17), *range(3, 9))
 """The positions of interruptions. A change stores its plan in its third call, and then sends its legs."""
 TEXT_CALLS: Final = 10
 """About this many calls between groups follow a plan with a description, before its legs are sent."""
@@ -226,7 +226,7 @@ class _ScheduleGenerator:
         hold = Payment("reserve", new_id(), rng.randint(20, 30), sources=sources, to=to)
         first, second = (Payment("commit", new_id(), rng.randint(3, 9), hold.id, keep_rest=True) for _ in range(2))
         release = Payment("release", new_id(), of=hold.id)
-        action, call_number = rng.choice((Action.KILL, Action.KILL, *HOLDING_ACTIONS)), rng.randint(9, 12)
+        action, call_number = rng.choice((Action.KILL, Action.KILL, *HOLDING_ACTIONS)), rng.randint(4, 7)
         if (choice := rng.random()) < 0.2 and len(self._split_names) < 2:
             yield from self._draw_prevention(replace(hold, sources="promo,bank", to="shop"))
             return
