@@ -128,17 +128,17 @@ SCRIPTS = {
     "read-omits-the-fees-of-a-destination": ("payment fits no serial order", BASKET),
 }
 """For each fault, a part of its violation and the script."""
-SEEDS = {"request-overtakes-one-without-outcome": 6}
-"""The seeds for the scripts that need a certain random rejection."""
+SEEDS = {"request-overtakes-one-without-outcome": range(1, 9)}
+"""The seeds for the scripts that need a certain random rejection, which about half of all seeds cause."""
 OTHER_CALL_NUMBERS = {"prevention-releases-one-leg": range(1, 9), "routers-finish-no-plans": range(14, 18)}
 """A prevention has other calls than a commit, and a description adds ten calls before the legs."""
 
 
 def list_runs(name: str) -> list[tuple[str, int, int]]:
-    """Return the script of a fault with each position of its interruption, and with its seed."""
+    """Return the script of a fault with each position of its interruption, and with each of its seeds."""
     script = SCRIPTS[name][1]
-    numbers = OTHER_CALL_NUMBERS.get(name, CALL_NUMBERS)
-    return [(script, number, SEEDS.get(name, 1)) for number in (numbers if "!" in script else [0])]
+    numbers = OTHER_CALL_NUMBERS.get(name, CALL_NUMBERS) if "!" in script else [0]
+    return [(script, number, seed) for number in numbers for seed in SEEDS.get(name, [1])]
 
 
 @pytest.mark.quick_cases(2)
