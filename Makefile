@@ -1,5 +1,5 @@
-# Development commands. They need GNU make, a POSIX shell, and Python 3.14 with pip. Everything else is
-# installed into .venv, pinned with hashes. `make help` lists the targets.
+# Development commands. They need GNU make, a POSIX shell, and Python 3.14 or 3.15 with pip. Everything else
+# is installed into .venv, pinned with hashes. `make help` lists the targets.
 
 SHELL := /bin/sh
 VENV := .venv
@@ -10,11 +10,14 @@ TESTED := beancount relay console pdf peers tracing
 OPTIONAL := $(TESTED) long site
 PACKAGES := engine router operations cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py deploy/release.py requirements/record_wheels.py
 
-# .python-version names 3.14, because Beancount has no wheel for 3.15. Without that version, Python 3.15 runs every
-# target that needs no Beancount, such as `make up`. The interpreter needs pip, but not ensurepip.
-PYTHON ?= $(shell for name in python$$(cat .python-version) python3.15 python3; do \
-	$$name -c 'import sys, pip, venv; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
-	&& { echo $$name; break; }; done)
+# .python-version names 3.14, because Beancount has no wheel for 3.15. With another version, `make setup` omits
+# Beancount, whose tests then skip, and `make beancount` builds it with a C compiler and m4.
+NEWEST_PYTHON ?= python3.15
+# Prints the path of the first usable interpreter among the commands $1. It needs pip, but not ensurepip. Each command is
+# also tried outside the checkout, because pyenv may run no other version than that of .python-version here.
+find_python = $(shell for name in $1; do for folder in . /; do (cd $$folder && $$name -c \
+	'import sys, pip, venv; sys.version_info < (3, 14) and sys.exit(1); print(sys.executable)') 2>/dev/null && exit; done; done)
+PYTHON ?= $(call find_python,python$$(cat .python-version) $(NEWEST_PYTHON) python3)
 PIP = $(PYTHON) -m pip --python $(BIN)/python --disable-pip-version-check --quiet
 # Pip writes no bytecode, because few of the installed modules are ever imported.
 INSTALL = $(PIP) install --require-hashes --no-compile
@@ -50,7 +53,7 @@ MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-runtime debian debian-gate s3-server platform-tools requirements proto reference screenshots docs baseline check \
-	format test test-quick test-unit test-failed test-money test-long test-search demo image release up \
+	format test test-quick test-unit test-failed test-money test-rules test-newest test-long test-search demo image release up \
 	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
@@ -96,9 +99,10 @@ $(BUILD)/runtime.stamp: $(BUILD)/large.pins $(BUILD)/small.pins pyproject.toml c
 	@touch $@
 
 # One pip command takes a third of the time of one command per file.
+WITH_WHEELS = $(filter-out $(if $(shell ls $(BIN)/python$$(cat .python-version) 2>/dev/null),,beancount),$(TESTED))
 $(BUILD)/dev.stamp: $(patsubst %,requirements/%.txt,dev $(TESTED)) $(BUILD)/runtime.stamp
-	$(INSTALL) $(patsubst %,-r requirements/%.txt,dev $(TESTED))
-	@touch $(TESTED:%=$(BUILD)/%.stamp) $@
+	$(INSTALL) $(patsubst %,-r requirements/%.txt,dev $(WITH_WHEELS))
+	@touch $(WITH_WHEELS:%=$(BUILD)/%.stamp) $@
 
 # These files share packages, which two pip commands must not install at the same time.
 $(BUILD)/long.stamp: | $(BUILD)/dev.stamp
@@ -144,7 +148,7 @@ s3-server: ## install the S3-compatible server for the tests of cold history, if
 	@test -x $(BUILD)/conda/bin/weed || $(call conda_create,conda,--file requirements/conda.txt) \
 		|| echo "micromamba cannot install requirements/conda.txt here, so the tests of S3 need SeaweedFS on the PATH."
 
-platform-tools: ## install Compose, Kubernetes, Python 3.15 and a Windows Python for the long tests, if micromamba can
+platform-tools: ## install Compose, Kubernetes and a Windows Python for the long tests, if micromamba can
 	@test -x $(BUILD)/platforms/linux/bin/kubectl || $(call conda_create,platforms/linux,--file requirements/conda-platforms.txt) \
 		|| echo "micromamba cannot install requirements/conda-platforms.txt here, so the tests that need it are skipped."
 	@test -e $(BUILD)/platforms/windows/python.exe || $(call conda_create,platforms/windows,--platform win-64 python=$$(cat .python-version)) \
@@ -203,6 +207,21 @@ test-failed: ## rerun the failed tests of the last run, one at a time
 # If TEST_DEADLINE is a Unix time, a test that has not started by then fails the run. TEST_PATHS narrows the selection.
 test-money: setup debian-gate ## run the long tests that protect money
 	$(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) -m "long and money and not extra_seed" $(TEST_PATHS)
+
+# These tests have no races, because .ci/run never retries them. They leave no record for `make test-failed`, which may
+# use another Python.
+RULE_TESTS := tests/unit/engine/core tests/unit/engine/payments tests/unit/client/test_shares.py tests/golden tests/model \
+	$(wildcard tests/property/test_core_*.py) $(patsubst %,tests/property/test_%.py,account_controls chain_totals ledger_invariants)
+README_TEST := tests/docs/test_examples.py::test_documentation_examples_print_the_documented_output[README.md]
+
+test-rules: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp ## run the quick tests of money's rules, and the README's payment
+	$(PYTEST_ALL) -p no:cacheprovider --timeout=300 -m "not long" $(RULE_TESTS)
+	$(BIN)/pytest -q -p no:cacheprovider --timeout=300 '$(README_TEST)'
+
+test-newest: ## run `make test-rules` on Python 3.15, in an environment of its own
+	@python='$(call find_python,$(NEWEST_PYTHON))'; \
+	if [ -n "$$python" ]; then $(MAKE) PYTHON="$$python" BUILD=$(BUILD)/newest VENV=$(BUILD)/newest/venv test-rules; \
+	else echo "The tests on the newest Python are skipped, because no $(NEWEST_PYTHON) with pip is on the PATH."; fi
 
 test-long: setup-long debian s3-server platform-tools ## run the long tests, and the random tests with more examples
 	HYPOTHESIS_PROFILE=ci $(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \

@@ -4,9 +4,10 @@ import re
 
 import pytest
 
+from tests.support.apps.beancount_program import needs_beancount
 from tests.support.processes.cluster import run
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, needs_beancount]
 
 DEMO_S_MAX = 400
 

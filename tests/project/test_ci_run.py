@@ -14,7 +14,8 @@ SCRIPT = ROOT / ".ci" / "run"
 FAKE_MAKE = """#!/bin/sh
 cd "$(dirname "$0")"
 echo "$*" >>calls
-number=$(wc -l <calls)
+number=$(grep -cv test-newest calls)
+[ "$1" != test-newest ] || number=newest
 echo "$PREVIOUS_RELEASE" >previous-release
 cat "output-$number"
 exit "$(cat "status-$number")"
@@ -27,7 +28,8 @@ FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
 TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
 LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
-LONG_CALLS = ["test-long", "test-search"]
+LATER_CALLS = ["test-newest", "test-long", "test-search"]
+LATER_GATE_CALLS = ["test-newest", "test-money"]
 
 
 class Report(NamedTuple):
@@ -38,13 +40,17 @@ class Report(NamedTuple):
 
 
 def run_ci(
-    folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, int] = ("", 0), is_full: bool = True
+    folder: Path,
+    *responses: tuple[str, int],
+    newest: tuple[str, int] = ("", 0),
+    extra_seeds: tuple[str, int] = ("", 0),
+    is_full: bool = True,
 ) -> Report:
-    """Run the script. `responses` holds the output and exit status of each call of make after `make debian`."""
+    """Run the script. `responses` holds the output and exit status of the other calls of make after `make debian`."""
     for name, script in (("make", FAKE_MAKE), ("git", FAKE_GIT)):
         (folder / name).write_text(script)
         (folder / name).chmod(0o755)
-    for number, (output, status) in enumerate([("", 0), *responses, extra_seeds, ("", 0)], start=1):
+    for number, (output, status) in [*enumerate([("", 0), *responses, extra_seeds, ("", 0)], 1), ("newest", newest)]:
         (folder / f"output-{number}").write_text(output + "\n")
         (folder / f"status-{number}").write_text(str(status))
     environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "PREVIOUS_RELEASE": ""}
@@ -61,18 +67,18 @@ def run_ci(
 
 def test_ci_sums_quick_and_long_test_results_and_retries_nothing_if_all_pass(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed, 2 xfailed, 3 warnings in 3.21s", 0), LONG_TESTS_PASS)
-    assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", *LONG_CALLS])
+    assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", *LATER_CALLS])
 
 
 def test_tests_that_pass_on_the_retry_are_named_as_flaky_and_not_counted_as_passed(tmp_path: Path) -> None:
     report = run_ci(tmp_path, (TWO_FAILURES, 2), ("2 passed in 0.50s", 0), LONG_TESTS_PASS)
-    calls = ["test", "--keep-going check test-failed", *LONG_CALLS]
+    calls = ["test", "--keep-going check test-failed", *LATER_CALLS]
     assert report == (0, "100 passed, 2 flaky, 1 skipped", [FIRST, SECOND], calls)
 
 
 def test_gate_installs_only_its_own_packages_and_runs_the_quick_tests_and_the_money_tests(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, is_full=False)
-    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-money"])
+    assert report == (0, "100 passed, 1 skipped", [], ["test", *LATER_GATE_CALLS])
     assert (tmp_path / "calls").read_text().startswith("debian-gate\n")
 
 
@@ -86,12 +92,28 @@ def test_gate_passes_although_it_exceeds_its_budget(tmp_path: Path, monkeypatch:
 def test_a_quick_test_that_protects_money_is_not_retried(tmp_path: Path, is_full: bool) -> None:
     quick = (f"MONEY test failed: {FIRST}\nFAILED {FIRST}\n1 failed, 90 passed in 3.21s", 2)
     report = run_ci(tmp_path, quick, LONG_TESTS_PASS, is_full=is_full)
-    assert report == (1, "1 failed, 100 passed, 1 skipped", [], ["test", *(LONG_CALLS if is_full else ["test-money"])])
+    assert report == (
+        1,
+        "1 failed, 100 passed, 1 skipped",
+        [],
+        ["test", *(LATER_CALLS if is_full else LATER_GATE_CALLS)],
+    )
 
 
 def test_gate_retries_no_long_test(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("10 passed in 3.21s", 0), (TWO_FAILURES, 2), is_full=False)
-    assert report == (1, "1 failed, 100 passed, 1 error", [], ["test", "test-money"])
+    assert report == (1, "1 failed, 100 passed, 1 error", [], ["test", *LATER_GATE_CALLS])
+
+
+def test_gate_counts_both_sessions_on_the_newest_python(tmp_path: Path) -> None:
+    newest = ("20 passed in 3.21s\n1 passed in 0.50s", 0)
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, newest=newest, is_full=False)
+    assert report[:2] == (0, "121 passed, 1 skipped")
+
+
+def test_a_failure_on_the_newest_python_is_not_retried_on_the_older_one(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("10 passed in 3.21s", 0), LONG_TESTS_PASS, newest=(TWO_FAILURES, 2), is_full=False)
+    assert report == (1, "1 failed, 110 passed, 1 skipped, 1 error", [], ["test", *LATER_GATE_CALLS])
 
 
 def test_an_unknown_argument_is_rejected() -> None:
@@ -118,7 +140,7 @@ def test_ci_still_fails_if_only_a_later_suites_retry_succeeds(tmp_path: Path) ->
 
 def test_ci_fails_if_a_static_check_fails_twice(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("Found 1 error.\n90 passed in 3.21s", 2), ("Found 1 error.", 2), LONG_TESTS_PASS)
-    assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", *LONG_CALLS])
+    assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", *LATER_CALLS])
 
 
 def test_ci_keeps_test_failures_if_their_retry_times_out(tmp_path: Path) -> None:
@@ -137,7 +159,7 @@ def test_ci_keeps_test_failures_if_their_retry_times_out(tmp_path: Path) -> None
 )
 def test_ci_fails_without_a_retry_if_pytest_did_not_run_all_tests(tmp_path: Path, response: tuple[str, int]) -> None:
     report = run_ci(tmp_path, response, LONG_TESTS_PASS)
-    assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", *LONG_CALLS])
+    assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", *LATER_CALLS])
 
 
 def test_ci_fails_if_tests_were_never_started_even_if_the_retry_passes(tmp_path: Path) -> None:
@@ -162,7 +184,7 @@ def test_ci_skips_extra_random_seeds_shortly_before_its_deadline(
 ) -> None:
     monkeypatch.setenv("DEADLINE_SECONDS", "500")
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS)
-    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long"])
+    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-newest", "test-long"])
 
 
 def test_ci_fails_if_the_extra_random_seed_tests_hang(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 from postingengine.v1.types_pb2 import Uint128
+from tests.support.apps.beancount_program import needs_beancount
 from tests.support.clusters.running_cluster import Running, running, two_groups
 from tests.support.service.business_days import close_now
 
@@ -93,6 +94,7 @@ async def importing(tmp_path: Path) -> AsyncIterator[Importing]:
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_beancount_reimport_counts_a_repeatedly_edited_transaction_once(importing: Importing) -> None:
     for text in (BREAD, BREAD.replace("Backery", "Bakery"), BREAD, BREAD.replace("Backery", "Bakery"), BREAD):
         report = await importing(HOME + text)
@@ -105,6 +107,7 @@ async def test_beancount_reimport_counts_a_repeatedly_edited_transaction_once(im
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_import_stores_payee_and_narration_without_reposting_older_imports(
     importing: Importing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +121,7 @@ async def test_import_stores_payee_and_narration_without_reposting_older_imports
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_reimport_with_a_backdated_purchase_corrects_the_share_balance(importing: Importing) -> None:
     await importing(SHARES)
     assert await importing.balance("Assets:Shares:STK") == 4
@@ -126,6 +130,7 @@ async def test_reimport_with_a_backdated_purchase_corrects_the_share_balance(imp
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_beancount_reimport_reverses_a_removed_transaction_on_otherwise_unused_accounts(
     importing: Importing,
 ) -> None:
@@ -136,6 +141,7 @@ async def test_beancount_reimport_reverses_a_removed_transaction_on_otherwise_un
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_importing_another_beancount_file_at_the_same_path_reverses_only_on_request(importing: Importing) -> None:
     await importing(SHARES)
     await importing(HOME)
@@ -146,6 +152,7 @@ async def test_importing_another_beancount_file_at_the_same_path_reverses_only_o
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_reversal_has_the_value_date_of_the_original_transaction(importing: Importing) -> None:
     checked = "2024-02-04 balance Assets:Bank  95.00 EUR\n"
     await importing(HOME + BREAD)
@@ -154,6 +161,7 @@ async def test_reversal_has_the_value_date_of_the_original_transaction(importing
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_importing_an_unrelated_beancount_file_with_the_same_accounts_needs_a_namespace(
     importing: Importing,
 ) -> None:
@@ -169,6 +177,7 @@ async def test_importing_an_unrelated_beancount_file_with_the_same_accounts_need
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_reimport_accepts_an_edit_to_the_first_transaction(importing: Importing) -> None:
     await importing(HOME)
     await importing(HOME.replace("100.00", "250.00"))
@@ -176,6 +185,7 @@ async def test_reimport_accepts_an_edit_to_the_first_transaction(importing: Impo
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_partial_beancount_files_add_up_if_the_import_keeps_absent_transactions(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     await importing(HOME, file="2024.beancount")
@@ -186,6 +196,7 @@ async def test_partial_beancount_files_add_up_if_the_import_keeps_absent_transac
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_balance_assertion_excludes_transactions_imported_from_other_files(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     checked = "2024-02-03 balance Assets:Bank  100.00 EUR\n2024-03-01 balance Assets:Bank  100.00 EUR\n"
@@ -201,6 +212,7 @@ async def test_balance_assertion_excludes_transactions_imported_from_other_files
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_beancount_files_with_disjoint_accounts_import_without_a_namespace(importing: Importing) -> None:
     await importing(SHARES, file="broker.beancount")
     await importing(SHARES.replace(":", ":Old-"), file="old-broker.beancount")
@@ -208,6 +220,7 @@ async def test_beancount_files_with_disjoint_accounts_import_without_a_namespace
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_edited_transaction_is_not_reposted_until_its_reversal_succeeds(importing: Importing) -> None:
     drinks = "2024-01-01 open Expenses:Drinks\n"
     await importing(HOME + drinks + BREAD)
@@ -224,6 +237,7 @@ async def test_edited_transaction_is_not_reposted_until_its_reversal_succeeds(im
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_refused_transaction_is_retried_by_the_next_import(importing: Importing) -> None:
     await importing(HOME)
     await importing.run("accounts", "update", "name:Assets:Bank:EUR", "--freeze")
@@ -235,6 +249,7 @@ async def test_refused_transaction_is_retried_by_the_next_import(importing: Impo
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_import_into_a_closed_day_requires_the_late_flag(importing: Importing) -> None:
     await importing(HOME + BREAD)
     await close_now(importing.cluster, time.time_ns())
@@ -250,6 +265,7 @@ async def test_import_into_a_closed_day_requires_the_late_flag(importing: Import
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_beancount_import_dry_run_lists_planned_reversals_and_posts_nothing(importing: Importing) -> None:
     await importing(HOME + BREAD)
     path = importing.folder / "edited.beancount"
@@ -260,6 +276,7 @@ async def test_beancount_import_dry_run_lists_planned_reversals_and_posts_nothin
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_import_reports_a_balance_that_differs_from_beancount(importing: Importing) -> None:
     await importing(HOME)
     await importing.run("post", "name:Assets:Bank:EUR", "name:Equity:Opening:EUR", "1.00")
@@ -269,6 +286,7 @@ async def test_import_reports_a_balance_that_differs_from_beancount(importing: I
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_import_accepts_dates_before_1970(importing: Importing) -> None:
     old = """
 1950-01-01 open Assets:Chest
@@ -291,6 +309,7 @@ async def test_import_accepts_dates_before_1970(importing: Importing) -> None:
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_amount_with_excess_precision_is_rejected_with_its_line_number(importing: Importing) -> None:
     with pytest.raises(
         EngineStopped, match=r"line 5: 0\.5 XTS has more precision than its ledger, which has 0 decimal"
@@ -299,6 +318,7 @@ async def test_amount_with_excess_precision_is_rejected_with_its_line_number(imp
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_missing_ledger_error_names_the_commodity_and_the_command_to_add_it(importing: Importing) -> None:
     exchanged = """
 2024-06-03 * "Holiday" "Cash changed"
@@ -322,6 +342,7 @@ async def test_missing_ledger_error_names_the_commodity_and_the_command_to_add_i
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_add_ledgers_flag_creates_missing_ledgers(importing: Importing) -> None:
     await importing(HOME.replace("100.00 EUR", "1.500 KWD") + BREAD, "--add-ledgers")
     assert await importing.balance("Assets:Bank:KWD") == Decimal("1.5")

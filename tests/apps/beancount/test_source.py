@@ -6,6 +6,9 @@ import pytest
 
 from apps.beancount.source import read_source
 from engine.exit_codes import EngineStopped, ExitCode
+from tests.support.apps.beancount_program import needs_beancount
+
+pytestmark = needs_beancount
 
 LEDGER = """
 2024-01-01 open Assets:Bank

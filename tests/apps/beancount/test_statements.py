@@ -15,6 +15,7 @@ import pytest
 from apps.beancount.demo import generate_example_ledger
 from apps.beancount.plan import ACCOUNT_CODE_BY_ROOT
 from postingengine.common.periods import parse_period
+from tests.support.apps.beancount_program import needs_beancount
 from tests.support.clusters.running_cluster import running, two_groups
 
 TYPES = {"Assets": "asset", "Liabilities": "liability", "Income": "income", "Expenses": "expense"}
@@ -43,6 +44,7 @@ RESULTS = {"Result of earlier periods": "Equity:Earnings:Previous", "Result of t
 
 
 @pytest.mark.long
+@needs_beancount
 async def test_statements_of_the_example_ledger_equal_those_of_beancount(tmp_path: Path) -> None:
     generate_example_ledger(path := tmp_path / "example.beancount")
     years = sorted({line[:4] for line in path.read_text().splitlines() if line[10:13] == " * "})
