@@ -18,7 +18,7 @@ The folder also holds the key ring (`erasure/key_file.py`), which no snapshot co
 
 import mmap
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -231,9 +231,9 @@ class Store:
         """
         return self.texts.restore_references(self.journal.rows_at(positions))
 
-    def _record_formats(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
+    def _record_formats(self, transaction: lmdb.Transaction, spans: Iterable[BlockSpan]) -> None:
         """Store which formats every reader of the journal must support after these blocks."""
-        for span in join_blocks(block.data for block in blocks):
+        for span in spans:
             if not self.uses_packs and enables_packs(span):
                 transaction.put(USES_PACKS_KEY, b"", db=self.state)
                 self.uses_packs = True
@@ -245,22 +245,31 @@ class Store:
             transaction.put(NEWEST_VERSION_KEY, b"", db=self.state)
             self.has_newest_version = self.keys.may_use_entries = True
 
-    def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
+    def append(
+        self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], spans: Sequence[BlockSpan] = ()
+    ) -> None:
+        """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction.
+
+        `spans` may hold the same blocks, which saves joining them.
+        """
+
+        def read_spans() -> Iterable[BlockSpan]:
+            return spans or join_blocks(block.data for block in blocks)
+
         if not (self.uses_packs and self.has_newest_version):
-            self._record_formats(transaction, blocks)
+            self._record_formats(transaction, read_spans())
         self.journal.append(transaction, blocks, uses_packs=self.uses_packs)
         blocks_with_payload = [
             block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA and block.data[_KIND_BYTE] != _STEPS
         ]
-        self.texts.save(transaction, blocks)
+        self.texts.save(transaction, blocks, read_spans())
         self.annotations.save(transaction)
         self.payments.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
         if self.texts.has_opaque_keys:  # Such a text can be in a log record of an older version.
             self._record_newest_version(transaction)
         if self.uses_keys:
-            self.used_trees.save(transaction, join_blocks(block.data for block in blocks))
+            self.used_trees.save(transaction, read_spans(), self.texts.list_saving_sealed())
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
             self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)
@@ -285,7 +294,7 @@ class Store:
         head = self.head() if last is None else JournalHead(last.log_index, last.term, last.end_position, last.hash)
         self.begin_save()
         with write_transaction(self.environment, self.folder) as transaction:
-            self.append(transaction, [block for span in spans for block in span.packed_blocks()])
+            self.append(transaction, [block for span in spans for block in span.packed_blocks()], spans)
             write_head(transaction, self.state, head)
         self.end_save()
 

@@ -53,8 +53,8 @@ class BatchSealer:
             return payload
         texts, transfer_indexes = list[tuple[bytes, bytes]](), list[int]()
         for key, value in decode_texts(payload):
-            copies = self._account_texts.get(key, {}).values()
-            texts += ((compute_text_key(copy), copy) for copy in copies)
+            if copies := self._account_texts.get(key):
+                texts += ((compute_text_key(copy), copy) for copy in copies.values())
             if key in self._plain_keys:
                 texts.append((key, value))
             elif not copies or key in self._transfer_keys:

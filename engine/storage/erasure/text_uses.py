@@ -37,9 +37,8 @@ stays for T2. After a redaction of T2, the leaves of all copies are destroyed.
 
 import struct
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise, takewhile
+from itertools import filterfalse, pairwise, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -164,37 +163,49 @@ class TextUses:
                 single_uses = dict(single_uses.items() & set(cursor.getmulti(list(single_uses))))
             if len(single_uses) == len(texts) == len(users):
                 return
-            keys, copies_by_key = (texts.keys() | users.keys()) - single_uses.keys(), defaultdict[bytes, bytes](bytes)
+            # Unlike a set, a dictionary keeps the order of the keys, which are often sorted already.
+            keys = sorted(filterfalse(single_uses.__contains__, {**texts, **users}))
+            copies_by_key = dict[bytes, bytes]()
             for key, value in copies:
-                if key in keys:
-                    copies_by_key[key] += value[COPY]
-            stored, entries = dict(cursor.getmulti(sorted(keys))), dict[bytes, bytes]()
-            suffix = _USES + log_index.to_bytes(8, "big")
-            for key in keys:
-                own_copies, own_users, previous = copies_by_key.get(key, b""), users.get(key, b""), stored.get(key)
-                is_sealed = previous is not None and previous[0] == SEALED_TRANSFER_KIND
-                # The users of a plain text are not tracked, so no erasable copy may replace it.
-                may_replace = previous == ERASED_TEXT if is_opaque_key(key) else is_sealed
-                if key in texts and (may_replace or previous is None):
-                    entries[key] = texts[key]
-                    if previous and (first_user := split_first_user(bytes(previous))[1]):
-                        own_copies, own_users = own_copies + previous[COPY], own_users + first_user
-                if own_copies or (own_users and is_sealed):
-                    entries[key + suffix] = _USE_HEADER.pack(self._now_ns, len(own_copies)) + own_copies + own_users
-            cursor.putmulti(sorted(entries.items()))
+                if key not in single_uses:
+                    copies_by_key[key] = copies_by_key.get(key, b"") + value[COPY]
+            stored = dict(cursor.getmulti(keys))
+            cursor.putmulti(self._build_entries(keys, texts, copies_by_key, users, stored, log_index))
         self._schedule_late_copies(
-            transaction, copies_by_key.keys() & stored.keys(), copies_by_key.keys() - users.keys()
+            transaction, copies_by_key.keys() & stored.keys(), filterfalse(users.__contains__, copies_by_key)
         )
 
+    def _build_entries(
+        self,
+        keys: Iterable[bytes],
+        texts: Mapping[bytes, bytes],
+        copies: Mapping[bytes, bytes],
+        users: Mapping[bytes, bytes],
+        stored: Mapping[bytes | memoryview, bytes | memoryview],
+        log_index: int,
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the texts that must be written and their `u` entries, in the order of `keys`."""
+        suffix = _USES + log_index.to_bytes(8, "big")
+        for key in keys:
+            own_copies, own_users, previous = copies.get(key, b""), users.get(key, b""), stored.get(key)
+            is_sealed = previous is not None and previous[0] == SEALED_TRANSFER_KIND
+            # The users of a plain text are not tracked, so no erasable copy may replace it.
+            if key in texts and (previous is None or (previous == ERASED_TEXT if is_opaque_key(key) else is_sealed)):
+                yield key, texts[key]
+                if previous and (first_user := split_first_user(bytes(previous))[1]):
+                    own_copies, own_users = own_copies + previous[COPY], own_users + first_user
+            if own_copies or (own_users and is_sealed):
+                yield key + suffix, _USE_HEADER.pack(self._now_ns, len(own_copies)) + own_copies + own_users
+
     def _schedule_late_copies(
-        self, transaction: lmdb.Transaction, known_keys: set[bytes], unused_keys: set[bytes]
+        self, transaction: lmdb.Transaction, known_keys: set[bytes], unused_keys: Iterable[bytes]
     ) -> None:
         """Schedule the texts that a retry or a conflict has logged after the redaction of its transfer."""
         with transaction.cursor(db=self._texts) as cursor:
             for key in known_keys:
                 if cursor.set_range(key + _REDACTED) and bytes(cursor.key()).startswith(key + _REDACTED):
                     self._schedule(transaction, key, self._now_ns)
-        for key in filter(is_opaque_key, sorted(unused_keys)):
+        for key in sorted(filter(is_opaque_key, unused_keys)):
             if self._is_stem_redacted(transaction, key[:OPAQUE_STEM_BYTES]):
                 self._schedule(transaction, key, self._now_ns)
 

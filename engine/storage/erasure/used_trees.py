@@ -33,8 +33,15 @@ _TREE_CHARACTERS: Final = 12
 
 def list_used_trees(span: BlockSpan) -> set[bytes]:
     """Return the ids of the trees that seal the texts, names and annotations of some journal blocks."""
-    texts = decode_texts(read_span_texts(span))
-    trees = {value[_TREE_BY_KIND[value[0]]] for _, value in texts if value[0] in _TREE_BY_KIND}
+    return _list_text_trees(decode_texts(read_span_texts(span))) | _list_name_and_annotation_trees(span)
+
+
+def _list_text_trees(texts: Iterable[tuple[bytes, bytes]]) -> set[bytes]:
+    return {value[tree] for _, value in texts if (tree := _TREE_BY_KIND.get(value[0]))} - {b""}
+
+
+def _list_name_and_annotation_trees(span: BlockSpan) -> set[bytes]:
+    trees = set[bytes]()
     for payload in span.extras(find_payloads(span, RecordKind.EVENTS)):
         settings = decode_settings_payload(payload)
         for encoded in (*settings.by_row.values(), *(labels for _, labels in settings.adopted)):
@@ -77,9 +84,11 @@ class UsedTrees:
             with closing(journal.spans_after(*journal.cold_catalog.hot_start, needs_hashes=False)) as spans:
                 self.ids = frozenset[bytes]().union(*map(list_used_trees, spans))
 
-    def save(self, transaction: lmdb.Transaction, spans: Iterable[BlockSpan]) -> None:
-        """Add the trees of the blocks that a transaction appends."""
-        self.ids = frozenset(self.ids).union(*map(list_used_trees, spans))
+    def save(
+        self, transaction: lmdb.Transaction, spans: Iterable[BlockSpan], texts: Iterable[tuple[bytes, bytes]]
+    ) -> None:
+        """Add the trees of the blocks that a transaction appends, given the keys and values of their sealed `texts`."""
+        self.ids = frozenset(self.ids).union(_list_text_trees(texts), *map(_list_name_and_annotation_trees, spans))
         if self.ids != self._saved_ids:
             transaction.put(_STATE_KEY, b"".join(sorted(self.ids)), db=self._state)
             self._saved_ids = self.ids

@@ -151,9 +151,10 @@ class BlockSpan:
     def packed_blocks(self) -> list[PackedBlock]:
         """Return copies of all blocks."""
         fields = self._table[[span_loops.FIRST_POSITION, span_loops.LOG_INDEX, span_loops.OFFSET, span_loops.END]]
+        data = bytes(self.data)
         return [
-            PackedBlock(position, log_index, bytes(self.data[start:end]))
-            for position, log_index, start, end in fields.T.tolist()
+            PackedBlock(position, log_index, data[start:end])
+            for position, log_index, start, end in zip(*fields.tolist(), strict=True)
         ]
 
     def slice(self, first: int, end: int) -> BlockSpan:

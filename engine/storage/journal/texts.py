@@ -8,6 +8,7 @@ An opaque key keeps its first text, because a later request with the same row ma
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -44,7 +45,7 @@ from engine.storage.erasure.transfer_sealing import (
     shorten_for_directory,
 )
 from engine.storage.journal.block import peek_header
-from engine.storage.journal.block_span import join_blocks
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.views.index.pair_hashes import hash_pairs
 from engine.storage.views.index.search_index import U64Array
@@ -96,12 +97,19 @@ class StoredTexts(RecordPayloadStore[bytes]):
         super().begin_save()
         self._saving_copies, self._unsaved_copies = self._unsaved_copies, []
 
-    def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Write the texts that were added before the last `begin_save`, and their uses by the save's `blocks`."""
+    def list_saving_sealed(self) -> Iterable[tuple[bytes, bytes]]:
+        """Return the keys and values of all sealed texts of the current save, and perhaps of its other texts."""
+        return chain(self._saving_copies, self._saving.items() if self.has_sealed_account_texts else ())
+
+    def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], spans: Iterable[BlockSpan]) -> None:
+        """Write the texts that were added before the last `begin_save`, and their uses by the save's `blocks`.
+
+        `spans` holds the same blocks.
+        """
         self._directory.absorb()
         if blocks and (self._saving_copies or self.uses.is_in_use):
             if self.read_all_uses is None:
-                uses = list_uses(span.rows for span in join_blocks(block.data for block in blocks))
+                uses = list_uses(span.rows for span in spans)
             else:
                 uses = self.read_all_uses(self._saving)
             last = peek_header(blocks[-1].data)
