@@ -112,6 +112,7 @@ class PlanningSession:
         """`rows` are the transaction's indexes in its batch."""
         self._context, self._recent, self._rows, self._planner = context, recent, rows, planner
         self._splits, self._deadline_s = context.network.splits, context.deadline_s
+        self._has_read_flags = False
 
     async def drive(
         self, *, is_redirected: bool, replayed: bool | None
@@ -267,10 +268,11 @@ class PlanningSession:
         context, has_originals = self._context, bool(self._planner.original_ids) and transaction.leg_count > 1
         if has_originals and (context.expects_replays or context.posting.has_retried_chain):
             return transaction.is_cross_group
-        return transaction.is_cross_group and context.expects_replays and _has_variable_leg(transaction.rows)
+        may_have_changed = context.expects_replays or self._has_read_flags  # A retry need not state its attempt.
+        return transaction.is_cross_group and may_have_changed and _has_variable_leg(transaction.rows)
 
     async def _read_flags(self, accounts: Set[bytes]) -> dict[bytes, int]:
-        homes = self._planner.sides.tolist()
+        homes, self._has_read_flags = self._planner.sides.tolist(), True
         legs = zip(LEG_SUMMARY.iter_unpack(self._planner.rows), homes, strict=True)
         ends = (end for summary, groups in legs for end in zip(summary[:2], groups, strict=True))
         return await read_account_flags(

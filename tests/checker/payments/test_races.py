@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.checker import caller
 from tests.checker.modes import plant
 from tests.checker.payments.scripts import CALL_NUMBERS, check, play
 
@@ -75,6 +76,30 @@ def test_a_forced_commit_divides_its_excess_like_a_payment_or_is_rejected() -> N
 def test_one_group_divides_what_a_concurrent_transfer_has_left(start: str, action: str, call_number: int) -> None:
     payment = f"payments {start} amount=100 to=fees:percent=20,shop flags=BALANCING_DEBIT"
     play(f"groups 1\n{payment} ! {action}\n& post cash shop 30 id=spend @other\n& {payment} @other", call_number)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(("setting", "call_number"), [("unique-ids", 7), ("unique-ids", 10), ("", 4), ("", 7)])
+def test_a_retry_without_its_attempt_number_keeps_the_coordinator_that_a_new_limit_would_change(
+    monkeypatch: pytest.MonkeyPatch, setting: str, call_number: int
+) -> None:
+    def send_as_first_attempt(cluster, router, request, *times_s, send=caller.send):
+        if hasattr(request, "attempt"):
+            request.attempt = 0
+        return send(cluster, router, request, *times_s)
+
+    monkeypatch.setattr(caller, "send", send_as_first_attempt)
+    payment = "payments pay p amount=10 sources=gift,card to=bank:share=1,shop:share=1"
+    script = f"""
+    {setting}
+    account gift home=1
+    account card home=1
+    post bank gift 3 id=f3
+    {payment} ! delay
+    & update bank id=limit version=1 most_in=50/-/- @other
+    & {payment} @other
+    """
+    play(script, call_number)
 
 
 def test_a_split_account_pays_a_balancing_payment_with_shares() -> None:
