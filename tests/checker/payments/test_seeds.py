@@ -15,7 +15,7 @@ FINDING_SEEDS = {
     "open-plans-are-ignored": (226, "must be posted"),
     "plans-are-not-stored": (133, "conflicts with its own attempt"),
     "retry-ignores-its-first-attempt": (70, "request is late"),
-    "request-overtakes-one-without-outcome": (201, "must be posted"),
+    "request-overtakes-one-without-outcome": (261, "must be posted"),
     "prevention-releases-one-leg": (8, "must not leave 20 reserved"),
     "hold-misses-its-prevention": (35, "outcome of a prevented hold"),
     "extension-covers-one-source": (141, "must extend every source"),
