@@ -113,8 +113,11 @@ def choose_adjusted_leg(hold: Sequence[Leg], total: int) -> Leg:
     """
     if lost_legs := [leg for leg in hold if leg.has_ended and leg.uncommitted]:
         return lost_legs[-1]
-    needs_open_leg = total == sum(leg.total for leg in hold) or (hold[-1].has_ended and not hold[-1].total)
-    return next((leg for leg in reversed(hold) if needs_open_leg and leg.remaining), hold[-1])
+    is_extension = total == sum(leg.total for leg in hold)
+    needs_open_leg = is_extension or (hold[-1].has_ended and not hold[-1].total)
+    open_legs = [leg for leg in hold if needs_open_leg and leg.remaining]
+    # The ledger can refuse the extension of an ended hold only for a leg with money, because a total must not be zero.
+    return (open_legs or [leg for leg in hold if is_extension and leg.total] or hold)[-1]
 
 
 class PaidLeg(NamedTuple):

@@ -119,6 +119,16 @@ def test_a_balancing_payment_that_is_refused_for_another_reason_stays_refused(on
     on_cluster(scenario)
 
 
+def test_the_extension_of_a_committed_hold_is_refused_although_its_last_source_has_reserved_nothing() -> None:
+    async def scenario(_: SplitCluster, player: Player) -> None:
+        await post(player, pay("h", "30", "gift wallet", "shop", reserve=True))
+        await post(player, follow("commit", "c", "h", "30"))
+        extension = follow("adjust", "x", "h", "30", expires_after_s=60)
+        assert await post(player, extension) == "RESERVATION_ALREADY_COMMITTED 0.00"
+
+    run_on(1, scenario)
+
+
 def test_shares_of_unknown_debts_are_rejected() -> None:
     async def scenario(_: SplitCluster, player: Player) -> None:
         payment = pay("p", "50", "bank", "loan:share=1 shop:share=1", flags=[TRANSFER_FLAG_BALANCING_CREDIT])
