@@ -43,7 +43,7 @@ class SlowPayments:
                 await asyncio.wait(running, timeout=wait_s if has_room else None)
             for _, attempt in attempts:
                 if attempt.done():
-                    attempt.result()
+                    attempt.result()  # An unexpected error must fail the request.
         except BaseException:
             for _, attempt in attempts:
                 attempt.cancel()

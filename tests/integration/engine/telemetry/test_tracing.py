@@ -70,9 +70,8 @@ async def test_cross_group_transfer_produces_one_trace_that_identifies_the_slow_
     answered = [one for one in spans if one.name == STEP and one.process != "router/0"]
     assert {by_id[one.parent].attributes["postingengine.group"] for one in answered} == {0, 1}
     # A busy machine can delay any other span, but cannot shorten this one.
-    slowest = max(
-        (one for one in spans if (one.process, one.name) == ("node/1/a", "sync")), key=lambda one: one.seconds
-    )
+    syncs = [span for span in spans if (span.process, span.name) == ("node/1/a", "sync")]
+    slowest = max(syncs, key=lambda span: span.seconds)
     assert slowest.seconds >= SLOW_S
     assert slowest.attributes["postingengine.replica"] == "a"
     assert by_id[slowest.parent].process == "node/1/a"
