@@ -116,9 +116,22 @@ class Leader:
 
 
 @pytest.fixture
-async def leader(tmp_path, monkeypatch):
+def level():
+    """The format level of the backup process that copies the groups."""
+    return FORMAT_LEVEL
+
+
+@pytest.fixture
+async def leader(tmp_path, monkeypatch, level):
     replicas, start = [], Replica.start
-    monkeypatch.setattr(Replica, "start", lambda replica: replicas.append(replica) or start(replica))
+
+    def start_with_backup(replica):
+        # The report precedes the first record, because a saved record of the newest version makes the upgrade final.
+        replica.gate.note_backup(level)
+        replicas.append(replica)
+        return start(replica)
+
+    monkeypatch.setattr(Replica, "start", start_with_backup)
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         leader = Leader(groups, replicas[0], monkeypatch)
         await groups.nodes[0].make_accounts(leader.payee, flags=[LIMITED])
@@ -151,7 +164,6 @@ async def test_texts_transfers_and_runs_share_one_record_if_the_group_uses_packs
 ):
     monkeypatch.setattr("engine.storage.store.enables_packs", lambda _: False)  # A save could otherwise enable them.
     leader.replica.machine.store.uses_packs = uses_packs
-    leader.replica.gate.note_backup(level)
     await leader.groups.reserve(leader.build_crossing())  # This creates the transit account.
     runs = build_request(Run(Step.RESERVE, 0, 1, [leader.build_crossing().rows]))
     texts = {reference_of("order 1"): encode_reference_text("order 1")}
