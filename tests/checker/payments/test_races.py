@@ -2,6 +2,7 @@
 
 import pytest
 
+from router.cross_group.planning import PlanningSession
 from tests.checker import caller
 from tests.checker.modes import plant
 from tests.checker.payments.scripts import CALL_NUMBERS, check, play
@@ -100,6 +101,23 @@ def test_a_retry_without_its_attempt_number_keeps_the_coordinator_that_a_new_lim
     & {payment} @other
     """
     play(script, call_number)
+
+
+def test_a_payment_whose_attempts_block_each_other_is_read_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Simultaneous attempts both find no earlier attempt.
+    monkeypatch.setattr(PlanningSession, "_must_query_first", lambda *_: False)
+    payment = "payments reserve p amount=10 sources=gift,card to=bank:share=1,shop:share=1"
+    script = f"""
+    account gift home=1
+    account card home=1
+    post bank gift 3 id=f3
+    {payment} ! delay
+    & update bank id=limit version=1 most_in=4/-/- @other
+    & {payment} @other
+    payments release r of=p
+    """
+    *_, retry, release = play(script, 4).format().splitlines()
+    assert "CHAIN_ABORTED" in retry and "FOLLOWED_MISSING" in release
 
 
 def test_a_split_account_pays_a_balancing_payment_with_shares() -> None:
