@@ -24,9 +24,17 @@ import numpy.typing as npt
 from engine.commit_driver.items import Origin, QueriesItem
 from engine.commit_driver.lanes import Lane, Lanes
 from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, join_excerpts
 from engine.core.cross_group.move_legs import read_caller_rows
-from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts, conflict_outcomes
+from engine.core.cross_group.plan import (
+    LegGroups,
+    PlannedTransaction,
+    TransactionPlan,
+    build_transaction,
+    chain_starts,
+    conflict_outcomes,
+)
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses, read_replies
@@ -355,6 +363,30 @@ async def name_reused_legs(context: BatchContext, rows: range) -> dict[int, Outc
         for leg, states in states_by_leg.items()
         if (others := [state for state in states if state and not _is_attempt_of(chain, leg, state)])
     }
+
+
+async def find_first_owner(
+    context: BatchContext, rows: range, own: PlannedTransaction, owner: TransactionState
+) -> TransactionState:
+    """Return the transaction with which a chain's earlier attempt has conflicted, or else `owner`.
+
+    That attempt has recorded the chain's other ids as refused (`record_unused_ids`), and a group may report this record
+    to the retry. The retry must still name the same conflicts. Raises `CallFailed`.
+    """
+    outcomes, unused = leg_outcomes(own, owner), Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+    if owner.reason != Outcome.CHAIN_FAILED or set(outcomes) != {Outcome.CHAIN_FAILED, unused}:
+        return owner
+    groups_by_leg = {outcomes.index(Outcome.CHAIN_FAILED): own.groups}
+    chain, origin = context.transfers[rows.start : rows.stop], _build_query_origin(context)
+    states_by_leg = await look_up_ids(chain, context.network.lanes, origin, groups_by_leg, attempt=0)
+    is_recorded = [outcome is unused for outcome in outcomes]
+    first_owners = [
+        state
+        for states in states_by_leg.values()
+        for state in filter(None, states)
+        if [outcome is Outcome.CHAIN_FAILED for outcome in leg_outcomes(own, state)] == is_recorded
+    ]
+    return _choose_id_owner(first_owners) if first_owners else owner
 
 
 def _name_conflict(transfer: bytes, states: Sequence[TransactionState | None]) -> Outcome:

@@ -41,7 +41,7 @@ from engine.core.formats.records import KIND_BYTE, Kind
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
-from router.cross_group.claims import name_reused_legs
+from router.cross_group.claims import find_first_owner, name_reused_legs
 from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
 from router.cross_group.refusals import refuse_conflicting_chain
@@ -269,6 +269,7 @@ class TransactionPoster:
 
     async def _refuse_chain(self, transaction: _Transaction, own: PlannedTransaction, owner: TransactionState) -> None:
         self._posting.mark_logged(transaction.rows)  # Other groups may have prepared and released the chain.
+        owner = await find_first_owner(self._context, transaction.rows, own, owner)
         await refuse_conflicting_chain(self._context, transaction.rows.start, own, owner)
         self._end(transaction)
 

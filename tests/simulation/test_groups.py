@@ -18,6 +18,8 @@ SEEDS_MAX = 20
 """The number of seeds within which each injected bug must be found. Most are found by the first seed."""
 RUNS_SEED = 7
 """A seed in which every event in `RUN_EVENTS` occurs."""
+REUSED_LEG_SEED = 24
+"""A seed in which a group reports the unused ids of a chain's first attempt to its retry."""
 FOCUS = {
     "plan-not-checked": "bodies",
     "tombstone-skipped": "refusals",
@@ -71,6 +73,11 @@ def test_invariants_hold_during_resharding_with_process_crashes(seed):
 def test_resharding_simulation_passes_on_seeds_where_a_stale_placement_once_refused_payments(seed, grows):
     story = run_seed(seed, 1.5, Shape(grows=grows))
     assert story.told and story.steps
+
+
+@pytest.mark.long
+def test_retry_of_a_chain_with_a_reused_id_names_the_conflict_of_its_first_attempt():
+    assert run_seed(REUSED_LEG_SEED, 1.5).steps
 
 
 @pytest.mark.long
