@@ -82,11 +82,13 @@ class Maintenance:
         replica = self._replica
         try:
             await replica.barrier()
-            settings = await replica.applier.run(lambda: replica.machine.ledger_state.settings)
+            await replica.applier.run(lambda: None)  # Waits until all committed records are applied.
         except CallFailed as error:
             LOG.info("the check of the group's settings is postponed: %s", error)
             return
-        if settings is None and replica.is_leader and not replica.is_stopping:
+        # The barrier does not wait for an earlier proposal of the settings, whose sync can take several ticks.
+        is_proposed = replica.pipeline.in_flight or replica.machine.ledger_state.settings is not None
+        if not is_proposed and replica.is_leader and not replica.is_stopping:
             try:
                 require_own_cluster_id(replica.identity.config)
             except EngineStopped as error:
