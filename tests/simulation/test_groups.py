@@ -40,10 +40,16 @@ def quiet():
     logging.disable(logging.NOTSET)
 
 
+def run_with_steps(seed):
+    """Run a seed, and run it again for longer if its faults have kept all cross-group transactions from starting."""
+    story = run_seed(seed, 1.5)
+    return story if story.steps else run_seed(seed, 4.0)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 30, first=2))
 def test_multi_group_invariants_hold_at_every_log_index(seed):
-    story = run_seed(seed, 1.5)
+    story = run_with_steps(seed)
     assert story.told and story.steps
 
 
@@ -51,7 +57,7 @@ def test_multi_group_invariants_hold_at_every_log_index(seed):
 @pytest.mark.parametrize("seed", seeds(2, 30, first=2))
 def test_multi_group_invariants_hold_with_loaded_leaders(seed):
     with force_load(seed):
-        story = run_seed(seed, 1.5)
+        story = run_with_steps(seed)
     assert story.told and story.steps
 
 

@@ -30,6 +30,7 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.transfer_pb2 import PackedText, Transfer, TransferKind
 from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
 from tests.support.clusters.running_node import Node, channel_to, identity
+from tests.support.deadlines import fake_timeout
 
 SEED: Final = 7
 TRANSFERS: Final = 40
@@ -207,7 +208,7 @@ async def test_recovered_transfer_keeps_its_texts_if_no_router_reached_the_coord
         monkeypatch.setattr(cluster.router._directory.client(decider), "start_request", lambda *_: None)
         monkeypatch.setattr(cluster.router._directory.client(decider), "request", fail)
         with pytest.raises(grpc.aio.AioRpcError, match="is in progress"):
-            await cluster.node.post(paid, timeout=1)
+            await cluster.node.post(paid, timeout=fake_timeout(monkeypatch, 1))
         async with channel_to(cluster.config.groups[decider].replicas[0].grpc) as channel:
             asked = GetTransfersRequest(ids=[paid.id])
             for _ in range(200):

@@ -40,6 +40,7 @@ from tests.support.clusters.metrics_scrape import Figures, figures
 from tests.support.clusters.running_cluster import routing, running, two_groups
 from tests.support.clusters.running_node import cluster, identity, running_node, transfer
 from tests.support.clusters.unresponsive_group import CALLER, without
+from tests.support.deadlines import fake_timeout
 from tests.support.ports import free_address
 
 REQUESTS, TRANSFERS = "posting_engine_router_requests_total", "posting_engine_router_transfers_total"
@@ -105,14 +106,14 @@ async def test_single_group_pass_through_responses_are_counted_by_outcome(tmp_pa
 
 @pytest.mark.long
 async def test_unresponsive_group_failure_is_counted_and_logged_with_the_first_id(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = two_groups(tmp_path)
     async with without(config, 1) as (here, near, there):
         payment = transfer(0xABC, near, there)
         request = PostTransfersRequest(transfers=[payment]).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError, match="group 1") as failure:
-            await here.node.raw("PostTransfers")(request, timeout=1.5)
+            await here.node.raw("PostTransfers")(request, timeout=fake_timeout(monkeypatch, 1.5))
         found = await told(config)
     # The reason depends on whether the router notices the outage before the request's deadline.
     reason = fault_from_status(status_of(failure.value)).reason

@@ -31,6 +31,7 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferBalances, TransferResult
 from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
 from tests.support.clusters.running_node import Node, channel_to, cluster, identity, running_node, transfer
+from tests.support.deadlines import fake_timeout
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -233,7 +234,7 @@ async def test_post_still_returns_its_outcome_if_reading_the_resulting_balances_
         patch.setattr(transfer_reads, "run_shared_job", fail)
         patch.setattr(moved_amounts, "_copy_local_amounts", fail)
         request = api.PostTransfersRequest(transfers=batch, with_balances=True)
-        payment, release = (await server.posting.PostTransfers(request, timeout=1.5)).results
+        payment, release = (await server.posting.PostTransfers(request, timeout=fake_timeout(patch, 1.5))).results
     assert (payment.outcome, release.outcome) == (OUTCOME_POSTED, OUTCOME_POSTED)
     assert [summarize(result)[0] for result in (payment, release)] == [5, None]
     assert all(isinstance(decode(result.balances), str) for result in (payment, release))

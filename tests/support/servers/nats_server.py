@@ -3,8 +3,10 @@
 import asyncio
 import json
 import shutil
+import socket
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +34,12 @@ class NatsServer:
     def start(self) -> None:
         where = ["-a", "127.0.0.1", "-p", str(self.port), "-js", "-sd", str(self.folder)]
         self._process = subprocess.Popen([self.program, *where, "-l", str(self.folder / "log.txt")])
+        until_s = time.monotonic() + START_S_MAX
+        while True:
+            with suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
+                return
+            assert time.monotonic() < until_s, (self.folder / "log.txt").read_text()
+            time.sleep(0.01)
 
     def stop(self) -> None:
         if self._process is not None:

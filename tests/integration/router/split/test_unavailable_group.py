@@ -13,6 +13,7 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 from tests.support.clusters.running_cluster import CALL_S, routing, two_groups
 from tests.support.clusters.running_node import running_node
+from tests.support.deadlines import fake_timeout
 from tests.support.ports import free_address
 
 MONEY = 1_000
@@ -29,7 +30,9 @@ def three_groups(folder: Path) -> ClusterConfig:
 
 @pytest.mark.long
 @pytest.mark.money
-async def test_split_account_spends_funds_on_reachable_groups_while_one_group_is_down(tmp_path: Path) -> None:
+async def test_split_account_spends_funds_on_reachable_groups_while_one_group_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = three_groups(tmp_path)
     async with AsyncExitStack() as stack:
         for group in (0, 1):
@@ -44,5 +47,5 @@ async def test_split_account_spends_funds_on_reachable_groups_while_one_group_is
         (paid,) = await cluster.node.post(cluster.pay(account, customer, 10), timeout=CALL_S)
         assert paid.outcome == POSTED
         with pytest.raises(grpc.aio.AioRpcError) as failed:  # nobody knows what the third group has
-            await cluster.node.post(cluster.pay(account, customer, MONEY), timeout=2)
+            await cluster.node.post(cluster.pay(account, customer, MONEY), timeout=fake_timeout(monkeypatch, 2))
         assert "group 2 does not answer" in (failed.value.details() or "")

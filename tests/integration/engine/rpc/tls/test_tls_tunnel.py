@@ -18,6 +18,7 @@ from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.support.clusters.running_cluster import routing, until
 from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
+from tests.support.deadlines import fake_timeout
 from tests.support.ports import free_address
 from tests.support.processes.cluster import Cluster, run
 from tests.support.processes.load import Load
@@ -25,7 +26,9 @@ from tests.support.security.secure_cluster import secured, shop, shown_by
 
 
 @pytest.mark.parametrize("has_link", [False, True])
-async def test_running_router_stops_using_a_replica_after_its_revocation(tmp_path: Path, has_link: bool) -> None:
+async def test_running_router_stops_using_a_replica_after_its_revocation(
+    tmp_path: Path, has_link: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plain = replace(cluster(tmp_path), routers=(RouterConfig(grpc=free_address()),))
     replica = replace(plain.groups[0].replicas[0], link=free_address() if has_link else None)
     config = secured(replace(plain, groups=(replace(plain.groups[0], replicas=(replica,)),)), tmp_path)
@@ -44,7 +47,7 @@ async def test_running_router_stops_using_a_replica_after_its_revocation(tmp_pat
         revoke(folder, config.cluster_id, [node_name(0, "a")])
         security.reload_if_changed()
         with pytest.raises(grpc.aio.AioRpcError, match="has no leader that can be reached"):
-            await running.node.post(transfer(11, *accounts), timeout=1.5)
+            await running.node.post(transfer(11, *accounts), timeout=fake_timeout(monkeypatch, 1.5))
         stored = await node.posting.GetTransfers(GetTransfersRequest(ids=[identity(10), identity(11)]))
         assert [result.HasField("stored") for result in stored.transfers] == [True, False]
 

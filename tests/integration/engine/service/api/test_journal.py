@@ -16,12 +16,15 @@ from engine.storage.archive.writer import GroupArchiveWriter
 from operations.common.connection import status_of
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest, ReadJournalRequest
 from tests.support.clusters.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
+from tests.support.deadlines import fake_timeout
 
 CALL_S = 30.0
 
 
 @pytest.mark.long
-async def test_backup_can_read_the_journal_from_any_byte_offset_up_to_its_sync_point(tmp_path: Path) -> None:
+async def test_backup_can_read_the_journal_from_any_byte_offset_up_to_its_sync_point(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(identity(1), identity(2))
         for number in range(10, 30):
@@ -29,7 +32,9 @@ async def test_backup_can_read_the_journal_from_any_byte_offset_up_to_its_sync_p
         here = {"cluster_id": CLUSTER_ID, "group": 0}
         mark = (await node.admin.MarkTime(MarkTimeRequest(**here), timeout=CALL_S)).log_index
         later = ReadJournalRequest(**here, until_log_index=mark + 1000, after_log_index=mark + 999, position=1 << 40)
-        assert not (await node.admin.ReadJournal(later, timeout=1)).blocks, "it answers in time without what is to come"
+        assert not (await node.admin.ReadJournal(later, timeout=fake_timeout(monkeypatch, 1))).blocks, (
+            "it answers in time without what is to come"
+        )
         whole = (await node.admin.ReadJournal(ReadJournalRequest(**here), timeout=CALL_S)).blocks
         for skip_bytes in (1, 127, 128, 1000, len(whole) - 1, len(whole)):
             part = await node.admin.ReadJournal(ReadJournalRequest(**here, skip_bytes=skip_bytes), timeout=CALL_S)

@@ -16,6 +16,7 @@ from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
 from postingengine.v1.types_pb2 import Consistency
 from tests.support.clusters.running_node import WAIT_S_MAX, identity
+from tests.support.deadlines import fake_timeout
 from tests.support.service.atomic_reads import decide, told
 from tests.support.service.peer_groups import NEVER_MS, Groups, running
 
@@ -62,15 +63,17 @@ async def test_freeze_applies_at_once_but_responds_after_in_flight_transfers_fin
 
 
 @pytest.mark.long
-async def test_timed_out_freeze_names_the_blocking_group_and_succeeds_on_retry(tmp_path: Path) -> None:
+async def test_timed_out_freeze_names_the_blocking_group_and_succeeds_on_retry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
-        chain = groups.chain(1)
+        chain, timeout_s = groups.chain(1), fake_timeout(monkeypatch, 1)
         await groups.reserve(chain)
-        fault = fault_from_status((await freeze(groups, timeout=1)).fault)
+        fault = fault_from_status((await freeze(groups, timeout=timeout_s)).fault)
         assert fault is not None
         assert (fault.logged, fault.item) == (Logged.UNKNOWN, 0)
         assert "group 1 has not reported the outcome" in fault.message
-        assert (await freeze(groups, timeout=1)).HasField("fault")
+        assert (await freeze(groups, timeout=timeout_s)).HasField("fault")
         decided = await decide(groups, chain)
         await groups.send(0, StepCommand(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
         frozen = await freeze(groups)

@@ -23,6 +23,7 @@ from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Basis, Consistency
 from tests.support.clusters.placement import accounts_of
 from tests.support.clusters.running_node import identity, running_node, transfer
+from tests.support.deadlines import fake_timeout
 from tests.support.service.atomic_reads import decide, told
 from tests.support.service.peer_groups import NEVER_MS, Groups, running, signed, two_groups
 
@@ -184,16 +185,20 @@ async def stale_balance(groups: Groups) -> tuple[int, int]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("nobody_drives")
-async def test_blocked_read_times_out_naming_the_group_while_stale_reads_succeed(tmp_path: Path) -> None:
+async def test_blocked_read_times_out_naming_the_group_while_stale_reads_succeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         await groups.nodes[0].post(transfer(9, groups.debit, accounts_of(groups.config, 0, 2)[1], 0))
         before = time.time_ns()
         await groups.reserve(groups.chain(1))
-        posting = groups.nodes[0].posting
+        posting, timeout_s = groups.nodes[0].posting, fake_timeout(monkeypatch, 1)
         for call in (
-            lambda: posting.GetAccounts(GetAccountsRequest(ids=[groups.debit]), timeout=1),
-            lambda: posting.ListEntries(ListEntriesRequest(account=groups.debit), timeout=1),
-            lambda: posting.GetBalanceAt(GetBalanceAtRequest(account=groups.debit, time=time.time_ns()), timeout=1),
+            lambda: posting.GetAccounts(GetAccountsRequest(ids=[groups.debit]), timeout=timeout_s),
+            lambda: posting.ListEntries(ListEntriesRequest(account=groups.debit), timeout=timeout_s),
+            lambda: posting.GetBalanceAt(
+                GetBalanceAtRequest(account=groups.debit, time=time.time_ns()), timeout=timeout_s
+            ),
         ):
             assert "group 1 has not reported its outcome" in await failure(call)
         assert await balance_at(groups, 0, groups.debit, before - S) == 0, "that moment is final"
