@@ -149,7 +149,7 @@ def _bulk_metrics(bulk: LoadRun, cpu_us: list[float]) -> dict[str, object]:
 def _single_metrics(singles: LoadResult, idle: LoadResult) -> dict[str, object]:
     return {
         f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.calls / singles.seconds),
-        **latency_metrics("idle_post_ms", idle.timings, digits=2),
+        **latency_metrics("idle_post_ms", idle.timings),
     }
 
 

@@ -30,7 +30,6 @@ from postingengine.results import BatchResults
 ACCOUNTS: Final = 10_000
 BATCH_TRANSFERS: Final = 8190
 BATCHES_PER_MILLION: Final = -(-1_000_000 // BATCH_TRANSFERS)
-BATCHES_PER_ROUND: Final = 32
 CALLS_IN_FLIGHT: Final = 4
 FIXED_RATE_CALLS_MAX: Final = 256
 """Most calls in flight at a fixed rate."""

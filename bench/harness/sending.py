@@ -1,10 +1,7 @@
 """Sends prepared calls through the scheduler and times them, for benchmarks that stop at the first error."""
 
-import asyncio
-import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -16,8 +13,6 @@ from bench.harness.schedule import Schedule
 from bench.harness.scheduler import Scheduler, Start
 from engine.core.formats.records import Words
 from postingengine import AsyncClient
-
-LIVE_POSTS_IN_FLIGHT_MAX: Final = 10_000
 
 Timing = tuple[float, float]
 """The due time of a call on `time.monotonic`, and its latency in seconds."""
@@ -71,10 +66,9 @@ async def send_steps[Call](
     pace: Pace = FULL_SPEED,
     *,
     started_s: float | None = None,
-    timings: list[Timing] | None = None,
 ) -> LoadResult:
-    """Send steps in order, with one caller per poster. `timings` gains an entry after each response."""
-    timings, started_s, cpu_s = [] if timings is None else timings, started_s or time.monotonic(), time.process_time()
+    """Send steps in order, with one caller per poster."""
+    timings, started_s, cpu_s = list[Timing](), started_s or time.monotonic(), time.process_time()
 
     async def send(calls: Sequence[Call], start: Start) -> None:
         began_s = start.due_s
@@ -121,31 +115,11 @@ async def post_batches(client: AsyncClient, batches: Sequence[Words], in_flight:
     return BatchRun(rows, load.seconds, [outcomes[index] for index in indexes])
 
 
-@asynccontextmanager
-async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIterator[list[Timing]]:
-    """Call `pay` `rate` times per second during the block, and yield a list that gains an entry per response."""
-    timings, is_running = list[Timing](), True
-    steps = itertools.takewhile(lambda _: is_running, itertools.repeat((None,)))
-    posters = [lambda _: pay()] * LIVE_POSTS_IN_FLIGHT_MAX
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(send_steps(posters, steps, Pace(steps_per_s=rate), timings=timings))
-        try:
-            yield timings
-        finally:
-            is_running = False
-
-
-def take_completed(timings: list[Timing]) -> list[Timing]:
-    """Remove and return the timings of the calls that have completed so far."""
-    completed, timings[:] = timings[:], []
-    return completed
-
-
 def compute_latency_ms(timings: Sequence[Timing], percent: float) -> float:
     """Return a percentile of the latencies, or 0 if there are none."""
     return float(np.percentile([latency_s for _, latency_s in timings] or [0.0], percent)) * 1e3
 
 
-def latency_metrics(name: str, timings: Sequence[Timing], digits: int = 1) -> dict[str, float]:
+def latency_metrics(name: str, timings: Sequence[Timing]) -> dict[str, float]:
     """Return the p50 and p99 latency in milliseconds, under keys that start with `name`."""
-    return {f"{name}_p{percent}": round(compute_latency_ms(timings, percent), digits) for percent in (50, 99)}
+    return {f"{name}_p{percent}": round(compute_latency_ms(timings, percent), 2) for percent in (50, 99)}

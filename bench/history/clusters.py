@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 
 from bench.cluster import CommandCost, measure_command
 from bench.harness.flows.wallet import CASH_DEPOSIT, PROMO_DEPOSIT
-from bench.harness.local_cluster import BenchCluster
 from bench.history.journal import CUSTOMERS, JournalGenerator, build_wallet
 from bench.options import at_least
 from operations.common.output import report_progress
@@ -26,10 +25,10 @@ class History(NamedTuple):
     opened_ns: int
 
 
-def add_payments_option(parser: argparse.ArgumentParser, minimum: int = 0, default: int = 1_000_000) -> None:
+def add_payments_option(parser: argparse.ArgumentParser, default: int = 1_000_000) -> None:
     """Add `--payments`, the length of the generated history."""
     parser.add_argument(
-        "--payments", type=at_least(minimum), default=default, help="earlier wallet payments, one per log record"
+        "--payments", type=at_least(0), default=default, help="earlier wallet payments, one per log record"
     )
 
 
@@ -48,17 +47,10 @@ def restore_cluster(archive: Path, folder: Path, replicas: int) -> CommandCost:
     return measure_command("restore", str(archive), "--to", str(folder / "cluster"), "--replicas", str(replicas))
 
 
-def create_history(folder: Path, payments: int, replicas: int) -> History | None:
+def create_history(folder: Path, payments: int, replicas: int) -> None:
     """Give `running_cluster(folder)` one group with this history, unless it is empty or the cluster already exists."""
     if not payments or (folder / "cluster").exists():
-        return None
+        return
     with tempfile.TemporaryDirectory(dir=folder) as archive:
-        history = generate_archive(Path(archive), payments)
+        generate_archive(Path(archive), payments)
         restore_cluster(Path(archive), folder, replicas)
-    return history
-
-
-def divide_into_groups(cluster: BenchCluster, groups: int) -> None:
-    """Turn a running cluster of one group into `groups` groups with equal shares of the accounts."""
-    for parts in range(groups, 1, -1):
-        measure_command("groups", "add", f"--folder={cluster.folder}", "--split=0", f"--share=1/{parts}", "--wait")
