@@ -2,8 +2,10 @@
 
 import os
 import signal
+import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -57,6 +59,16 @@ def measure_command(*words: str) -> CommandCost:
     return CommandCost(time.monotonic() - began_s, sum(os.times()[2:4]) - began_cpu_s, peak_mb)
 
 
+def measure_median_s(work: Callable[[], object], runs: int) -> float:
+    """Return the median duration of consecutive calls of `work`."""
+    durations_s = []
+    for _ in range(runs):
+        began_s = time.perf_counter()
+        work()
+        durations_s.append(time.perf_counter() - began_s)
+    return statistics.median(durations_s)
+
+
 def wait_for_replicas(cluster: BenchCluster, *, needs_views: bool = True) -> float:
     """Wait until all replicas of an idle cluster have their group's journal and read models. Return the seconds."""
     began_s = time.monotonic()
@@ -94,6 +106,24 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
     options = ["--replicas", str(replicas), "--groups", str(groups), *(["--secure"] if secure else [])]
     with UpProcess(cluster_folder, *options) as up:
         yield parse_ready_file(up.state, cluster_folder)
+
+
+@contextmanager
+def temporary_cluster(*, replicas: int, groups: int = 1, secure: bool = False) -> Iterator[BenchCluster]:
+    """Run a new cluster as `running_cluster` does, and remove its data at the end."""
+    with (
+        working_folder() as folder,
+        running_cluster(folder, replicas=replicas, groups=groups, secure=secure) as cluster,
+    ):
+        yield cluster
+
+
+@contextmanager
+def working_folder(kept_folder: Path | None = None) -> Iterator[Path]:
+    """Yield `kept_folder`, which is created if it is missing, or else a temporary folder."""
+    with tempfile.TemporaryDirectory(prefix="posting-engine-bench-") as name:
+        (folder := kept_folder or Path(name)).mkdir(parents=True, exist_ok=True)
+        yield folder
 
 
 def stop(process: subprocess.Popen[bytes], by: signal.Signals = signal.SIGTERM) -> None:

@@ -1,7 +1,7 @@
 """Compares the cost of cross-group transfers with transfers within a group, in bulk and one at a time."""
 
+import argparse
 import asyncio
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -21,16 +21,6 @@ SETTLE_S_MAX: Final = 30.0
 SETTLE_PAUSE_S: Final = 0.5
 
 
-class CrossOptions(NamedTuple):
-    """Size and seed of the cross-group benchmark."""
-
-    batches: int
-    """Number of bulk batches to post, once within groups and once across groups."""
-    idle_posts: int
-    """Number of single posts to make, once within groups and once across groups."""
-    seed: int
-
-
 class _TransferCosts(NamedTuple):
     """Results for either the cross-group transfers or the local transfers."""
 
@@ -40,41 +30,38 @@ class _TransferCosts(NamedTuple):
     """CPU microseconds per transfer over all nodes, including the background commits."""
 
 
-async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> dict[str, object]:
+async def measure_cross_group(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     """Compare the cost of cross-group and local transfers on a fresh cluster of several groups, and return the
-    metrics.
+    metrics. `options` are those of `bench.smoke`.
     """
     load = UniformLoad(cluster, options.seed)
     await load.create_accounts()
     local = await _measure(cluster, load, options, crossing=False)
     cross = await _measure(cluster, load, options, crossing=True)
     await _wait_until_settled(cluster)
-    idle_ms = {
-        name: compute_latency_ms(measurement.idle.timings, 50)
-        for name, measurement in (("cross", cross), ("local", local))
-    }
+    cross_ms, local_ms = (compute_latency_ms(costs.idle.timings, 50) for costs in (cross, local))
     return {
         "cross_group_transfers_per_s": round(cross.bulk.per_s),
         "cross_group_local_transfers_per_s": round(local.bulk.per_s),
         "cross_group_cpu_us_per_transfer": round(cross.cpu_us, 2),
         "cross_group_local_cpu_us_per_transfer": round(local.cpu_us, 2),
         "cross_group_cost_ratio": round(cross.cpu_us / local.cpu_us, 2),
-        "cross_group_idle_post_ms_p50": round(idle_ms["cross"], 2),
-        "cross_group_local_idle_post_ms_p50": round(idle_ms["local"], 2),
-        "cross_group_idle_post_ratio": round(idle_ms["cross"] / idle_ms["local"], 2),
+        "cross_group_idle_post_ms_p50": round(cross_ms, 2),
+        "cross_group_local_idle_post_ms_p50": round(local_ms, 2),
+        "cross_group_idle_post_ratio": round(cross_ms / local_ms, 2),
         "cross_group_differences": await count_wrong_balances(cluster, load.expected),
     }
 
 
 async def _measure(
-    cluster: BenchCluster, load: UniformLoad, options: CrossOptions, *, crossing: bool
+    cluster: BenchCluster, load: UniformLoad, options: argparse.Namespace, *, crossing: bool
 ) -> _TransferCosts:
     """Post bulk batches, wait until the cluster is idle, and then post single transfers one at a time."""
     print_progress(f"bulk, then posts one at a time, {'between' if crossing else 'within'} groups")
     await load.post(WARM_UP_BATCHES, cross_share=float(crossing))
     await _wait_until_settled(cluster)
     cpu_before_s = cluster.node_cpu_s()
-    bulk_run = await load.post(options.batches, cross_share=float(crossing))
+    bulk_run = await load.post(options.cross_batches, cross_share=float(crossing))
     await _wait_until_settled(cluster)
     cpu_us = (cluster.node_cpu_s() - cpu_before_s) / bulk_run.posted * 1e6
     await wait_until_idle(cluster)
@@ -93,13 +80,9 @@ async def _wait_until_settled(cluster: BenchCluster) -> None:
         until_s = loop.time() + SETTLE_S_MAX
         # Pause first, because an audit reads every open transaction and there may be thousands.
         await asyncio.sleep(SETTLE_PAUSE_S)
-        while _count_open_transactions((await admin_service.Audit(admin_service_pb2.AuditRequest())).groups):
+        while any(group.open_chains for group in (await admin_service.Audit(admin_service_pb2.AuditRequest())).groups):
             if loop.time() > until_s:
                 raise RuntimeError(
                     "cross-group transactions are still open, so the results would omit the cost of their commits"
                 )
             await asyncio.sleep(SETTLE_PAUSE_S)
-
-
-def _count_open_transactions(groups: Sequence[admin_service_pb2.GroupAudit]) -> int:
-    return sum(group.open_chains for group in groups)

@@ -5,7 +5,6 @@ command ends after every replica has destroyed the keys of all descriptions.
 """
 
 import json
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,7 @@ from typing import Final
 
 import numpy as np
 
-from bench.cluster import measure_command, run_benchmark, running_cluster
+from bench.cluster import measure_command, run_benchmark, temporary_cluster
 from bench.harness.machine import MachineConditions
 from bench.options import at_least, create_parser
 from engine.storage.erasure.key_file import KeyFile
@@ -35,8 +34,7 @@ def main() -> None:
     options, machine = parser.parse_args(), MachineConditions()
     customer, others, is_done = new_id().bytes, [new_id().bytes for _ in range(OTHER_ACCOUNTS)], threading.Event()
     with (
-        tempfile.TemporaryDirectory(prefix="bench-erasure-") as name,
-        running_cluster(Path(name), replicas=options.replicas, groups=options.groups) as cluster,
+        temporary_cluster(replicas=options.replicas, groups=options.groups) as cluster,
         Client(cluster.router) as client,
         ThreadPoolExecutor(1) as pool,
     ):

@@ -12,16 +12,14 @@ import argparse
 import asyncio
 import json
 import sys
-import tempfile
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from bench.accounts import CODE, LEDGER, connect, count_wrong_balances, create_accounts
-from bench.cluster import run_benchmark, running_cluster, wait_for_replicas
+from bench.cluster import run_benchmark, running_cluster, wait_for_replicas, working_folder
 from bench.harness.balances import ExpectedBalances
 from bench.harness.batches import account_ids, uniform_batch
 from bench.harness.local_cluster import BenchCluster
@@ -30,10 +28,10 @@ from bench.harness.sending import post_batches
 from bench.harness.usage import resident_mb
 from bench.history.clusters import LONG_HISTORY_PAYMENTS, add_payments_option, create_history
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
-from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, BATCHES_PER_MILLION, CALLS_IN_FLIGHT, require_posted
+from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, BATCHES_PER_MILLION, CALLS_IN_FLIGHT
 from engine.core.formats.records import ID, Words
 from operations.local_cluster.kernels import compile_with_progress
-from postingengine import Account, AsyncClient
+from postingengine import Account, AsyncClient, Outcome
 
 SEED: Final = 1
 FIRST_ID_TIME_MS: Final = 1_800_000_000_000
@@ -59,7 +57,10 @@ class GrowthLoad:
 
     async def post(self, client: AsyncClient, count: int) -> float:
         """Post the next `count` batches and return the rate in transfers per second."""
-        return require_posted(await post_batches(client, self.take(count), CALLS_IN_FLIGHT)).per_s
+        run = await post_batches(client, self.take(count), CALLS_IN_FLIGHT)
+        if ((outcomes := np.concatenate(run.outcomes)) != Outcome.POSTED).any():
+            raise RuntimeError(f"not all transfers were posted: their outcomes are {np.unique(outcomes).tolist()}")
+        return run.per_s
 
     def take(self, count: int) -> list[Words]:
         """Return the next `count` batches, which are the same in every run, and add them to the expected balances."""
@@ -113,19 +114,14 @@ class GrowthSample(NamedTuple):
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     options, machine = _parse_options(), MachineConditions()
-    with ExitStack() as stack:
-        if options.folder is None:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-growth-")))
-        else:
-            folder = options.folder
-            folder.mkdir(parents=True, exist_ok=True)
+    with working_folder(options.folder) as folder:
         create_history(folder, options.payments, options.replicas)
         compile_with_progress()  # Compiling must not count as start time.
         began_s = time.monotonic()
-        cluster = stack.enter_context(running_cluster(folder, replicas=options.replicas))
-        started_s = time.monotonic() - began_s
-        wait_for_replicas(cluster)
-        report = asyncio.run(grow(cluster, folder / EXPECTED_BALANCES_FILE, options))
+        with running_cluster(folder, replicas=options.replicas) as cluster:
+            started_s = time.monotonic() - began_s
+            wait_for_replicas(cluster)
+            report = asyncio.run(grow(cluster, folder / EXPECTED_BALANCES_FILE, options))
     print(json.dumps({**machine.figures(), "start_s": round(started_s, 2), **report}))
     if report["differences"]:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")

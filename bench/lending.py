@@ -7,15 +7,13 @@ chains cross groups if there are several. Each account is used once per batch, a
 import asyncio
 import json
 import statistics
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import postingengine
-from bench.cluster import run_benchmark, running_cluster
+from bench.cluster import run_benchmark, temporary_cluster
 from bench.harness.local_cluster import BenchCluster
 from bench.options import at_least, create_parser
 from postingengine import Account, AsyncClient, Flag, Id, Transfer, new_id
@@ -54,10 +52,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0, help="length of each of a kind's three rounds")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS), help="measure only these payments")
     options = parser.parse_args()
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-lending-") as name,
-        running_cluster(Path(name), replicas=1, groups=options.groups) as cluster,
-    ):
+    with temporary_cluster(replicas=1, groups=options.groups) as cluster:
         figures = asyncio.run(_measure(cluster, options.kinds, options.seconds))
     print(json.dumps({"groups": options.groups, "server_cpu_us_per_payment": figures}))
 

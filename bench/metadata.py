@@ -7,13 +7,11 @@ stored once. The servers' CPU time includes indexing, because the measurement en
 
 import asyncio
 import json
-import tempfile
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, Final
 
-from bench.cluster import run_benchmark, running_cluster
+from bench.cluster import run_benchmark, temporary_cluster
 from bench.harness.local_cluster import BenchCluster
 from bench.harness.machine import MachineConditions
 from bench.harness.usage import bytes_on_disk
@@ -39,10 +37,7 @@ def main() -> None:
     parser.add_argument("--batches", type=at_least(1), default=25, help="batches of 4000 transfers of each kind")
     options, machine, report = parser.parse_args(), MachineConditions(), {}
     for kind, build_texts in TEXTS_BY_KIND.items():
-        with (
-            tempfile.TemporaryDirectory(prefix="bench-metadata-") as name,
-            running_cluster(Path(name), replicas=1) as cluster,
-        ):
+        with temporary_cluster(replicas=1) as cluster:
             report[kind] = asyncio.run(_measure(cluster, build_texts, options.batches))
     print(json.dumps(machine.figures() | report))
 

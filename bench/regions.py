@@ -6,18 +6,16 @@ each caller uses only the router of its own region. Every figure is printed as o
 
 import json
 import math
-import statistics
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import click
 import msgspec
 
+from bench.cluster import measure_median_s, working_folder
 from bench.harness.flows.client_ledger import ClientConnector
 from bench.harness.flows.engine_system import EngineSystem
 from bench.harness.flows.mix import parse_mix
@@ -85,8 +83,7 @@ class Cluster(NamedTuple):
 @contextmanager
 def run_cluster(groups: int, routers: int) -> Iterator[Cluster]:
     """Run a temporary cluster without direct posts, because those would bypass the delays."""
-    with tempfile.TemporaryDirectory(prefix="bench-regions-") as name:
-        folder = Path(name)
+    with working_folder() as folder:
         document = msgspec.to_builtins(load_or_create_config(folder, DEFAULT_LEDGERS, ClusterShape(groups, 3, routers)))
         for group in document["groups"]:
             for replica in group["replicas"]:
@@ -121,12 +118,7 @@ def measure_wallet(cluster: Cluster, session: Session, seconds: float) -> None:
 
 def measure_median_ms(call: Callable[[], object]) -> int:
     """Return the median duration of consecutive calls."""
-    durations_s = []
-    for _ in range(LATENCY_SAMPLES):
-        started_s = time.monotonic()
-        call()
-        durations_s.append(time.monotonic() - started_s)
-    return round(1000 * statistics.median(durations_s))
+    return round(1000 * measure_median_s(call, LATENCY_SAMPLES))
 
 
 def measure_latency(cluster: Cluster, region: str) -> None:

@@ -9,17 +9,15 @@ With `--folder`, a later run uses the same archive.
 import argparse
 import json
 import shutil
-import statistics
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from bench.accounts import LEDGER
-from bench.cluster import measure_command, run_benchmark, running_cluster
+from bench.cluster import measure_command, measure_median_s, run_benchmark, running_cluster, working_folder
 from engine.core.apply.batch import apply_events, apply_settings
 from engine.core.apply.batch_io import build_empty_preload
 from engine.core.bounds import BATCH_TRANSFERS_MAX, SLOTS
@@ -45,16 +43,6 @@ def write_archive(folder: Path, archive: Path, transfers: int) -> None:
         measure_command("backup", str(archive), "--server", cluster.router)
 
 
-def measure_median_s(work: Callable[[], object]) -> float:
-    """Return the median duration of `RUNS` runs."""
-    durations_s = []
-    for _ in range(RUNS):
-        began_s = time.perf_counter()
-        work()
-        durations_s.append(time.perf_counter() - began_s)
-    return round(statistics.median(durations_s), 3)
-
-
 def measure_restore(folder: Path, archive: Path) -> dict[str, float]:
     """Measure the scan alone, and one whole restore."""
     manifest = read_manifest(archive)
@@ -63,7 +51,7 @@ def measure_restore(folder: Path, archive: Path) -> dict[str, float]:
         with tempfile.TemporaryDirectory(dir=folder) as scratch:
             compute_restore_limits(archive, manifest, {}, None, Path(scratch))
 
-    scan_s, restored = measure_median_s(scan), folder / "restored"
+    scan_s, restored = round(measure_median_s(scan, RUNS), 3), folder / "restored"
     cost = measure_command("restore", str(archive), "--to", str(restored), "--replicas", "1")
     shutil.rmtree(restored)
     rows = sum(group.position for group in manifest.groups)
@@ -82,8 +70,8 @@ def measure_books(account_count: int) -> dict[str, float]:
         apply_events(state, rows, build_empty_preload(len(rows)), 0, ROUTE_RULES)
     return {
         "accounts": state.account_count,
-        "restore_check_s": measure_median_s(lambda: summarize_group(state)),
-        "start_check_s": measure_median_s(lambda: require_even_accounts(state.account_rows(), 0)),
+        "restore_check_s": round(measure_median_s(lambda: summarize_group(state), RUNS), 3),
+        "start_check_s": round(measure_median_s(lambda: require_even_accounts(state.account_rows(), 0), RUNS), 3),
     }
 
 
@@ -94,9 +82,7 @@ def main() -> None:
     parser.add_argument("--accounts", type=int, default=10_000_000, help="the accounts whose books are checked")
     parser.add_argument("--folder", type=Path, help="a folder that keeps the archive (default: a temporary folder)")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary_folder:
-        folder = options.folder or Path(temporary_folder)
-        folder.mkdir(exist_ok=True)
+    with working_folder(options.folder) as folder:
         if not (archive := folder / "archive").exists():
             write_archive(folder, archive, options.transfers)
         print(json.dumps(measure_restore(folder, archive) | measure_books(options.accounts)))

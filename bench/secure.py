@@ -9,15 +9,12 @@ import asyncio
 import json
 import statistics
 import sys
-import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from bench.accounts import count_wrong_balances
-from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.cluster import print_progress, run_benchmark, temporary_cluster
 from bench.harness.local_cluster import BenchCluster, wait_until_idle
 from bench.harness.machine import MachineConditions
 from bench.harness.sending import LoadResult, compute_latency_ms
@@ -25,33 +22,20 @@ from bench.options import at_least, create_parser
 from bench.uniform_load import UniformLoad, round_robin_pairs
 from engine.config import REPLICAS_MAX
 from operations.common.credentials import select_credentials
-from postingengine.certificates import Shown
 
 ACCOUNTS: Final = 1000
 SINGLES_IN_FLIGHT: Final = 256
 PLAIN, SECURE = "plain", "secure"
 
 
-class ClusterUnderTest(NamedTuple):
-    """One of the two compared clusters, with or without TLS, and the client settings used to call it."""
-
-    cluster: BenchCluster
-    credentials: Shown | None
-    """Credentials that include the certificate paths, which the client needs to use the binary transport."""
-    load: UniformLoad
-
-
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     options, machine = _parse_options(), MachineConditions()
-    with tempfile.TemporaryDirectory(prefix="bench-secure-") as name:
-        for side in (PLAIN, SECURE):
-            (Path(name) / side).mkdir()
-        with (
-            running_cluster(Path(name) / PLAIN, replicas=options.replicas) as plain_cluster,
-            running_cluster(Path(name) / SECURE, replicas=options.replicas, secure=True) as secure,
-        ):
-            report = machine.figures() | asyncio.run(_run(plain_cluster, secure, options))
+    with (
+        temporary_cluster(replicas=options.replicas) as plain,
+        temporary_cluster(replicas=options.replicas, secure=True) as secure,
+    ):
+        report = machine.figures() | asyncio.run(_run({PLAIN: plain, SECURE: secure}, options))
     print(json.dumps(report))
     if report["differences"]:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
@@ -70,34 +54,30 @@ def _parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    credentials = select_credentials(None, secure.folder, None, None, None)
-    sides = {
-        PLAIN: ClusterUnderTest(plain, None, UniformLoad(plain, options.seed, ACCOUNTS)),
-        SECURE: ClusterUnderTest(secure, credentials, UniformLoad(secure, options.seed, ACCOUNTS)),
-    }
-    for side in sides.values():
-        await side.load.create_accounts()
+async def _run(clusters: dict[str, BenchCluster], options: argparse.Namespace) -> dict[str, object]:
+    # The client needs the certificates' paths to use the binary transport.
+    identities = {PLAIN: None, SECURE: select_credentials(None, clusters[SECURE].folder, None, None, None)}
+    loads = {name: UniformLoad(cluster, options.seed, ACCOUNTS) for name, cluster in clusters.items()}
+    for load in loads.values():
+        await load.create_accounts()
     cpu_us: dict[str, list[float]] = defaultdict(list)
 
     async def bulk(name: str) -> float:
-        cluster = sides[name].cluster
+        cluster = clusters[name]
         before_s = cluster.read_server_cpu_s()
-        run = await sides[name].load.post(options.batches)
+        run = await loads[name].post(options.batches)
         cpu_s = cluster.read_server_cpu_s() - before_s + run.cpu_s
         cpu_us[f"bulk_cpu_us_{name}"].append(cpu_s / run.posted * 1e6)
         return run.per_s
 
     async def singles(name: str, count: int, in_flight: int) -> LoadResult:
-        side, pairs = sides[name], round_robin_pairs(ACCOUNTS, count)
-        return await side.load.post_singles(pairs, in_flight, side.credentials)
+        return await loads[name].post_singles(round_robin_pairs(ACCOUNTS, count), in_flight, identities[name])
 
     async def in_flight(name: str) -> float:
-        before_s = _cpu_s(sides[name])
+        before_s = sum(clusters[name].read_cpu_s_by_role().values())
         run = await singles(name, options.singles, SINGLES_IN_FLIGHT)
-        cpu_us[f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us_{name}"].append(
-            (_cpu_s(sides[name]) - before_s) / run.calls * 1e6
-        )
+        cpu_s = sum(clusters[name].read_cpu_s_by_role().values()) - before_s
+        cpu_us[f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us_{name}"].append(cpu_s / run.calls * 1e6)
         return run.calls / run.seconds
 
     async def alone(name: str) -> float:
@@ -108,8 +88,8 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
     print_progress("single posts")
     rates = await _measure_alternately(in_flight, options.turns)
     print_progress("sequential posts, after the replicas are idle")
-    for side in sides.values():
-        await wait_until_idle(side.cluster)
+    for cluster in clusters.values():
+        await wait_until_idle(cluster)
     latencies = await _measure_alternately(alone, options.turns)
     return {
         "replicas": options.replicas,
@@ -122,7 +102,7 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
             statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN], strict=True)), 2
         ),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
-        "differences": sum([await count_wrong_balances(side.cluster, side.load.expected) for side in sides.values()]),
+        "differences": sum([await count_wrong_balances(clusters[name], loads[name].expected) for name in clusters]),
     }
 
 
@@ -135,11 +115,6 @@ async def _measure_alternately(measure: Callable[[str], Awaitable[float]], turns
         for name in (PLAIN, SECURE) if turn % 2 else (SECURE, PLAIN):
             results[name].append(await measure(name))
     return {name: values[1:] for name, values in results.items()}
-
-
-def _cpu_s(side: ClusterUnderTest) -> float:
-    """Return the total CPU time of the client, router and replicas. Other load on the machine barely affects it."""
-    return time.process_time() + sum(usage.cpu_s for usage in side.cluster.router_usage()) + side.cluster.node_cpu_s()
 
 
 def _median_metrics(metric: str, rates_by_cluster: dict[str, list[float]]) -> dict[str, int]:

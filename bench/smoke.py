@@ -15,19 +15,16 @@ import argparse
 import asyncio
 import json
 import sys
-import tempfile
-import time
-from pathlib import Path
 from typing import Final
 
 from bench.accounts import count_wrong_balances
-from bench.cluster import print_progress, run_benchmark, running_cluster
-from bench.cross import CrossOptions, measure_cross_group
+from bench.cluster import print_progress, run_benchmark, temporary_cluster
+from bench.cross import measure_cross_group
 from bench.harness.local_cluster import BenchCluster, wait_until_idle
 from bench.harness.machine import MachineConditions, read_cpu_ticks
-from bench.harness.sending import LoadResult, latency_metrics
+from bench.harness.sending import compute_latency_ms
 from bench.options import at_least, create_parser
-from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, LoadRun, UniformLoad, round_robin_pairs
+from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, UniformLoad, round_robin_pairs
 from engine.config import REPLICAS_MAX
 from postingengine import Limits
 
@@ -40,13 +37,11 @@ GENEROUS_LIMITS: Final = Limits(payment_max=10**6, day_max=10**12, month_max=10*
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     options, machine = _parse_options(), MachineConditions()
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
-        running_cluster(Path(name), replicas=options.replicas, secure=options.secure) as cluster,
-    ):
+    with temporary_cluster(replicas=options.replicas, secure=options.secure) as cluster:
         report = asyncio.run(_run(cluster, options))
     if options.cross_batches:
-        report |= _run_cross_group(options)
+        with temporary_cluster(replicas=options.replicas, groups=2, secure=options.secure) as cluster:
+            report |= asyncio.run(measure_cross_group(cluster, options))
     report = machine.figures() | report
     print(json.dumps(report))
     if report["differences"] or report.get("cross_group_differences"):
@@ -68,16 +63,6 @@ def _parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _run_cross_group(options: argparse.Namespace) -> dict[str, object]:
-    """Run the cross-group benchmark on a separate cluster."""
-    cross_options = CrossOptions(options.cross_batches, options.idle_posts, options.seed)
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
-        running_cluster(Path(name), replicas=options.replicas, groups=2, secure=options.secure) as cluster,
-    ):
-        return asyncio.run(measure_cross_group(cluster, cross_options))
-
-
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     load, count = UniformLoad(cluster, options.seed), WARM_UP_BATCHES + options.batches
     await load.create_accounts(GENEROUS_LIMITS if options.limits else None)
@@ -91,25 +76,30 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     disk = cluster.data_bytes()
     pairs = round_robin_pairs(ACCOUNTS, options.singles)
     print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
-    cpu_before_singles_s = _cpu_s(cluster)
+    cpu_before_singles_s = cluster.read_cpu_s_by_role()
     singles = await load.post_singles(pairs, SINGLES_IN_FLIGHT)
-    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.calls / 1e6)
+    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, cluster.read_cpu_s_by_role(), singles.calls / 1e6)
     print_progress("waiting until the replicas are idle")
     idle_after_s = await wait_until_idle(cluster)
     print_progress(f"{options.idle_posts} posts, one at a time")
-    cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
+    cpu_before_idle_s, processors_before = cluster.read_cpu_s_by_role(), read_cpu_ticks()
     idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
     idle = await load.post_singles(idle_pairs)
-    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.calls / 1e6)
+    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, cluster.read_cpu_s_by_role(), idle.calls / 1e6)
     idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
         "replicas": options.replicas,
-        **_bulk_metrics(bulk, cpu),
+        "bulk_transfers_per_s": round(bulk.per_s),
+        "bulk_call_ms_p50": round(bulk.call_ms_p50, 1),
+        "bulk_call_ms_p99": round(bulk.call_ms_p99, 1),
+        "replica_cpu_us_per_transfer": round(max(cpu), 3),
+        "replica_cpu_us_per_transfer_each": [round(replica_us, 3) for replica_us in cpu],
         "router_cpu_us_per_transfer": round(router_cpu / bulk.posted * 1e6, 3),
         "client_cpu_us_per_transfer": round(bulk.cpu_s / bulk.posted * 1e6, 3),
-        **_single_metrics(singles, idle),
+        f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.calls / singles.seconds),
+        **{f"idle_post_ms_p{percent}": round(compute_latency_ms(idle.timings, percent), 2) for percent in (50, 99)},
         f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_cpu_us,
         "idle_post_cpu_us": idle_cpu_us,
         "idle_post_stolen_share": idle_stolen_share,
@@ -122,35 +112,9 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     }
 
 
-def _cpu_s(cluster: BenchCluster) -> dict[str, float]:
-    """Return the CPU seconds used so far by the client, the routers and the replicas."""
-    return {
-        "client": time.process_time(),
-        "router": sum(usage.cpu_s for usage in cluster.router_usage()),
-        "replicas": cluster.node_cpu_s(),
-    }
-
-
 def _cpu_us_per_post(before: dict[str, float], after: dict[str, float], million_posts: float) -> dict[str, float]:
     """Return the CPU microseconds per post for the client, the routers and the replicas."""
     return {side: round((after[side] - before[side]) / million_posts, 1) for side in before}
-
-
-def _bulk_metrics(bulk: LoadRun, cpu_us: list[float]) -> dict[str, object]:
-    return {
-        "bulk_transfers_per_s": round(bulk.per_s),
-        "bulk_call_ms_p50": round(bulk.call_ms_p50, 1),
-        "bulk_call_ms_p99": round(bulk.call_ms_p99, 1),
-        "replica_cpu_us_per_transfer": round(max(cpu_us), 3),
-        "replica_cpu_us_per_transfer_each": [round(replica_us, 3) for replica_us in cpu_us],
-    }
-
-
-def _single_metrics(singles: LoadResult, idle: LoadResult) -> dict[str, object]:
-    return {
-        f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.calls / singles.seconds),
-        **latency_metrics("idle_post_ms", idle.timings),
-    }
 
 
 if __name__ == "__main__":

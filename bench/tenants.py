@@ -10,7 +10,6 @@ import asyncio
 import json
 import multiprocessing
 import statistics
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -22,7 +21,7 @@ from typing import Any, Final
 import numpy as np
 
 from bench.accounts import CALL_S_MAX, CODE, LEDGER, connect, create_accounts
-from bench.cluster import measure_command, print_progress, run_benchmark, running_cluster
+from bench.cluster import measure_command, print_progress, run_benchmark, temporary_cluster
 from bench.harness.batches import account_ids, batch_between, extract_outcomes
 from bench.harness.local_cluster import BenchCluster
 from bench.harness.machine import MachineConditions
@@ -46,10 +45,7 @@ POLL_S: Final = 0.02
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     options, machine = _parse_options(), MachineConditions()
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-tenants-") as name,
-        running_cluster(Path(name), replicas=options.replicas, secure=True) as cluster,
-    ):
+    with temporary_cluster(replicas=options.replicas, secure=True) as cluster:
         tenants = [f"tenant-{number}" for number in range(options.tenants)]
         _grant_roles(cluster, tenants)
         print(json.dumps(machine.figures() | asyncio.run(_run(cluster, tenants, options))))

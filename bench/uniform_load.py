@@ -4,7 +4,6 @@ A benchmark can thus alternate the load with its own steps, on the same accounts
 """
 
 import time
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,12 +17,12 @@ from bench.harness.histograms import merge_histograms, percentiles_ms
 from bench.harness.load import Load, Share
 from bench.harness.local_cluster import BenchCluster
 from bench.harness.plan import DURATION_S_MAX, Plan, Stream, build_single_phase
-from bench.harness.sending import BatchRun, LoadResult, send_steps
+from bench.harness.sending import LoadResult, send_steps
 from engine.config import initial_settings, load_config
 from engine.core.placement import compute_account_slots
 from engine.core.settings import list_slot_owners
 from operations.common.cluster_file import FILE_NAME
-from postingengine import Account, AsyncClient, Limits, Outcome
+from postingengine import Account, AsyncClient, Limits
 from postingengine.certificates import Shown
 from postingengine.results import BatchResults
 
@@ -31,12 +30,10 @@ ACCOUNTS: Final = 10_000
 BATCH_TRANSFERS: Final = 8190
 BATCHES_PER_MILLION: Final = -(-1_000_000 // BATCH_TRANSFERS)
 CALLS_IN_FLIGHT: Final = 4
-FIXED_RATE_CALLS_MAX: Final = 256
-"""Most calls in flight at a fixed rate."""
 
 
 class LoadRun(NamedTuple):
-    """The measurements of one series of batches. Only the latencies include the warm-up."""
+    """The measurements of one series of batches."""
 
     posted: int
     per_s: float
@@ -61,46 +58,29 @@ class UniformLoad:
         async with connect(self._cluster) as client:
             await create_accounts(client, accounts)
 
-    async def post(
-        self,
-        batches: int,
-        *,
-        rate: float | None = None,
-        cross_share: float | None = None,
-        warm_up_batches: int = 0,
-        read_cpu_s: Callable[[], float] = time.process_time,
-    ) -> LoadRun:
-        """Post at least one batch, at `rate` transfers per second. Raise RuntimeError unless every transfer is POSTED.
+    async def post(self, batches: int, *, cross_share: float | None = None) -> LoadRun:
+        """Post at least one batch at full speed. Raise RuntimeError unless every transfer is POSTED.
 
-        The measured batches follow the warm-up without a pause. `read_cpu_s` returns the CPU time to report.
         `cross_share` is the share of the transfers that cross groups.
         """
-        calls, responses = warm_up_batches + batches, 0
+        plan, posted = self._plan_next_run(cross_share), batches * BATCH_TRANSFERS
         readings: list[tuple[float, float]] = []
 
-        def read_clocks_if_due() -> None:
-            if responses in (warm_up_batches, calls):
-                readings.append((time.perf_counter(), read_cpu_s()))
-
         async def post_batch(packed: bytes) -> BatchResults:
-            nonlocal responses
             results = await client.post_batch(packed)
-            responses += 1
-            read_clocks_if_due()
+            readings.append((time.perf_counter(), time.process_time()))
             return results
 
-        plan = self._plan_next_run(rate, cross_share)
-        load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=calls)
+        load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=batches)
         async with connect(self._cluster) as client:
             await client.ledgers()  # Connecting must not count as latency.
-            read_clocks_if_due()
+            began_s, began_cpu_s = time.perf_counter(), time.process_time()
             (result,) = (await load.run(0.0)).streams
         self.expected.posted += load.changes[FIRST_CUSTOMER:]
-        if missing := calls * BATCH_TRANSFERS - load.posted:
+        if missing := posted - load.posted:
             raise RuntimeError(f"{missing} transfers were not posted: {result.counts.refused | result.counts.failed}")
         p50_ms, p99_ms = percentiles_ms(merge_histograms([result.phases[0].latency]), (50.0, 99.0))
-        (began_s, began_cpu_s), (ended_s, ended_cpu_s) = readings
-        posted = batches * BATCH_TRANSFERS
+        ended_s, ended_cpu_s = readings[-1]
         return LoadRun(posted, posted / (ended_s - began_s), ended_cpu_s - began_cpu_s, p50_ms, p99_ms)
 
     async def post_singles(self, pairs: IntArray, in_flight: int = 1, identity: Shown | None = None) -> LoadResult:
@@ -115,9 +95,11 @@ class UniformLoad:
         async with AsyncClient(self._cluster.router, credentials=identity or self._cluster.credentials) as client:
             return await send_steps([post] * in_flight, zip(pairs.tolist()))
 
-    def _plan_next_run(self, rate: float | None, cross_share: float | None) -> Plan:
+    def _plan_next_run(self, cross_share: float | None) -> Plan:
         self._runs += 1
-        calls = CALLS_IN_FLIGHT if rate is None else FIXED_RATE_CALLS_MAX
+        stream = Stream(
+            "transfers", BATCH_TRANSFERS, None, CALLS_IN_FLIGHT, 0.0, DURATION_S_MAX, cross_share=cross_share
+        )
         return Plan(
             run=str(self._runs),
             workload="uniform",
@@ -128,7 +110,7 @@ class UniformLoad:
             warm_up_s=0.0,
             duration_s=DURATION_S_MAX,
             arrivals="even",
-            streams=(Stream("transfers", BATCH_TRANSFERS, rate, calls, 0.0, DURATION_S_MAX, cross_share=cross_share),),
+            streams=(stream,),
             phases=build_single_phase(DURATION_S_MAX),
         )
 
@@ -146,10 +128,3 @@ def round_robin_pairs(accounts: int, count: int) -> IntArray:
     pairs = np.stack((numbers % accounts, (numbers * 7 + 1) % accounts), axis=1)
     distinct_pairs: IntArray = pairs[pairs[:, 0] != pairs[:, 1]]
     return distinct_pairs
-
-
-def require_posted(run: BatchRun) -> BatchRun:
-    """Return the run, or raise RuntimeError unless every transfer is POSTED."""
-    if ((outcomes := np.concatenate(run.outcomes)) != Outcome.POSTED).any():
-        raise RuntimeError(f"not all transfers were posted: their outcomes are {np.unique(outcomes).tolist()}")
-    return run

@@ -11,6 +11,8 @@ from typing import Final
 
 import click
 
+from bench.commands.cluster_options import uses_running_cluster
+from bench.commands.options import RunOptions
 from bench.harness.accounts import OWNER, SHARED_NAMES, format_shared_name
 from bench.harness.generator import TargetCluster
 from bench.harness.local_cluster import BenchCluster, parse_ready_file
@@ -18,7 +20,14 @@ from bench.harness.plan import Plan
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
-from operations.common.cluster_file import FILE_NAME, ClusterShape, is_port_free, load_folder_config, write_new_cluster
+from operations.common.cluster_file import (
+    FILE_NAME,
+    ClusterShape,
+    find_free_ports,
+    is_port_free,
+    load_folder_config,
+    write_new_cluster,
+)
 from operations.common.cluster_reader import AllGroupsServer
 from operations.common.connection import Server
 from operations.common.settings_changes import build_add_ledger_request, require_in_use
@@ -86,39 +95,36 @@ def run_temporary_cluster(
         yield TargetCluster(target, _list_routers(target), cluster_id, description, 1), parse_ready_file(state, folder)
 
 
-def prepare_running_cluster(
-    target: ClusterTarget, also: Sequence[str], plan: Plan, *, buckets: int | None, is_confirmed: bool
-) -> TargetCluster:
-    """Check that a plan fits a running cluster, and continue as `confirm_running_cluster` does."""
+@contextmanager
+def provide_cluster(
+    load: RunOptions, describe: Callable[[bool, int], Iterable[str]], *, has_http: bool = False
+) -> Iterator[tuple[TargetCluster, BenchCluster | None]]:
+    """Yield the cluster that the options select, with its processes if it is temporary."""
+    if uses_running_cluster(load.target):
+        yield _confirm_running_cluster(load, describe), None
+        return
+    http_port = find_free_ports(1)[0] if has_http else None
+    shape = ClusterShape(load.groups, load.replicas, load.routers, load.port, http_port=http_port)
+    deadline_s = load.target.deadline
+    with run_temporary_cluster(shape, load.ledger, load.temp_folder, deadline_s, secure=load.secure) as clusters:
+        yield clusters
 
-    def describe_changes(has_ledger: bool, groups: int) -> Iterable[str]:
-        require_matching_groups(plan, buckets, groups)
-        return describe_permanent_changes(plan, has_ledger=has_ledger, buckets=buckets)
 
-    return confirm_running_cluster(target, also, plan.ledger, describe_changes, is_confirmed=is_confirmed)
-
-
-def confirm_running_cluster(
-    target: ClusterTarget,
-    also: Sequence[str],
-    ledger_code: str,
-    describe_changes: Callable[[bool, int], Iterable[str]],
-    *,
-    is_confirmed: bool,
-) -> TargetCluster:
+def _confirm_running_cluster(load: RunOptions, describe_changes: Callable[[bool, int], Iterable[str]]) -> TargetCluster:
     """State what the run will create in a running cluster, get confirmation, and add the ledger if it is missing.
 
     `describe_changes` receives whether the ledger exists, and the number of groups. Nothing is written before the
     confirmation. Raises `EngineStopped`, or `click.Abort` if the user declines.
     """
+    target = load.target
     with target.connect(AllGroupsServer) as server:
         cluster = _describe_cluster(server)
-        for address in also:
+        for address in load.also:
             with target._replace(server=address).connect(AllGroupsServer) as other:
                 if _describe_cluster(other).cluster_id != cluster.cluster_id:
                     message = f"{address} and {server.address} serve different clusters: correct --also"
                     raise EngineStopped(ExitCode.USAGE, message)
-        ledger = next((int(ledger.ledger) for ledger in cluster.ledgers if ledger.code == ledger_code), None)
+        ledger = next((int(ledger.ledger) for ledger in cluster.ledgers if ledger.code == load.ledger), None)
         replicas = sorted({len(group.replicas) for group in cluster.groups})
         description = f"{server.address}, {_describe_size(len(cluster.groups), replicas, server.identity is not None)}"
         changes = describe_changes(ledger is not None, len(cluster.groups))
@@ -128,15 +134,15 @@ def confirm_running_cluster(
         announce(
             "None of this can be deleted. Subscribers receive the transfers, and other callers may be slowed down."
         )
-        if not is_confirmed:
+        if not load.yes:
             _confirm()
         if ledger is None:
             response = server.call(
-                server.admin.AddLedger, build_add_ledger_request(Ledger(0, ledger_code, LEDGER_SCALE))
+                server.admin.AddLedger, build_add_ledger_request(Ledger(0, load.ledger, LEDGER_SCALE))
             )
             require_in_use(response)
             ledger = int(response.ledger.ledger)
-    addresses = tuple(dict.fromkeys((server.address, *also, *_list_routers(target))))
+    addresses = tuple(dict.fromkeys((server.address, *load.also, *_list_routers(target))))
     return TargetCluster(target, addresses, cluster.cluster_id, description, ledger)
 
 

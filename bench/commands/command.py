@@ -43,7 +43,6 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
     Example: `posting-engine bench merge 1.json 2.json --report report.html`
     """
     outputs = Outputs(as_json, output, report)
-    outputs.require_distinct()
     try:
         result = merge_results(results)
         summary = summarize(result)

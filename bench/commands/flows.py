@@ -1,8 +1,8 @@
 """`posting-engine bench flows` and `contention`: weighted mixes of reads and payments."""
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -11,9 +11,13 @@ import click
 
 from bench.commands import options
 from bench.commands.cluster_options import cluster_options, uses_running_cluster, validate_cluster_options
-from bench.commands.clusters import EXIT_SIGNALS, announce, confirm_running_cluster, run_temporary_cluster
+from bench.commands.clusters import (
+    EXIT_SIGNALS,
+    announce,
+    provide_cluster,
+)
 from bench.commands.options import option
-from bench.commands.output import Outputs, output_options
+from bench.commands.output import output_options
 from bench.harness.accounts import OWNER
 from bench.harness.flows.busy_bank import BANK_MIXES, CUSTOMERS_DEFAULT, CUSTOMERS_MIN, BusyBank, ContendedFlows
 from bench.harness.flows.catalog import FLOWS
@@ -31,7 +35,6 @@ from bench.harness.generator import TargetCluster, stop_on_first_signal
 from bench.harness.local_cluster import BenchCluster, wait_until_idle
 from bench.harness.machine import MachineConditions
 from engine.exit_codes import EngineStopped
-from operations.common.cluster_file import ClusterShape, find_free_ports
 from operations.common.signals import interrupt_on_signals
 from operations.options.common import ParsedParamType
 
@@ -170,8 +173,6 @@ def contention(**values: Any) -> None:
 
 
 def _run_workload(workload: str, load: FlowOptions, wallet: Wallet, accounts_summary: str) -> None:
-    outputs = Outputs(load.as_json, load.output, load.report)
-    outputs.require_distinct()
     _validate(load)
     clusters = provide_cluster(load, partial(_describe_permanent_changes, load, wallet), has_http=load.client == "http")
     with interrupt_on_signals(EXIT_SIGNALS), clusters as (cluster, local_cluster):
@@ -182,7 +183,7 @@ def _run_workload(workload: str, load: FlowOptions, wallet: Wallet, accounts_sum
         f"{accounts_summary}, seed {load.seed}",
         f"load: {load.processes} × {load.callers} {load.client} callers, {pace}, {load.duration_s:g} s per mix",
     )
-    outputs.emit(build_flows_report(result, description, workload))
+    load.emit(build_flows_report(result, description, workload))
     if problem := result.find_problem():
         raise EngineStopped(*problem)
 
@@ -206,21 +207,6 @@ def _validate(load: FlowOptions) -> None:
         raise click.UsageError(
             f"--rate {load.rate:g} sends no flow in {load.duration_s:g} s: raise --rate or --duration"
         )
-
-
-@contextmanager
-def provide_cluster(
-    load: options.RunOptions, describe: Callable[[bool, int], Iterator[str]], *, has_http: bool = False
-) -> Iterator[tuple[TargetCluster, BenchCluster | None]]:
-    """Yield the cluster that the options select, with its processes if it is temporary."""
-    if uses_running_cluster(load.target):
-        yield confirm_running_cluster(load.target, load.also, load.ledger, describe, is_confirmed=load.yes), None
-        return
-    http_port = find_free_ports(1)[0] if has_http else None
-    shape = ClusterShape(load.groups, load.replicas, load.routers, load.port, http_port=http_port)
-    deadline_s = load.target.deadline
-    with run_temporary_cluster(shape, load.ledger, load.temp_folder, deadline_s, secure=load.secure) as clusters:
-        yield clusters
 
 
 def _describe_permanent_changes(load: FlowOptions, wallet: Wallet, has_ledger: bool, _groups: int) -> Iterator[str]:

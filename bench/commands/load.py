@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, get_args
@@ -12,15 +11,10 @@ from msgspec.structs import replace
 
 from bench.commands import options
 from bench.commands.cluster_options import cluster_options, is_typed, uses_running_cluster, validate_cluster_options
-from bench.commands.clusters import (
-    EXIT_SIGNALS,
-    prepare_running_cluster,
-    require_matching_groups,
-    run_temporary_cluster,
-)
+from bench.commands.clusters import EXIT_SIGNALS, describe_permanent_changes, provide_cluster, require_matching_groups
 from bench.commands.options import combine, option
-from bench.commands.output import Outputs, output_options
-from bench.harness.generator import TargetCluster, run_generator
+from bench.commands.output import output_options
+from bench.harness.generator import run_generator
 from bench.harness.plan import (
     DURATION_S_MAX,
     Phase,
@@ -34,7 +28,6 @@ from bench.harness.report import build_load_report
 from bench.harness.results import RunResult
 from bench.harness.summary import summarize
 from engine.exit_codes import EngineStopped
-from operations.common.cluster_file import ClusterShape
 from operations.common.signals import interrupt_on_signals
 from operations.common.target import ClusterTarget
 from operations.options.common import GROUPS_MAX, TIME
@@ -181,18 +174,21 @@ def _run_workload(
         generators=generators,
         start_at=None if load.start_at is None else load.start_at / 1e9,
     )
-    outputs = Outputs(load.as_json, load.output, load.report)
-    outputs.require_distinct()
     validate_cluster_options(load.target)
     if not uses_running_cluster(load.target):
         require_matching_groups(plan, buckets, load.groups)
     _validate_plan(plan, load)
-    with interrupt_on_signals(EXIT_SIGNALS), _provide_cluster(load, plan, buckets) as cluster:
+
+    def describe_changes(has_ledger: bool, groups: int) -> Iterator[str]:
+        require_matching_groups(plan, buckets, groups)
+        return describe_permanent_changes(plan, has_ledger=has_ledger, buckets=buckets)
+
+    with interrupt_on_signals(EXIT_SIGNALS), provide_cluster(load, describe_changes) as (cluster, _):
         # An account can be split only once, so the first generator does it for all.
         split = None if buckets is None or generator > 1 else partial(_split_account, cluster.target, buckets)
         result = RunResult(plan, [run_generator(cluster, plan, generator, load.processes, prepare_hot_account=split)])
     summary = summarize(result)
-    outputs.emit(build_load_report(result, summary))
+    load.emit(build_load_report(result, summary))
     if problem := summary.find_problem():
         raise EngineStopped(*problem)
 
@@ -221,16 +217,6 @@ def _validate_plan(plan: Plan, load: LoadOptions) -> None:
                 f"{stream.rate:g} {stream.name} per second do not fill a call of {stream.batch} in {phase_s:g} s: "
                 "raise the rate or --duration, or use a smaller batch"
             )
-
-
-@contextmanager
-def _provide_cluster(load: LoadOptions, plan: Plan, buckets: int | None) -> Iterator[TargetCluster]:
-    if uses_running_cluster(load.target):
-        yield prepare_running_cluster(load.target, load.also, plan, buckets=buckets, is_confirmed=load.yes)
-        return
-    shape, deadline_s = ClusterShape(load.groups, load.replicas, load.routers, load.port), load.target.deadline
-    with run_temporary_cluster(shape, plan.ledger, load.temp_folder, deadline_s, secure=load.secure) as (cluster, _):
-        yield cluster
 
 
 def _split_account(target: ClusterTarget, buckets: int, account: bytes) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, get_args
 
 import click
 
+from bench.commands.output import Outputs
 from bench.harness.plan import DURATION_S_MAX, GENERATORS_MAX, Arrivals
 from operations.common.target import ClusterTarget
 from operations.options.common import PORT_MAX, ParsedParamType
@@ -140,7 +141,7 @@ temporary_cluster_options = combine(
 
 
 @dataclass(frozen=True)
-class RunOptions:
+class RunOptions(Outputs):
     """The values of the options that all workloads share: the pace, the outputs and the cluster."""
 
     concurrency: int | None
@@ -150,9 +151,6 @@ class RunOptions:
     duration_s: float
     warm_up_s: float
     seed: int
-    as_json: bool
-    output: Path | None
-    report: Path | None
     groups: int
     replicas: int
     routers: int

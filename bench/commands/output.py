@@ -3,8 +3,9 @@
 import json
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
@@ -13,14 +14,15 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.output import json_option, print_json, print_line, print_table
 
 
-class Outputs(NamedTuple):
+@dataclass(frozen=True)
+class Outputs:
     """The output options of a command."""
 
     as_json: bool
     output: Path | None
     report: Path | None
 
-    def require_distinct(self) -> None:
+    def __post_init__(self) -> None:
         """Raise a usage error if the page would overwrite the JSON file."""
         if self.output is not None and self.report is not None and self.output.resolve() == self.report.resolve():
             raise click.UsageError(f"--output and --report both name {self.output}: use two files")

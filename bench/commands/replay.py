@@ -13,10 +13,10 @@ import click
 
 from bench.commands import options
 from bench.commands.cluster_options import cluster_options, validate_cluster_options
-from bench.commands.clusters import EXIT_SIGNALS
-from bench.commands.flows import CALLERS_DEFAULT, provide_cluster
+from bench.commands.clusters import EXIT_SIGNALS, provide_cluster
+from bench.commands.flows import CALLERS_DEFAULT
 from bench.commands.options import option
-from bench.commands.output import Outputs, output_options
+from bench.commands.output import output_options
 from bench.harness.accounts import OWNER
 from bench.harness.flows.callers import Tally, Turn
 from bench.harness.flows.client_ledger import ClientConnector
@@ -56,8 +56,6 @@ def replay(file: Path, **values: Any) -> None:
     Example: `posting-engine bench replay payments.jsonl --rate 500 --output before.json`
     """
     load = options.RunOptions(**values, processes=1, arrivals="even", duration_s=math.inf, warm_up_s=0.0, seed=0)
-    outputs = Outputs(load.as_json, load.output, load.report)
-    outputs.require_distinct()
     validate_cluster_options(load.target)
     payments = Replay(file, load.run or options.create_run_name(), load.ledger)
 
@@ -83,7 +81,7 @@ def replay(file: Path, **values: Any) -> None:
     is_stopped = measurement.total.ended < len(payments.steps)
     result = FlowsResult(settings, conditions.figures(), [measurement], [], is_stopped, check)
     description = f"cluster: {cluster.description}", f"load: {len(payments.steps):,} payments of {file}"
-    outputs.emit(build_flows_report(result, description, "replay"))
+    load.emit(build_flows_report(result, description, "replay"))
     if problem := result.find_problem():
         raise EngineStopped(*problem)
 

@@ -192,7 +192,6 @@ def scale_out(
     Example: `posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --report curve.html`
     """
     load_options, outputs = LoadOptions(**values), Outputs(as_json, output, report)
-    outputs.require_distinct()
     if not is_typed("processes"):
         load_options = load_options._replace(processes=None)
     if load_options.accounts > CUSTOMERS_MAX:

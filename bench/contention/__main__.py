@@ -13,14 +13,12 @@ import asyncio
 import gc
 import json
 import sys
-import tempfile
-from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from bench.accounts import connect
-from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.cluster import print_progress, run_benchmark, temporary_cluster
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
     FEES,
@@ -30,7 +28,7 @@ from bench.contention.accounts import (
     split_accounts,
 )
 from bench.contention.checks import ClusterAuditor, ConservationResult, check_conservation
-from bench.contention.drain import DrainResult, drain
+from bench.contention.drain import drain
 from bench.contention.figures import HOT_MIXES, drain_metrics, payroll_metrics, ratio_metrics
 from bench.contention.journals import JournalRowCounter
 from bench.contention.mixes import MixGenerator, MixShares
@@ -65,17 +63,15 @@ def main() -> None:
     """Run the workloads, write the report, and print the JSON line."""
     options, machine = _parse_options(), MachineConditions()
     folder = create_report_folder(options.report)
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-contention-") as name,
-        running_cluster(Path(name), replicas=options.replicas, groups=options.groups) as cluster,
-    ):
+    with temporary_cluster(replicas=options.replicas, groups=options.groups) as cluster:
         figures, ratios = asyncio.run(_run(cluster, options))
     if "payroll" in options.workloads:
         if options.phase_s < (needed_s := LIVE_SAMPLES_MIN / options.live_rate):
             print_progress(f"below {needed_s:.0f} s, a phase has fewer than {LIVE_SAMPLES_MIN} live samples")
         figures |= payroll_metrics(run_payroll(options, folder))
     if "drain" in options.workloads and options.buckets > 1:
-        figures |= _run_split_drain(options)
+        with temporary_cluster(replicas=1, groups=options.buckets) as cluster:
+            figures |= asyncio.run(_drain_split(cluster, options))
     figures = machine.figures() | figures
     (folder / "contention.json").write_text(json.dumps(figures) + "\n")
     (folder / "contention.html").write_text(render_page(figures, vars(options), ratios))
@@ -85,23 +81,8 @@ def main() -> None:
         sys.exit("the balances do not match the posted transfers, so the results above are invalid")
 
 
-def _run_split_drain(options: argparse.Namespace) -> dict[str, object]:
-    """Run the drain workload, in which many callers spend one account down to zero, on an account that is split into
-    buckets.
-
-    It uses a separate cluster with one group per bucket.
-    """
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-drain-") as name,
-        running_cluster(Path(name), replicas=1, groups=options.buckets) as cluster,
-    ):
-        drain_result, check_result = asyncio.run(_drain_split(cluster, options))
-    if check_result.differences or not check_result.balanced:
-        sys.exit("the balances after the drain do not match the posted transfers, so its results are invalid")
-    return {"drain_buckets": options.buckets, **drain_metrics(drain_result, without=False)}
-
-
-async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[DrainResult, ConservationResult]:
+async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
+    """Drain a split account on a cluster with one group per bucket, and return the metrics."""
     accounts = generate_accounts(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
     client = connect(cluster)
     await create_workload_accounts(client, accounts)
@@ -113,7 +94,9 @@ async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tu
     check_result = await check_conservation(cluster, auditor, expected_balances)
     await client.close()
     await auditor.close()
-    return drain_result, check_result
+    if check_result.differences or not check_result.balanced:
+        raise RuntimeError("the balances after the drain do not match the posted transfers, so its results are invalid")
+    return {"drain_buckets": options.buckets, **drain_metrics(drain_result, without=False)}
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> tuple[dict[str, object], MixRates | None]:

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.accounts import CODE, create_accounts
+from bench.accounts import CODE, LEDGER, create_accounts
+from bench.harness.batches import account_ids
 from bench.harness.local_cluster import BenchCluster
 from bench.uniform_load import account_groups
 from engine.rpc.sockets import open_channel
@@ -14,7 +15,6 @@ from postingengine import Account, AccountFlag, AsyncClient
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 
-LEDGER: Final = 1
 FEES: Final = 0
 PAYER: Final = 1
 EMPLOYER: Final = 2
@@ -49,7 +49,7 @@ def generate_accounts(cluster: BenchCluster, *, ordinary: int, employees: int, s
     """Generate the account ids from the seed, without creating the accounts."""
     merchants = SPECIAL_ACCOUNT_COUNT + ordinary
     count = merchants + MERCHANTS + employees
-    ids = np.random.default_rng([seed, 1]).integers(1, 1 << 63, (count, 2), dtype=np.uint64)
+    ids = account_ids(count, seed)
     people = merchants + MERCHANTS
     return WorkloadAccounts(
         ids,

@@ -64,11 +64,6 @@ class ConservationResult(NamedTuple):
     balanced: bool
     """Whether every group passed its audit."""
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether no money was created, lost or posted twice."""
-        return self.balanced and not self.differences
-
 
 async def check_conservation(
     cluster: BenchCluster, books: ClusterAuditor, moved: ExpectedBalances

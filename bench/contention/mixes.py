@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.contention.accounts import FEES, LEDGER, PAYER, WorkloadAccounts
+from bench.accounts import LEDGER
+from bench.contention.accounts import FEES, PAYER, WorkloadAccounts
 from bench.harness.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
 from engine.core.formats import records
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, RECORD_WORDS, Kind, Words

@@ -12,7 +12,7 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import version
 from multiprocessing.connection import Connection
@@ -77,12 +77,10 @@ def run_generator(
     processes: int = 1,
     *,
     prepare_hot_account: Callable[[bytes], None] | None = None,
-    around_load: AbstractContextManager[object] | None = None,
 ) -> GeneratorResult:
     """Run a generator in the main thread. Raises `EngineStopped` if the load cannot begin.
 
-    `prepare_hot_account` receives the id of the funded hot account. `around_load` is entered just before the load and
-    left just after it.
+    `prepare_hot_account` receives the id of the funded hot account.
     """
     target = cluster.target
     with Client(cluster.addresses, credentials=target.load_identity(), timeout_s=target.deadline) as client:
@@ -106,9 +104,8 @@ def run_generator(
             for process in pool:
                 process.receive(target.deadline)
             conditions = MachineConditions()
-            with around_load or nullcontext():
-                start_at = _choose_start(plan)
-                completions = _follow_load(pool, plan, start_at, target.deadline)
+            start_at = _choose_start(plan)
+            completions = _follow_load(pool, plan, start_at, target.deadline)
         machine = conditions.figures()
         machine |= {"host": platform.node(), "cores": os.cpu_count() or 0, "version": version("posting-engine")}
         results = [completion.result for completion in completions]

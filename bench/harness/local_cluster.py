@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -71,6 +72,11 @@ class BenchCluster(NamedTuple):
     def router_usage(self) -> list[ProcessUsage]:
         """Return the CPU and memory usage of each router process."""
         return [read_usage(pid) for pid in self.router_pids]
+
+    def read_cpu_s_by_role(self) -> dict[str, float]:
+        """Return the CPU seconds used so far by this process, the routers and the replicas."""
+        routers_s = sum(usage.cpu_s for usage in self.router_usage())
+        return {"client": time.process_time(), "router": routers_s, "replicas": self.node_cpu_s()}
 
     def data_bytes(self) -> int:
         """Return the bytes that all replicas' data folders occupy."""

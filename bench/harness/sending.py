@@ -118,8 +118,3 @@ async def post_batches(client: AsyncClient, batches: Sequence[Words], in_flight:
 def compute_latency_ms(timings: Sequence[Timing], percent: float) -> float:
     """Return a percentile of the latencies, or 0 if there are none."""
     return float(np.percentile([latency_s for _, latency_s in timings] or [0.0], percent)) * 1e3
-
-
-def latency_metrics(name: str, timings: Sequence[Timing]) -> dict[str, float]:
-    """Return the p50 and p99 latency in milliseconds, under keys that start with `name`."""
-    return {f"{name}_p{percent}": round(compute_latency_ms(timings, percent), 2) for percent in (50, 99)}

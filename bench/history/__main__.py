@@ -32,8 +32,8 @@ from bench.cluster import (
     run_benchmark,
     running_cluster,
     wait_for_replicas,
+    working_folder,
 )
-from bench.harness.local_cluster import BenchCluster
 from bench.harness.machine import MachineConditions
 from bench.harness.usage import bytes_on_disk
 from bench.history.clusters import OPENING_DEBITS, History, add_payments_option, generate_archive, restore_cluster
@@ -63,8 +63,7 @@ def main() -> None:
         report.update(rounded := {name: round(value, 2) for name, value in figures.items()})
         print_progress(json.dumps(rounded))
 
-    with tempfile.TemporaryDirectory(prefix="bench-history-") as name:
-        folder = options.folder or Path(name)
+    with working_folder(options.folder) as folder:
         history = _prepare(folder, options, record)
         if set(SERVER_PARTS) & set(options.parts):
             _measure_server(folder, history, options, record)
@@ -119,7 +118,7 @@ def _measure_server(folder: Path, history: History, options: argparse.Namespace,
         for number in range(options.live):
             pay(client, number)
         client.close()  # The cluster must stop right after the crash, before it restarts the replica.
-        _crash(cluster)
+        os.kill(cluster.node_pids[0], signal.SIGKILL)
     began_s = time.monotonic()
     with running_cluster(folder, replicas=1) as cluster, Client(cluster.router, timeout_s=HISTORY_S_MAX) as client:
         pay(client, 0)
@@ -128,11 +127,6 @@ def _measure_server(folder: Path, history: History, options: argparse.Namespace,
         record({"page_after_crash_s": time.monotonic() - began_s})
         if (balance := client.balance(wallet.fees).posted) != expected_balance:
             raise RuntimeError(f"the fee account has {balance} after the crash, but it must have {expected_balance}")
-
-
-def _crash(cluster: BenchCluster) -> None:
-    for pid in cluster.node_pids:
-        os.kill(pid, signal.SIGKILL)
 
 
 def _time_past_totals(client: Client, history: History) -> float:

@@ -11,9 +11,10 @@ balance is compared with the sum of the transfers.
 import argparse
 import json
 import sys
-import tempfile
 import time
 from collections.abc import Mapping
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -28,11 +29,7 @@ from bench.options import (
     resolve_program,
     subset_type,
 )
-from bench.peers.engine import (
-    EngineSystem,
-    RunningEngine,
-    require_server,
-)
+from bench.peers.engine import EnginePeer, require_server, run_engine
 from bench.peers.figures import ENGINE_NAME, Runs, build_metrics, count_wrong_balances
 from bench.peers.flows import (
     FLOW_OPTIONS,
@@ -46,8 +43,8 @@ from bench.peers.flows import (
 from bench.peers.measuring import MeasurementOptions, MeasurementResult, measure
 from bench.peers.mixes import MIXES
 from bench.peers.page import render_page
-from bench.peers.peer import Certificates, System
-from bench.peers.postgres import FOLDER_MODE, Postgres
+from bench.peers.peer import Certificates, Servers, System
+from bench.peers.postgres import run_postgres, server_folder
 from bench.peers.single_posts import PARTS, SinglePostOptions, compare_single_posts, format_table
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 
@@ -137,34 +134,28 @@ def _select_systems(options: argparse.Namespace) -> dict[str, System]:
     client_certificates = certificates if any(certificates) else None
     if options.server:
         require_server(options.server, client_certificates)
-        return {ENGINE_NAME: RunningEngine(options.server, client_certificates)}
+        return {ENGINE_NAME: lambda _: nullcontext(Servers(EnginePeer(options.server, client_certificates)))}
     systems: dict[str, System] = {}
     for name in options.systems:
         if name == ENGINE_NAME:
-            systems[name] = EngineSystem()
+            systems[name] = run_engine
         elif find_postgres_bin() is None:
             sys.exit(f"{NOT_INSTALLED}; or leave it out: --systems {ENGINE_NAME}")
         else:
-            systems[name] = Postgres()
+            systems[name] = run_postgres
     if options.tigerbeetle is not None:
-        from bench.peers.tigerbeetle import TigerBeetle  # noqa: PLC0415 - its client is needed by nobody else
+        from bench.peers.tigerbeetle import run_tigerbeetle  # noqa: PLC0415 - its client is needed by nobody else
 
-        systems[TIGERBEETLE] = TigerBeetle(resolve_program(options.tigerbeetle))
+        systems[TIGERBEETLE] = partial(run_tigerbeetle, resolve_program(options.tigerbeetle))
     return systems
 
 
 def _measure_system(system: System, mix: str, options: argparse.Namespace, *, rung_s: float) -> MeasurementResult:
     # An existing cluster keeps its accounts, so each run needs new account ids.
     seed = time.time_ns() if options.server else options.seed
-    with tempfile.TemporaryDirectory(prefix="bench-peers-") as name:
-        folder = Path(name)
-        folder.chmod(FOLDER_MODE)
-        return measure(
-            system,
-            MIXES[mix],
-            MeasurementOptions(options.accounts, options.seconds, rung_s, seed, options.rates),
-            folder,
-        )
+    size = MeasurementOptions(options.accounts, options.seconds, rung_s, seed, options.rates)
+    with server_folder() as folder:
+        return measure(system, MIXES[mix], size, folder)
 
 
 def _parse_options() -> argparse.Namespace:

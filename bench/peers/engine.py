@@ -1,7 +1,7 @@
 """Adapter for this engine in the comparison benchmark, on a new or an already running cluster."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,9 +15,11 @@ from bench.cluster import running_cluster
 from bench.harness.balances import Ids, read_balances
 from bench.harness.batches import extract_outcomes
 from bench.harness.local_cluster import BenchCluster
-from bench.harness.usage import ProcessTreeUsage, read_tree_usage
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, NotPosted, Peer, Poster
+from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, NotPosted, Poster, Servers
+from engine.config import SecurityConfig
 from engine.core.formats.records import Words
+from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths
+from operations.common.cluster_file import load_folder_config
 from operations.common.connection import Server
 from postingengine import Account, AsyncClient, Client
 from postingengine.certificates import credentials_of
@@ -100,32 +102,26 @@ def _require_posted(result: Result) -> None:
         raise NotPosted(f"a transfer ended as {result.outcome.name}")
 
 
-class EngineServers:
-    """A cluster that was started for the benchmark."""
-
-    def __init__(self, cluster: BenchCluster, peer: Peer) -> None:
-        self._cluster, self.peer = cluster, peer
-
-    def usage(self) -> Mapping[str, ProcessTreeUsage]:
-        """Return the resource usage of each replica and router."""
-        cluster = self._cluster
-        pids_by_name = {f"replica {process_number}": pid for process_number, pid in enumerate(cluster.node_pids, 1)}
-        pids_by_name |= {f"router {process_number}": pid for process_number, pid in enumerate(cluster.router_pids, 1)}
-        return {name: read_tree_usage(pid) for name, pid in pids_by_name.items()}
-
-    def data_bytes(self) -> int:
-        """Return the disk space used by all replicas."""
-        return self._cluster.data_bytes()
+def describe_servers(cluster: BenchCluster, certificates: Certificates | None = None) -> Servers:
+    """Return the replicas and routers of a cluster that was started for the benchmark."""
+    pids = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
+    pids |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
+    return Servers(EnginePeer(cluster.router, certificates), pids, cluster.folder)
 
 
-class EngineSystem:
-    """Starts this engine as one group of three replicas and a router."""
+def find_certificates(cluster: BenchCluster, name: str) -> Certificates | None:
+    """Return the TLS files of a process or client of the cluster, or None if the cluster does not use TLS."""
+    security = load_folder_config(cluster.folder).security
+    if not isinstance(security, SecurityConfig):
+        return None
+    return Certificates(Path(security.folder) / AUTHORITY_FILE, *certificate_paths(Path(security.folder), name))
 
-    @contextmanager
-    def running(self, folder: Path) -> Iterator[EngineServers]:
-        """Run the cluster with `posting-engine up` for the duration of the block."""
-        with running_cluster(folder, replicas=3) as cluster:
-            yield EngineServers(cluster, EnginePeer(cluster.router))
+
+@contextmanager
+def run_engine(folder: Path) -> Iterator[Servers]:
+    """Run this engine as one group of three replicas and a router."""
+    with running_cluster(folder, replicas=3) as cluster:
+        yield describe_servers(cluster)
 
 
 def require_server(address: str, certificates: Certificates | None) -> None:
@@ -133,22 +129,3 @@ def require_server(address: str, certificates: Certificates | None) -> None:
     credentials = None if certificates is None else credentials_of(*certificates)
     with Server(address, RESPONSE_S_MAX, credentials) as server:
         server.ledger(str(LEDGER))
-
-
-class RunningEngine:
-    """An existing cluster that is known only by its address, so its resource usage cannot be measured."""
-
-    def __init__(self, address: str, certificates: Certificates | None) -> None:
-        self.peer: Peer = EnginePeer(address, certificates)
-
-    @contextmanager
-    def running(self, folder: Path) -> Iterator[RunningEngine]:
-        """Yield this object without starting or stopping anything."""
-        yield self
-
-    def usage(self) -> Mapping[str, ProcessTreeUsage]:
-        """Return no usage, because the servers' processes are unknown."""
-        return {}
-
-    def data_bytes(self) -> None:
-        """Return None, because the servers' data folders are unknown."""

@@ -9,7 +9,6 @@ import argparse
 import asyncio
 import os
 import statistics
-import tempfile
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -38,14 +37,15 @@ from bench.harness.local_cluster import wait_until_idle
 from bench.harness.process_pool import LoadProcess
 from bench.harness.usage import read_each_tree_cpu_s
 from bench.options import at_least, parse_positive, resolve_program, subset_type
+from bench.peers.engine import find_certificates
 from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, GO_HTTP, build_go_program, start_go_process
 from bench.peers.payment_ledger import PaymentConnector
-from bench.peers.postgres import FOLDER_MODE, Postgres, create_certificates
+from bench.peers.postgres import create_certificates, run_postgres, server_folder
 from bench.peers.postgres_flows import POOL_CONNECTIONS, SESSION_OPTIONS, STATEMENTS, PostgresConnector, PostgresSystem
 from bench.tables import format_markdown_table
-from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig
-from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name
-from operations.common.cluster_file import ClusterShape, find_free_ports, load_folder_config
+from engine.config import ROUTER_PROCESSES_MAX
+from engine.rpc.tls.certificates import client_name
+from operations.common.cluster_file import ClusterShape, find_free_ports
 from operations.common.credentials import OPERATOR
 from postingengine.v1.payment_pb2 import GetAccountRequest
 
@@ -217,9 +217,8 @@ def compare_flows(options: argparse.Namespace, *, with_postgres: bool) -> Rounds
 
 def _start_postgres(stack: ExitStack, wallet: Wallet, meter: CpuMeter, options: argparse.Namespace) -> RunningSystem:
     print_progress(f"starting {POSTGRESQL}")
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-peers-")))
-    folder.chmod(FOLDER_MODE)
-    servers = stack.enter_context(Postgres(create_certificates(folder) if options.secure else None).running(folder))
+    folder = stack.enter_context(server_folder())
+    servers = stack.enter_context(run_postgres(folder, create_certificates(folder) if options.secure else None))
     pooled, meter.pids[POSTGRESQL] = PostgresConnector(servers.peer.conninfo), servers.pids
     address = f"{pooled.conninfo} options='{SESSION_OPTIONS}'"
     pgx = {"Interface": "postgresql", "Address": address, "Connections": POOL_CONNECTIONS, "Statements": STATEMENTS}
@@ -258,9 +257,8 @@ def _start_engine(
         connectors["http"] = HttpConnector(servers.gateway_url, LEDGER_DEFAULT, LEDGER_SCALE, TIMEOUT_S)
     connection = {"Address": servers.router, "LedgerCode": LEDGER_DEFAULT, "Ledger": cluster.ledger}
     connection["Connections"] = CONNECTIONS_PER_ROUTER_PROCESS * options.router_processes
-    if isinstance(security := load_folder_config(servers.folder).security, SecurityConfig):
-        cert, key = certificate_paths(Path(security.folder), client_name(OPERATOR))
-        connection |= {"CA": f"{security.folder}/{AUTHORITY_FILE}", "Cert": str(cert), "Key": str(key)}
+    if files := find_certificates(servers, client_name(OPERATOR)):
+        connection |= {"CA": str(files.ca), "Cert": str(files.cert), "Key": str(files.key)}
     go_connections = {interface: connection | {"Interface": interface} for interface in GO_CLIENTS}
     go_connections[GO_HTTP]["Address"] = servers.gateway_url
     with cluster.target.connect() as server:

@@ -16,7 +16,6 @@ from bench.harness.batches import account_ids
 from bench.harness.histograms import Histogram
 from bench.harness.process_pool import LoadProcess
 from bench.harness.sending import LoadResult, Pace
-from bench.harness.usage import ProcessTreeUsage
 from bench.peers.callers import run_async_callers, run_blocking_callers, start_blocking_callers
 from bench.peers.mixes import PeerWorkload
 from bench.peers.peer import Peer, Servers, System
@@ -87,7 +86,7 @@ def measure(system: System, mix: PeerWorkload, wanted: MeasurementOptions, folde
 
     Raise RuntimeError or `EngineStopped` if anything fails.
     """
-    with system.running(folder) as servers, start_blocking_callers(servers.peer, mix) as processes:
+    with system(folder) as servers, start_blocking_callers(servers.peer, mix) as processes:
         books = Books(account_ids(wanted.accounts, wanted.seed), wanted.seed)
         asyncio.run(servers.peer.create_accounts(books.ids))
         load = PeerLoad(servers, books, mix, processes)
@@ -157,7 +156,7 @@ class PeerLoad(NamedTuple):
             | {name: (usage_after[name].cpu_s - usage.cpu_s) / transfers * 1e6 for name, usage in usage_before.items()},
             {name: usage.memory_mb for name, usage in usage_after.items()},
             {
-                name: _bytes_written_between(usage_before[name], usage) / transfers
+                name: (usage.written_bytes - usage_before[name].written_bytes) / transfers
                 for name, usage in usage_after.items()
             },
             None if disk_before is None or disk_after is None else (disk_after - disk_before) / transfers,
@@ -196,7 +195,3 @@ def _ramp(load: PeerLoad, options: MeasurementOptions, fastest_per_s: float) -> 
 
 def _count_transfers(mix: PeerWorkload, sent: LoadResult) -> int:
     return sent.calls * mix.rows
-
-
-def _bytes_written_between(before: ProcessTreeUsage, after: ProcessTreeUsage) -> int:
-    return after.written_bytes - before.written_bytes

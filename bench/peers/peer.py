@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -9,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.harness.balances import Ids
-from bench.harness.usage import ProcessTreeUsage
+from bench.harness.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from engine.core.formats.records import Words
 
 LEDGER: Final = 1
@@ -59,22 +60,24 @@ class Peer(Protocol):
         """Return posted credits minus debits per account in minor units, shape (n,)."""
 
 
-class Servers(Protocol):
-    """The running servers of one of the compared ledger systems."""
+@dataclass(frozen=True)
+class Servers[P: Peer = Peer]:
+    """The running servers of one of the compared ledger systems, with their client adapter."""
 
-    @property
-    def peer(self) -> Peer:
-        """Return the client adapter for these servers."""
+    peer: P
+    pids: Mapping[str, int] = field(default_factory=dict)
+    """The process id of each server by name, if the benchmark has started the servers."""
+    folder: Path | None = None
+    """The folder with the data of all servers, if the benchmark has started them."""
 
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
-        """Return the resource usage of each server, by name."""
+        """Return the resource usage of each server, including its child processes."""
+        return {name: read_tree_usage(pid) for name, pid in self.pids.items()}
 
     def data_bytes(self) -> int | None:
         """Return the disk space used by all servers, or None if it is unknown."""
+        return None if self.folder is None else bytes_on_disk(self.folder)
 
 
-class System(Protocol):
-    """A ledger system that the comparison benchmark can start, such as this engine or PostgreSQL."""
-
-    def running(self, folder: Path) -> AbstractContextManager[Servers]:
-        """Start new servers with their data below a folder; stop them at the end."""
+System: TypeAlias = Callable[[Path], AbstractContextManager[Servers]]
+"""Starts a ledger system's servers with their data below a folder, and stops them at the end."""

@@ -17,10 +17,9 @@ import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
-from bench.cluster import stop
+from bench.cluster import stop, working_folder
 from bench.harness.balances import Ids
-from bench.harness.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
-from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, NotPosted, Poster
+from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, NotPosted, Poster, Servers
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from engine.core.formats.records import Kind, Words, extract_kinds
 from engine.rpc.tls.certificates import certificate_paths
@@ -41,8 +40,6 @@ SETTINGS: Final = {
     "jit": "off",
 }
 """Server settings tuned for this load: no checkpoint during a measurement, and no JIT compilation per batch."""
-FOLDER_MODE: Final = 0o755
-"""Mode of the folder above the data, which PostgreSQL must be able to enter as a non-root user."""
 STANDBYS: Final = ("one", "two")
 
 POST: Final = "SELECT post(%b, %b, %b, %b)"
@@ -205,63 +202,47 @@ def create_certificates(folder: Path) -> Certificates:
     return Certificates(None, *certificate_paths(certificate_folder, name))
 
 
-class PostgresServers:
-    """A running primary and its standbys."""
-
-    def __init__(self, folder: Path, port: int, pids: Mapping[str, int], ssl_mode: str) -> None:
-        self._folder, self.pids = folder, pids
-        self.peer = PostgresPeer(
-            f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10 sslmode={ssl_mode}"
-        )
-
-    def usage(self) -> Mapping[str, ProcessTreeUsage]:
-        """Return the resource usage of each server, including its child processes."""
-        return {name: read_tree_usage(pid) for name, pid in self.pids.items()}
-
-    def data_bytes(self) -> int:
-        """Return the disk space used by all three servers."""
-        return bytes_on_disk(self._folder)
+@contextmanager
+def server_folder() -> Iterator[Path]:
+    """Yield a temporary folder for the data of any system, which PostgreSQL can enter as a non-root user."""
+    with working_folder() as folder:
+        folder.chmod(0o755)
+        yield folder
 
 
-class Postgres:
-    """Starts the installed PostgreSQL as a primary with two standbys."""
+@contextmanager
+def run_postgres(folder: Path, certificates: Certificates | None = None) -> Iterator[Servers[PostgresPeer]]:
+    """Run the installed PostgreSQL as a primary with two standbys. Raise RuntimeError if a server does not start.
 
-    def __init__(self, certificates: Certificates | None = None) -> None:
-        """With a server's `certificates`, the callers and the standbys connect with TLS."""
-        self._certificates = certificates
+    With a server's `certificates`, the callers and the standbys connect with TLS.
+    """
+    bin_folder = find_postgres_bin()
+    if bin_folder is None:
+        raise RuntimeError(NOT_INSTALLED)
+    with ExitStack() as stack:
+        cluster = _PostgresRunner(bin_folder, folder, stack)
+        ports = find_free_ports(1 + len(STANDBYS))
+        flags = ("--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync")
+        cluster.run("initdb", *flags, "-D", "primary")
+        tls_settings = _install_certificates(certificates, folder) if certificates else {}
+        pids = {"primary": cluster.start("primary", ports[0], {"cluster_name": "primary", **tls_settings})}
+        primary = f"host={LOOPBACK} port={ports[0]} user=books sslmode={'require' if certificates else 'disable'}"
+        for name, port in zip(STANDBYS, ports[1:], strict=True):
+            source = f"{primary} application_name={name}"
+            cluster.run("pg_basebackup", "-d", source, "-D", name, "-R", "-X", "stream", "-c", "fast", "--no-sync")
+            pids[f"standby {name}"] = cluster.start(name, port, {"cluster_name": name})
+        _open_ledger(ports[0])
+        os.sync()  # This is faster than syncing each of the new files.
+        yield Servers(PostgresPeer(f"{primary} dbname=postgres connect_timeout=10"), pids, folder)
 
-    @contextmanager
-    def running(self, folder: Path) -> Iterator[PostgresServers]:
-        """Start new servers. Raise RuntimeError if PostgreSQL is not installed or a server does not start."""
-        bin_folder = find_postgres_bin()
-        if bin_folder is None:
-            raise RuntimeError(NOT_INSTALLED)
-        with ExitStack() as stack:
-            cluster = _PostgresRunner(bin_folder, folder, stack)
-            ports = find_free_ports(1 + len(STANDBYS))
-            flags = ("--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync")
-            cluster.run("initdb", *flags, "-D", "primary")
-            settings = {"cluster_name": "primary", **self._tls_settings(folder)}
-            pids = {"primary": cluster.start("primary", ports[0], settings)}
-            ssl_mode = "disable" if self._certificates is None else "require"
-            for name, port in zip(STANDBYS, ports[1:], strict=True):
-                source = f"host={LOOPBACK} port={ports[0]} user=books application_name={name} sslmode={ssl_mode}"
-                cluster.run("pg_basebackup", "-d", source, "-D", name, "-R", "-X", "stream", "-c", "fast", "--no-sync")
-                pids[f"standby {name}"] = cluster.start(name, port, {"cluster_name": name})
-            servers = PostgresServers(folder, ports[0], pids, ssl_mode)
-            _open_ledger(ports[0])
-            os.sync()  # This is faster than syncing each of the new files.
-            yield servers
 
-    def _tls_settings(self, folder: Path) -> dict[str, str]:
-        """Copy the certificate and key to files that belong to the server's user, and return the settings for them."""
-        if self._certificates is None:
-            return {}
-        settings, owner = {"ssl": "on"}, folder.stat()
-        for name, source in (("ssl_cert_file", self._certificates.cert), ("ssl_key_file", self._certificates.key)):
-            settings[name] = shutil.copy(str(source), str(folder / name))
-            shutil.chown(settings[name], owner.st_uid, owner.st_gid)
-        return settings
+def _install_certificates(certificates: Certificates, folder: Path) -> dict[str, str]:
+    """Copy the certificate and key to files that belong to the server's user, and return the settings for them."""
+    settings, owner = {"ssl": "on"}, folder.stat()
+    for name, source in (("ssl_cert_file", certificates.cert), ("ssl_key_file", certificates.key)):
+        settings[name] = shutil.copy(str(source), str(folder / name))
+        shutil.chown(settings[name], owner.st_uid, owner.st_gid)
+    return settings
 
 
 class _PostgresRunner:
@@ -314,12 +295,8 @@ def _open_ledger(port: int) -> None:
         connection.execute(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 ({', '.join(STANDBYS)})'".encode())
         connection.execute("SELECT pg_reload_conf()")
         until_s = time.monotonic() + START_S_MAX
-        while _count_synchronous_standbys(connection) < len(STANDBYS):
+        synchronous_standbys = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'"
+        while connection.execute(synchronous_standbys).rowcount < len(STANDBYS):
             if time.monotonic() > until_s:
                 raise RuntimeError("the standbys of PostgreSQL did not become synchronous")
             time.sleep(0.05)
-
-
-def _count_synchronous_standbys(connection: psycopg.Connection[Any]) -> int:
-    row = connection.execute("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").fetchone()
-    return int(row[0]) if row else 0

@@ -6,29 +6,24 @@ speed affects both. Every figure is the median over the rounds. The balances are
 
 import asyncio
 import statistics
-import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from bench.cluster import print_progress, running_cluster
+from bench.cluster import print_progress, temporary_cluster
 from bench.harness.balances import Ids
 from bench.harness.batches import account_ids
 from bench.harness.local_cluster import BenchCluster
 from bench.harness.sending import compute_latency_ms
 from bench.peers.callers import start_blocking_callers
-from bench.peers.engine import EnginePeer, EngineServers
+from bench.peers.engine import describe_servers, find_certificates
 from bench.peers.measuring import Books, FullSpeedRun, PeerLoad
 from bench.peers.mixes import MIXES
-from bench.peers.peer import Certificates
-from bench.peers.postgres import FOLDER_MODE, Postgres
+from bench.peers.postgres import run_postgres, server_folder
 from bench.uniform_load import account_groups
-from engine.config import SecurityConfig
-from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
-from operations.common.cluster_file import load_folder_config
+from engine.rpc.tls.certificates import client_name, router_name
 from operations.common.credentials import OPERATOR
 
 REPLICAS: Final = 3
@@ -76,14 +71,12 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
     """Measure the chosen parts with or without TLS. Raises RuntimeError if a server or a post fails."""
     rows, differences = list[Row](), 0
     for groups in sorted({PARTS[part] for part in options.parts}):
-        with tempfile.TemporaryDirectory(prefix="bench-peers-") as name, ExitStack() as stack:
-            folder = Path(name)
-            folder.chmod(FOLDER_MODE)
-            (folder / "postgres").mkdir()
-            cluster = stack.enter_context(running_cluster(folder, replicas=REPLICAS, groups=groups, secure=is_secure))
-            router_files = _certificates(cluster, router_name(0))
-            postgres = stack.enter_context(Postgres(router_files).running(folder / "postgres"))
-            engine = EngineServers(cluster, EnginePeer(cluster.router, _certificates(cluster, client_name(OPERATOR))))
+        with (
+            temporary_cluster(replicas=REPLICAS, groups=groups, secure=is_secure) as cluster,
+            server_folder() as folder,
+            run_postgres(folder, find_certificates(cluster, router_name(0))) as postgres,
+        ):
+            engine = describe_servers(cluster, find_certificates(cluster, client_name(OPERATOR)))
             ids = _accounts_in_alternating_groups(cluster, options)
             systems = [PeerLoad(servers, Books(ids, options.seed), _ALONE) for servers in (engine, postgres)]
             for system in systems:
@@ -139,14 +132,6 @@ def _row(
 
 def _latency_ms(percent: float) -> Figure:
     return lambda run: compute_latency_ms(run.load.timings, percent)
-
-
-def _certificates(cluster: BenchCluster, name: str) -> Certificates | None:
-    """Return the TLS files of a process or client of the cluster, or None if the cluster does not use TLS."""
-    security = load_folder_config(cluster.folder).security
-    if not isinstance(security, SecurityConfig):
-        return None
-    return Certificates(Path(security.folder) / AUTHORITY_FILE, *certificate_paths(Path(security.folder), name))
 
 
 def _accounts_in_alternating_groups(cluster: BenchCluster, options: SinglePostOptions) -> Ids:

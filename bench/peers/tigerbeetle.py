@@ -9,7 +9,7 @@ The server is not available from a package registry, so the tests cover only rec
 import asyncio
 import ctypes
 import subprocess
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import cache
 from pathlib import Path
@@ -20,9 +20,8 @@ import numpy.typing as npt
 import tigerbeetle as tb
 
 from bench.cluster import stop
-from bench.harness.balances import Ids
-from bench.harness.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, NotPosted, Poster
+from bench.harness.balances import ACCOUNTS_PER_CALL, Ids
+from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, NotPosted, Poster, Servers
 from engine.core.formats.records import RECORD_BYTES, Kind, Words, extract_kinds
 from operations.common.cluster_file import LOOPBACK, find_free_ports
 
@@ -34,7 +33,6 @@ BATCH_CALLERS_MAX: Final = 32
 
 If there are more callers, they all share one client, which batches their requests.
 """
-ACCOUNTS_PER_CALL: Final = 4000
 RESULT: Final = np.dtype([("timestamp", "<u8"), ("status", "<u4"), ("reserved", "<u4")])
 FLAGS: Final = {
     Kind.POST: tb.TransferFlags.NONE,
@@ -175,53 +173,25 @@ def _require_posted(results: Sequence[tb.CreateTransferResult]) -> None:
         raise NotPosted(str(results))
 
 
-class TigerBeetleServers:
-    """The running replicas of a TigerBeetle cluster."""
+@contextmanager
+def run_tigerbeetle(binary: Path, folder: Path) -> Iterator[Servers]:
+    """Format and run three new replicas."""
+    addresses = ",".join(f"{LOOPBACK}:{port}" for port in find_free_ports(REPLICAS))
+    with ExitStack() as stack:
+        pids = {}
+        for replica_index in range(REPLICAS):
+            data = folder / f"{CLUSTER}_{replica_index}.tigerbeetle"
+            _format(binary, data, replica_index)
+            output = stack.enter_context((folder / f"{replica_index}.txt").open("wb"))
+            command = [str(binary), "start", f"--addresses={addresses}", str(data)]
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            stack.callback(stop, process)
+            pids[f"replica {replica_index + 1}"] = process.pid
+        yield Servers(TigerBeetlePeer(addresses), pids, folder)
 
-    def __init__(self, folder: Path, addresses: str, pids: Sequence[int]) -> None:
-        self._folder, self._pids = folder, pids
-        self.peer = TigerBeetlePeer(addresses)
 
-    def usage(self) -> Mapping[str, ProcessTreeUsage]:
-        """Return the resource usage of each replica."""
-        return {f"replica {replica_number}": read_tree_usage(pid) for replica_number, pid in enumerate(self._pids, 1)}
-
-    def data_bytes(self) -> int:
-        """Return the disk space used by the data files."""
-        return bytes_on_disk(self._folder)
-
-
-class TigerBeetle:
-    """Starts three TigerBeetle replicas from the given binary."""
-
-    def __init__(self, binary: Path) -> None:
-        self._binary = binary
-
-    @contextmanager
-    def running(self, folder: Path) -> Iterator[TigerBeetleServers]:
-        """Format and start new replicas."""
-        addresses = ",".join(f"{LOOPBACK}:{port}" for port in find_free_ports(REPLICAS))
-        with ExitStack() as stack:
-            pids = []
-            for replica_index in range(REPLICAS):
-                data = folder / f"{CLUSTER}_{replica_index}.tigerbeetle"
-                self._format(data, replica_index)
-                output = stack.enter_context((folder / f"{replica_index}.txt").open("wb"))
-                process = subprocess.Popen(
-                    [self._binary, "start", f"--addresses={addresses}", data],
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                )
-                stack.callback(stop, process)
-                pids.append(process.pid)
-            yield TigerBeetleServers(folder, addresses, pids)
-
-    def _format(self, data: Path, number: int) -> None:
-        options = [f"--cluster={CLUSTER}", f"--replica={number}", f"--replica-count={REPLICAS}"]
-        process = subprocess.run(
-            [self._binary, "format", *options, data], capture_output=True, check=False, timeout=DEADLINE_S
-        )
-        if process.returncode:
-            stderr = process.stderr.decode(errors="replace")[-2000:]
-            raise RuntimeError(f"{self._binary} did not format a data file: {stderr}")
+def _format(binary: Path, data: Path, number: int) -> None:
+    options = [f"--cluster={CLUSTER}", f"--replica={number}", f"--replica-count={REPLICAS}"]
+    process = subprocess.run([binary, "format", *options, data], capture_output=True, check=False, timeout=DEADLINE_S)
+    if process.returncode:
+        raise RuntimeError(f"{binary} did not format a data file: {process.stderr.decode(errors='replace')[-2000:]}")

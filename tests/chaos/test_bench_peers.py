@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,8 +13,8 @@ import pytest
 from bench.harness.batches import account_ids, build_commits, build_reserves, uniform_batch
 from bench.peers.go_process import GO_CLIENTS, GO_FLOWS, GO_HTTP
 from bench.peers.mixes import MIXES
-from bench.peers.peer import NotPosted
-from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
+from bench.peers.peer import NotPosted, Servers
+from bench.peers.postgres import PostgresPeer, run_postgres, server_folder
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 from engine.core.formats.records import Words
 from tests.support.apps.bench_run import RunBenchmark
@@ -28,13 +27,10 @@ pytestmark = [pytest.mark.skipif(find_postgres_bin() is None, reason=NOT_INSTALL
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[PostgresServers]:
-    with tempfile.TemporaryDirectory(prefix="posting-engine-pg-") as name:  # pytest's own is for its user alone
-        folder = Path(name)
-        folder.chmod(0o755)
-        with Postgres().running(folder) as running:
-            asyncio.run(running.peer.create_accounts(ACCOUNTS))
-            yield running
+def servers() -> Iterator[Servers[PostgresPeer]]:
+    with server_folder() as folder, run_postgres(folder) as running:
+        asyncio.run(running.peer.create_accounts(ACCOUNTS))
+        yield running
 
 
 @pytest.fixture(autouse=True)
@@ -54,12 +50,12 @@ def post(peer: PostgresPeer, words: Words) -> None:
     asyncio.run(go())
 
 
-def money(servers: PostgresServers) -> list[int]:
+def money(servers: Servers[PostgresPeer]) -> list[int]:
     found: list[int] = asyncio.run(servers.peer.balances(ACCOUNTS)).tolist()
     return found
 
 
-def test_postgres_baseline_uses_synchronous_quorum_replication(servers: PostgresServers) -> None:
+def test_postgres_baseline_uses_synchronous_quorum_replication(servers: Servers[PostgresPeer]) -> None:
     with psycopg.connect(servers.peer.conninfo) as connection:
         assert connection.execute("SHOW synchronous_standby_names").fetchone() == ("ANY 1 (one, two)",)
         states = connection.execute("SELECT sync_state FROM pg_stat_replication").fetchall()
@@ -68,7 +64,9 @@ def test_postgres_baseline_uses_synchronous_quorum_replication(servers: Postgres
 
 
 @pytest.mark.parametrize("rows", [1, 50])
-def test_postgres_baseline_deduplicates_retries_and_refuses_id_conflicts(servers: PostgresServers, rows: int) -> None:
+def test_postgres_baseline_deduplicates_retries_and_refuses_id_conflicts(
+    servers: Servers[PostgresPeer], rows: int
+) -> None:
     words = batch(rows, 1000 * rows)
     post(servers.peer, words)
     moved = money(servers)
@@ -81,7 +79,7 @@ def test_postgres_baseline_deduplicates_retries_and_refuses_id_conflicts(servers
 
 
 @pytest.mark.parametrize("rows", [1, 50])
-def test_postgres_baseline_refuses_an_unknown_account_also_on_retry(servers: PostgresServers, rows: int) -> None:
+def test_postgres_baseline_refuses_an_unknown_account_also_on_retry(servers: Servers[PostgresPeer], rows: int) -> None:
     words, before = batch(rows, 2000 * rows), money(servers)
     words[:, 4:6] = STRANGER
     for _ in range(2):
@@ -90,7 +88,7 @@ def test_postgres_baseline_refuses_an_unknown_account_also_on_retry(servers: Pos
     assert money(servers) == before
 
 
-def test_postgres_baseline_moves_reserved_money_exactly_once_on_commit(servers: PostgresServers) -> None:
+def test_postgres_baseline_moves_reserved_money_exactly_once_on_commit(servers: Servers[PostgresPeer]) -> None:
     words, before = batch(50, 9000), money(servers)
     post(servers.peer, build_reserves(words))
     assert money(servers) == before

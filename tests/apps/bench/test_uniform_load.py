@@ -16,9 +16,9 @@ async def test_uniform_load_generator_posts_all_batches_and_detects_refusals_and
     with pytest.raises(RuntimeError, match=r"10 transfers were not posted.*ACCOUNT_UNKNOWN"):
         await load.post(1)
     await load.create_accounts()
-    assert [(await load.post(3, rate=rate)).posted for rate in (None, 10_000)] == [30, 30]
-    run = await load.post(2, warm_up_batches=3, read_cpu_s=iter([1.0, 3.5]).__next__)
-    assert (run.posted, run.cpu_s) == (20, 2.5)
+    for batches in (3, 2):
+        run = await load.post(batches)
+        assert run.posted == 10 * batches and run.per_s > 0 and run.cpu_s > 0
     assert (await load.post_singles(round_robin_pairs(5, 3), in_flight=2)).calls == 3
     assert await count_wrong_balances(cluster, load.expected) == 0
     load.expected.posted[0] += 1
