@@ -10,7 +10,7 @@ import ssl
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -312,11 +312,8 @@ class ClusterPoller:
         `only_server` is the address to which `call_admin` sends all requests, unless it reaches the nodes directly.
         """
         self._only_server, self._is_blind = only_server, False
-        self._call_admin, self._reload_topology, (self._description, self._routers) = (
-            call_admin,
-            reload_topology,
-            topology,
-        )
+        self._call_admin, self._reload_topology = call_admin, reload_topology
+        self._description, self._routers = topology
         self._last_poll_description: DescribeClusterResponse | None = None
         self._replicas_by_address: dict[str, ReplicaDescription] = {}
         self._add_names(self._description)
@@ -426,10 +423,8 @@ class ClusterPoller:
         for reported_replica in (replica for group in description.groups for replica in group.replicas):
             known_replica = self._replicas_by_address.setdefault(reported_replica.address, reported_replica)
             if not reported_replica.replica:
-                reported_replica.replica, reported_replica.metrics_address = (
-                    known_replica.replica,
-                    known_replica.metrics_address,
-                )
+                reported_replica.replica = known_replica.replica
+                reported_replica.metrics_address = known_replica.metrics_address
 
     def _read_hot_accounts(self, accounts: int) -> list[GroupHeat]:
         return ClusterReader(self._call_admin, REQUEST_TIMEOUT_S).read_hot_accounts(accounts)
@@ -469,9 +464,10 @@ def open_poller(target: ClusterTarget) -> Iterator[ClusterPoller]:
     if target.server is not None:
         with Server(target.server, REQUEST_TIMEOUT_S, identity) as server:
             topology = ConfiguredTopology(DescribeClusterResponse(), RouterEndpoints({target.server: None}, identity))
-            yield from _yield_and_close(
+            with closing(
                 ClusterPoller(build_cluster_reader(server).call, topology, only_server=target.server)
-            )
+            ) as poller:
+                yield poller
         return
     version, config = _config_file_version(target.folder), load_folder_config(target.folder)
 
@@ -490,8 +486,11 @@ def open_poller(target: ClusterTarget) -> Iterator[ClusterPoller]:
         nodes.use_config(new_config)
         return _build_topology(new_config, identity)
 
-    with DirectNodeClient(config, REQUEST_TIMEOUT_S, identity) as nodes:
-        yield from _yield_and_close(ClusterPoller(nodes.call, _build_topology(config, identity), rewritten))
+    with (
+        DirectNodeClient(config, REQUEST_TIMEOUT_S, identity) as nodes,
+        closing(ClusterPoller(nodes.call, _build_topology(config, identity), rewritten)) as poller,
+    ):
+        yield poller
 
 
 def _config_file_version(folder: Path) -> tuple[int, int, int] | None:
@@ -501,13 +500,6 @@ def _config_file_version(folder: Path) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return stat.st_ino, stat.st_mtime_ns, stat.st_size
-
-
-def _yield_and_close(watch: ClusterPoller) -> Iterator[ClusterPoller]:
-    try:
-        yield watch
-    finally:
-        watch.close()
 
 
 def _build_topology(config: ClusterConfig, identity: Shown | None) -> ConfiguredTopology:

@@ -57,17 +57,12 @@ def select_credentials(
     if not any((token, ca, cert, key)):
         return None if config is None else _load_operator_identity(config)
     ca = ca or _find_ca_file(config)
-    if token is not None:
-        if cert is not None or key is not None:
-            raise EngineStopped(
-                ExitCode.USAGE, "--token cannot be combined with --cert or --key: pass either a token or a certificate"
-            )
-        try:
-            return Shown(token_credentials(token, ca))
-        except ValueError as error:
-            raise EngineStopped(ExitCode.USAGE, str(error)) from error
+    if token is not None and (cert is not None or key is not None):
+        raise EngineStopped(
+            ExitCode.USAGE, "--token cannot be combined with --cert or --key: pass either a token or a certificate"
+        )
     try:
-        return chosen(None, ca, cert, key)
+        return chosen(None, ca, cert, key) if token is None else Shown(token_credentials(token, ca))
     except ValueError as error:
         raise EngineStopped(ExitCode.USAGE, str(error)) from error
 
@@ -77,8 +72,13 @@ def _load_target_config(server: str | None, folder: Path) -> ClusterConfig | Non
     path = folder / FILE_NAME
     if not exists(path):
         return None
-    config = load_config(path) if server is None else _load_config_if_valid(path)
-    return None if config is None or (server is not None and server not in _addresses(config)) else config
+    if server is None:
+        return load_config(path)
+    try:
+        config = load_config(path)
+    except EngineStopped:  # The user has not named this file, so it may be invalid.
+        return None
+    return config if server in _addresses(config) else None
 
 
 def _find_ca_file(config: ClusterConfig | None) -> Path | None:
@@ -102,14 +102,6 @@ def speaks_tls(address: str) -> bool:
             return True
     except OSError, ValueError:
         return False
-
-
-def _load_config_if_valid(path: Path) -> ClusterConfig | None:
-    """Load a cluster.yml that the user did not explicitly request. Returns None if the file is invalid."""
-    try:
-        return load_config(path)
-    except EngineStopped:
-        return None
 
 
 def _addresses(config: ClusterConfig) -> set[str]:

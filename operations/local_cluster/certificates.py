@@ -109,14 +109,20 @@ def issue_certificates(
     A certificate authority is created first if there is none. Returns the paths of the new certificates. Raises
     `EngineStopped`.
     """
+    with _writing_into(folder), _lock_folder(folder):
+        specs_to_issue = [spec for spec in specs if renew or _needs_certificate(folder, cluster_id, spec)]
+        if not specs_to_issue:
+            return []
+        authority = load_or_create_authority(folder, cluster_id)
+        return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in specs_to_issue]
+
+
+@contextlib.contextmanager
+def _writing_into(folder: Path) -> Iterator[None]:
+    """Create the certificate folder if it is missing, and convert a failed write to `EngineStopped`."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with _lock_folder(folder):
-            specs_to_issue = [spec for spec in specs if renew or _needs_certificate(folder, cluster_id, spec)]
-            if not specs_to_issue:
-                return []
-            authority = load_or_create_authority(folder, cluster_id)
-            return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in specs_to_issue]
+        yield
     except OSError as error:
         raise EngineStopped(
             ExitCode.FAILED,
@@ -165,8 +171,7 @@ def write_signing_requests(
     `EngineStopped`.
     """
     paths = []
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
+    with _writing_into(folder):
         for spec in specs:
             cert, key_file = certificate_paths(folder, spec.name)
             is_current = _has_identity(cert, cluster_id, spec) and not _expires_soon(cert)
@@ -181,11 +186,6 @@ def write_signing_requests(
             paths.append(
                 write_pem_file(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
             )
-    except OSError as error:
-        raise EngineStopped(
-            ExitCode.FAILED,
-            f"{error.filename} cannot be written ({error.strerror}): check the folder's permissions and free space",
-        ) from error
     return paths
 
 
