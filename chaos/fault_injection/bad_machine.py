@@ -79,26 +79,17 @@ def disk_and_clock_faults(
     machines: Mapping[str, FaultyMachine], replace: ReplaceNode, rng: random.Random
 ) -> Iterator[InjectableFault]:
     """Yield the disk and clock faults for each node. `machines` maps each node's name to its machine."""
+
+    def draw_wrong_clock() -> MachineFaults:
+        return MachineFaults(clock_ahead_ns=int(rng.choice(CLOCK_SKEWS_S) * rng.choice((-1, 1)) * NS_PER_S))
+
     for name, machine in machines.items():
-
-        def full() -> MachineFaults:
-            return MachineFaults(is_full=True)
-
-        def failing() -> MachineFaults:
-            return MachineFaults(sync_error=errno.EIO)
-
-        def wrong() -> MachineFaults:
-            return MachineFaults(clock_ahead_ns=int(rng.choice(CLOCK_SKEWS_S) * rng.choice((-1, 1)) * NS_PER_S))
-
-        place = get_fault_scope(name)
-        yield InjectableFault("fill the disk of", name, place, _build_machine_action(machine, full))
-        yield InjectableFault("set the clock of", name, place, _build_machine_action(machine, wrong))
-        yield InjectableFault(
-            "fail the disk of",
-            name,
-            place,
-            _followed_by_replacement(name, _build_machine_action(machine, failing), replace),
-        )
+        scope = get_fault_scope(name)
+        fill = _build_machine_action(machine, lambda: MachineFaults(is_full=True))
+        fail = _build_machine_action(machine, lambda: MachineFaults(sync_error=errno.EIO))
+        yield InjectableFault("fill the disk of", name, scope, fill)
+        yield InjectableFault("set the clock of", name, scope, _build_machine_action(machine, draw_wrong_clock))
+        yield InjectableFault("fail the disk of", name, scope, _followed_by_replacement(name, fail, replace))
 
 
 def _build_machine_action(machine: FaultyMachine, troubles: Callable[[], MachineFaults]) -> FaultAction:

@@ -5,10 +5,11 @@ import random
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
+from chaos.fault_injection.injector import FaultContext, InjectableFault
 from chaos.fault_injection.processes import ProcessLister, get_fault_scope, send_signal
 
 ReplaceNode = Callable[[str], Awaitable[str]]
@@ -22,26 +23,26 @@ def folder_faults(
     folders: Mapping[str, Path], processes: ProcessLister, replace: ReplaceNode, rng: random.Random
 ) -> Iterator[InjectableFault]:
     """Yield the data folder faults for each node. `folders` maps each node's name to its data folder."""
-    for name, folder in folders.items():
 
-        def empty(_: FaultContext, folder: Path = folder) -> str:
-            shutil.rmtree(folder, ignore_errors=True)
-            return ""
+    def empty(folder: Path, _: FaultContext) -> str:
+        shutil.rmtree(folder, ignore_errors=True)
+        return ""
 
-        def flip(context: FaultContext, folder: Path = folder) -> str:
-            if location := flip_bit(folder, rng):
-                context.remark(location)
-            return "" if location else "the data folder contains no data to corrupt"
+    def flip(folder: Path, context: FaultContext) -> str:
+        if location := flip_bit(folder, rng):
+            context.remark(location)
+        return "" if location else "the data folder contains no data to corrupt"
 
-        yield InjectableFault(
-            "empty the folder of",
-            name,
-            get_fault_scope(name),
-            _build_data_loss_action(name, empty, processes, replace),
-        )
-        yield InjectableFault(
-            "flip a bit of", name, get_fault_scope(name), _build_data_loss_action(name, flip, processes, replace)
-        )
+    async def lose(name: str, damage: Callable[[Path, FaultContext], str], context: FaultContext) -> str:
+        """Damage the folder, kill the node so that it restarts on the damaged data, and then replace it."""
+        error_message = damage(folders[name], context)
+        send_signal(processes().get(name), signal.SIGKILL)
+        await context.sleep(context.duration_s)
+        return await replace(name) or error_message
+
+    for name in folders:
+        yield InjectableFault("empty the folder of", name, get_fault_scope(name), partial(lose, name, empty))
+        yield InjectableFault("flip a bit of", name, get_fault_scope(name), partial(lose, name, flip))
 
 
 def flip_bit(folder: Path, rng: random.Random) -> str:
@@ -58,16 +59,3 @@ def flip_bit(folder: Path, rng: random.Random) -> str:
                 os.pwrite(file.fileno(), bytes([byte ^ 1 << rng.randrange(8)]), offset)
                 return f"{path.relative_to(folder.parents[1])}, byte {offset}"
     return ""
-
-
-def _build_data_loss_action(
-    name: str, damage: Callable[[FaultContext], str], processes: ProcessLister, replace: ReplaceNode
-) -> FaultAction:
-    async def lose(context: FaultContext) -> str:
-        """Damage the folder, kill the node so that it restarts on the damaged data, and then replace it."""
-        error_message = damage(context)
-        send_signal(processes().get(name), signal.SIGKILL)
-        await context.sleep(context.duration_s)
-        return await replace(name) or error_message
-
-    return lose
