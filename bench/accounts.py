@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from itertools import islice
+from itertools import batched
 from typing import Final
 
 from bench.harness.balances import ACCOUNTS_PER_CALL, ExpectedBalances, read_balances
@@ -22,8 +22,7 @@ def connect(cluster: BenchCluster) -> AsyncClient:
 
 async def create_accounts(client: AsyncClient, accounts: Iterable[Account]) -> None:
     """Create any number of accounts. Raises RuntimeError if an account is refused."""
-    remaining_accounts = iter(accounts)
-    while page := list(islice(remaining_accounts, ACCOUNTS_PER_CALL)):
+    for page in batched(accounts, ACCOUNTS_PER_CALL, strict=False):
         for result in (await client.create_accounts(page)).results():
             if result.refused:
                 raise RuntimeError(f"an account was not created: {result.outcome.name}")

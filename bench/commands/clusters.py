@@ -19,18 +19,17 @@ from bench.harness.local_cluster import BenchCluster, parse_ready_file
 from bench.harness.plan import Plan
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import escape_for_terminal
 from operations.common.cluster_file import (
     FILE_NAME,
     ClusterShape,
     find_free_ports,
     is_port_free,
-    load_folder_config,
     write_new_cluster,
 )
 from operations.common.cluster_reader import AllGroupsServer
 from operations.common.connection import Server
-from operations.common.settings_changes import build_add_ledger_request, require_in_use
+from operations.common.output import print_note
+from operations.common.settings_changes import add_ledger
 from operations.common.target import ClusterTarget
 from operations.local_cluster.up_process import UpProcess
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
@@ -38,11 +37,6 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeC
 LEDGER_SCALE: Final = 2
 EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """These signals act like Ctrl-C, so that the temporary cluster is removed in each case."""
-
-
-def announce(line: str) -> None:
-    """Print a line on standard error, because standard output is reserved for the results."""
-    click.echo(escape_for_terminal(line), err=True)
 
 
 @contextmanager
@@ -87,12 +81,12 @@ def run_temporary_cluster(
         with (folder / FILE_NAME).open("a") as file:
             file.write(config)
         size = _describe_size(shape.groups, [shape.replicas], secure)
-        announce(f"Starting a temporary cluster of {size} in {folder}.")
+        print_note(f"Starting a temporary cluster of {size} in {folder}.")
         flags = (["--secure"] if secure else []) + (["--http", str(shape.http_port)] if shape.http_port else [])
         state = stack.enter_context(UpProcess(folder, *flags, program=program)).state
         target = ClusterTarget(None, folder, deadline_s, None, None, None, None)
         description = f"{size}, on the generator's machine"
-        yield TargetCluster(target, _list_routers(target), cluster_id, description, 1), parse_ready_file(state, folder)
+        yield TargetCluster(target, target.list_routers(), cluster_id, description, 1), parse_ready_file(state, folder)
 
 
 @contextmanager
@@ -128,21 +122,17 @@ def _confirm_running_cluster(load: RunOptions, describe_changes: Callable[[bool,
         replicas = sorted({len(group.replicas) for group in cluster.groups})
         description = f"{server.address}, {_describe_size(len(cluster.groups), replicas, server.identity is not None)}"
         changes = describe_changes(ledger is not None, len(cluster.groups))
-        announce(f"This benchmark will permanently add to the cluster {cluster.cluster_id} at {description}:")
+        print_note(f"This benchmark will permanently add to the cluster {cluster.cluster_id} at {description}:")
         for line in changes:
-            announce(f"  - {line}")
-        announce(
+            print_note(f"  - {line}")
+        print_note(
             "None of this can be deleted. Subscribers receive the transfers, and other callers may be slowed down."
         )
         if not load.yes:
             _confirm()
         if ledger is None:
-            response = server.call(
-                server.admin.AddLedger, build_add_ledger_request(Ledger(0, load.ledger, LEDGER_SCALE))
-            )
-            require_in_use(response)
-            ledger = int(response.ledger.ledger)
-    addresses = tuple(dict.fromkeys((server.address, *load.also, *_list_routers(target))))
+            ledger = add_ledger(server, load.ledger, LEDGER_SCALE)
+    addresses = tuple(dict.fromkeys((server.address, *load.also, *target.list_routers())))
     return TargetCluster(target, addresses, cluster.cluster_id, description, ledger)
 
 
@@ -197,7 +187,3 @@ def _describe_size(groups: int, replicas: Sequence[int], secure: bool) -> str:
     """Describe a cluster whose groups have the given numbers of replicas."""
     counts = " or ".join(map(str, replicas))
     return f"{groups} group{'s' * (groups > 1)} of {counts} replica{'s' * (counts != '1')}{' with TLS' * secure}"
-
-
-def _list_routers(target: ClusterTarget) -> tuple[str, ...]:
-    return () if target.server else tuple(router.grpc for router in load_folder_config(target.folder).routers)

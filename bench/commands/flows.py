@@ -13,7 +13,6 @@ from bench.commands import options
 from bench.commands.cluster_options import cluster_options, uses_running_cluster, validate_cluster_options
 from bench.commands.clusters import (
     EXIT_SIGNALS,
-    announce,
     provide_cluster,
 )
 from bench.commands.options import option
@@ -35,6 +34,7 @@ from bench.harness.generator import TargetCluster, stop_on_first_signal
 from bench.harness.local_cluster import BenchCluster, wait_until_idle
 from bench.harness.machine import MachineConditions
 from engine.exit_codes import EngineStopped
+from operations.common.output import print_note
 from operations.common.signals import interrupt_on_signals
 from operations.options.common import ParsedParamType
 
@@ -234,12 +234,12 @@ def _run(load: FlowOptions, wallet: Wallet, cluster: TargetCluster, local_cluste
         payer_loads = [Load(PAYER_MIX, processes[load.processes :], 1)] if load.payer else []
         with stop_on_first_signal(session.stop):
             if load.payer:
-                announce("Measuring the single payer alone.")
+                print_note("Measuring the single payer alone.")
                 payer += session.measure(payer_loads, load.warm_up_s, load.duration_s)
             for mix in load.mixes:
                 if session.is_stopped:
                     break
-                announce(f"Measuring {mix.name}.")
+                print_note(f"Measuring {mix.name}.")
                 loads = [Load(mix, processes[: load.processes], load.callers, load.rate, load.arrivals), *payer_loads]
                 measurements = session.measure(loads, load.warm_up_s, load.duration_s)
                 mixes += measurements[:1]

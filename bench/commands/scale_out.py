@@ -10,7 +10,7 @@ import click
 
 from bench.commands import options
 from bench.commands.cluster_options import is_typed
-from bench.commands.clusters import EXIT_SIGNALS, announce, run_temporary_cluster
+from bench.commands.clusters import EXIT_SIGNALS, run_temporary_cluster
 from bench.commands.options import FiniteRange, option
 from bench.commands.output import Outputs, output_options
 from bench.harness.flows.mix import Mix, parse_mix
@@ -26,6 +26,7 @@ from bench.harness.scale_out.results import Measurement
 from bench.harness.scale_out.slow_clock import share_slow_clock
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_file import REPLICA_NAMES, ClusterShape
+from operations.common.output import print_note
 from operations.common.signals import interrupt_on_signals
 from operations.options.common import GROUPS_MAX, ParsedParamType
 from postingengine.common.rows import BATCH_TRANSFERS_MAX
@@ -273,7 +274,7 @@ class _Series(NamedTuple):
         for layout in dict.fromkeys(load.layout for load in loads):
             layout_loads = [load for load in loads if load.layout == layout]
             for shape, is_base in list_clusters(shapes, has_base_release=self.base_program is not None):
-                announce(f"Measuring {'the base ' * is_base}{shape}: {'; '.join(map(str, layout_loads))}.")
+                print_note(f"Measuring {'the base ' * is_base}{shape}: {'; '.join(map(str, layout_loads))}.")
                 yield self._measure_cluster(shape, layout, layout_loads, is_base=is_base)
 
     def _measure_cluster(

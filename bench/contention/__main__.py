@@ -95,7 +95,7 @@ async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> di
     await client.close()
     await auditor.close()
     if check_result.differences or not check_result.balanced:
-        raise RuntimeError("the balances after the drain do not match the posted transfers, so its results are invalid")
+        sys.exit("the balances after the drain do not match the posted transfers, so its results are invalid")
     return {"drain_buckets": options.buckets, **drain_metrics(drain_result, without=False)}
 
 

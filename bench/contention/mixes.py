@@ -18,7 +18,6 @@ from engine.core.formats import records
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, RECORD_WORDS, Kind, Words
 
 IntArray = npt.NDArray[np.int64]
-ZIPF_RANK_MIN: Final = 1
 NO_PARTNER: Final = (
     "accounts are so few that one has nobody to pay in the groups that the shares ask for: choose more --accounts"
 )
@@ -69,8 +68,7 @@ class MixGenerator:
         """Build a POST for each (debit, credit) pair of account indexes. `pairs` has shape (n, 2)."""
         count = len(pairs)
         rows = np.zeros((count, RECORD_WORDS), np.uint64)
-        rows[:, ID : ID + 2] = time_ordered_ids(count, 1 + 2 * self._id_count, self._rng)
-        self._id_count += count
+        rows[:, ID : ID + 2] = self._draw_ids(count)
         rows[:, DEBIT : DEBIT + 2] = self._cast.ids[pairs[:, 0]]
         rows[:, CREDIT : CREDIT + 2] = self._cast.ids[pairs[:, 1]]
         rows[:, AMOUNT] = amounts
@@ -82,17 +80,15 @@ class MixGenerator:
         """Replace each transfer selected by `reserved` with a RESERVE transfer followed by its COMMIT."""
         if not reserved.any():
             return rows
-        commits = self.build_commits(rows[reserved])
+        commits = build_commits(rows[reserved], self._draw_ids(int(reserved.sum())))
         rows[reserved] = build_reserves(rows[reserved])
         return np.insert(rows, np.flatnonzero(reserved) + 1, commits, axis=0)
 
-    def build_commits(self, rows: Words) -> Words:
-        """Build a packed COMMIT transfer with a new id for each of the `n` packed reservations in `rows`, shape (n,
-        16).
-        """
-        ids = time_ordered_ids(len(rows), 1 + 2 * self._id_count, self._rng)
-        self._id_count += len(rows)
-        return build_commits(rows, ids)
+    def _draw_ids(self, count: int) -> Words:
+        """Return `count` new transfer ids, shape (count, 2)."""
+        ids = time_ordered_ids(count, 1 + 2 * self._id_count, self._rng)
+        self._id_count += count
+        return ids
 
     # -- pairs of accounts
 
@@ -102,7 +98,7 @@ class MixGenerator:
 
     def zipf(self, count: int) -> IntArray:
         """Draw account pairs whose payers follow a Zipf distribution."""
-        ranks = np.arange(ZIPF_RANK_MIN, len(self._groups) + ZIPF_RANK_MIN) ** -self._shares.zipf_exponent
+        ranks = np.arange(1, len(self._groups) + 1) ** -self._shares.zipf_exponent
         drawn_ranks = np.searchsorted(np.cumsum(ranks / ranks.sum()), self._rng.random(count))
         return self._choose_payees(self._account_by_rank[drawn_ranks.clip(0, len(self._groups) - 1)])
 

@@ -26,14 +26,8 @@ def render_page(figures: Mapping[str, object], options: Mapping[str, object], ra
 
 
 def _render_ratios(ratios: MixRates) -> list[str]:
-    rates = [
-        PlotSeries(mix, [(round_number, rate) for round_number, rate in enumerate(per_s, 1)])
-        for mix, per_s in ratios.per_s.items()
-    ]
-    quotients = [
-        PlotSeries(mix, [(round_number, ratio) for round_number, ratio in enumerate(ratios.ratios_per_round(mix), 1)])
-        for mix in ratios.per_s
-    ]
+    rates = [PlotSeries(mix, list(enumerate(per_s, 1))) for mix, per_s in ratios.per_s.items()]
+    quotients = [PlotSeries(mix, list(enumerate(ratios.ratios_per_round(mix), 1))) for mix in ratios.per_s]
     return [
         "<h2>Rates of the mixes</h2><p>Each round has one slice of every mix, in another order each time.</p>",
         plot(rates, Axes("round", "transfers per second")),

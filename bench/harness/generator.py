@@ -12,7 +12,7 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib.metadata import version
 from multiprocessing.connection import Connection
@@ -185,20 +185,14 @@ async def _send_load(job: _Job, generator: Connection) -> None:
 @contextmanager
 def stop_on_first_signal(stop_load: Callable[[], None]) -> Iterator[None]:
     """Make the first Ctrl-C or SIGTERM end only the load, so that the results so far are still checked and reported."""
-    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-
-    def restore() -> None:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
     def stop(*_: object) -> None:
-        restore()
+        handlers.close()
         stop_load()
         click.echo("Ending the load and checking the balances. Press Ctrl-C again to quit without results.", err=True)
 
-    for number in STOP_SIGNALS:
-        signal.signal(number, stop)
-    try:
+    with ExitStack() as handlers:
+        for number in STOP_SIGNALS:
+            handlers.callback(signal.signal, number, signal.getsignal(number))
+            signal.signal(number, stop)
         yield
-    finally:
-        restore()

@@ -74,10 +74,7 @@ class Histogram:
         source, index = Histogram(digits), 0
         for number in _decode_numbers(counts):
             if index >> source._range_bits > LATENCY_US_MAX.bit_length():
-                raise ValueError(
-                    "a latency histogram is damaged: it has a latency above the highest possible one; copy the "
-                    "result file again, or repeat the benchmark"
-                )
+                raise _build_damage_error(": it has a latency above the highest possible one")
             if number > 0:
                 self.record_value(source._find_highest_value(index), number)
             index += -number if number < 0 else 1
@@ -94,14 +91,9 @@ def _unpack(encoding: str | bytes) -> tuple[int, bytes]:
         content = decompressor.decompress(envelope[_ENVELOPE.size :], _DECODED_BYTES_MAX)
         cookie, _, _, digits, lowest_value, _, _ = _HEADER.unpack_from(content)
     except (ValueError, zlib.error, struct.error) as error:
-        raise ValueError(
-            f"a latency histogram is damaged ({error}); copy the result file again, or repeat the benchmark"
-        ) from error
+        raise _build_damage_error(f" ({error})") from error
     if not decompressor.eof or cookie != _HEADER_COOKIE or lowest_value != 1 or not 1 <= digits <= _DIGITS_MAX:
-        raise ValueError(
-            "a latency histogram is damaged: it is incomplete or has an unknown header; copy the result file again, "
-            "or repeat the benchmark"
-        )
+        raise _build_damage_error(": it is incomplete or has an unknown header")
     return digits, content[_HEADER.size :]
 
 
@@ -122,10 +114,11 @@ def _decode_numbers(encoded: bytes) -> Iterator[int]:
             yield (unsigned >> 1) ^ -(unsigned & 1)
             unsigned = shift = 0
         elif shift > 56:
-            raise ValueError(
-                "a latency histogram is damaged: it has a count of more than 64 bits; copy the result file again, or "
-                "repeat the benchmark"
-            )
+            raise _build_damage_error(": it has a count of more than 64 bits")
+
+
+def _build_damage_error(detail: str) -> ValueError:
+    return ValueError(f"a latency histogram is damaged{detail}; copy the result file again, or repeat the benchmark")
 
 
 def build_histogram(latencies_s: Iterable[float] = (), digits: int = DIGITS) -> Histogram:

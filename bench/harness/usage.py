@@ -62,11 +62,11 @@ class ProcessTreeUsage(NamedTuple):
 def read_tree_usage(pid: int) -> ProcessTreeUsage:
     """Read the usage of a process and its descendants. Raise FileNotFoundError if the process has exited."""
     members, cpu_s = _sum_trees([pid], _stat_fields())
-    return ProcessTreeUsage(
-        cpu_s,
-        sum(map(_proportional_mb, members)),
-        read_written_bytes(pid) + _sum_written_bytes(members[1:]),
-    )
+    written_bytes = read_written_bytes(pid)
+    for descendant in members[1:]:
+        with contextlib.suppress(OSError):
+            written_bytes += read_written_bytes(descendant)
+    return ProcessTreeUsage(cpu_s, sum(map(_proportional_mb, members)), written_bytes)
 
 
 def read_trees_cpu_s(pids: Iterable[int]) -> float:
@@ -107,14 +107,6 @@ def _proportional_mb(pid: int) -> float:
             if line.startswith("Pss:"):
                 return int(line.split()[1]) * 1024 / 1e6
     return 0.0
-
-
-def _sum_written_bytes(pids: list[int]) -> int:
-    total = 0
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            total += read_written_bytes(pid)
-    return total
 
 
 def resident_mb(pid: int) -> tuple[float, float]:

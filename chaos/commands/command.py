@@ -30,14 +30,12 @@ from chaos.judge import CheckResult, Verdict, judge
 from chaos.report.page import render_report_page
 from chaos.report.summary import build_json_report, format_report_lines, summarize_run
 from chaos.workload.runner import RunPlan, RunProgress, run, settle
-from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND
-from operations.common.cluster_file import load_folder_config
 from operations.common.cluster_reader import AllGroupsServer
 from operations.common.connection import Server
 from operations.common.output import print_json, print_line
-from operations.common.settings_changes import build_add_ledger_request, require_in_use
+from operations.common.settings_changes import add_ledger
 from operations.common.target import ClusterTarget
 from operations.options.common import PORT_MAX, server_options
 from postingengine import AsyncClient, Fault
@@ -237,7 +235,7 @@ def chaos(
         )
         _run_workload(
             server,
-            [*also, *_list_routers(target)],
+            [*also, *target.list_routers()],
             path,
             lambda clients, stop_event: run(clients, path, plan, stop_event, _print_progress, injector),
         )
@@ -268,7 +266,7 @@ def settle_later(target: ClusterTarget, history: Path, settle_s: float) -> None:
         _require_accounts(server, accounts)
         _run_workload(
             server,
-            _list_routers(target),
+            target.list_routers(),
             history,
             lambda clients, _: settle(clients, history, settle_s, _print_progress),
         )
@@ -344,11 +342,6 @@ def _handle_interrupt(path: Path) -> Iterator[None]:
         raise EngineStopped(ExitCode.INCOMPLETE, f"the chaos run was stopped: {message}") from interrupt
 
 
-def _list_routers(target: ClusterTarget) -> list[str]:
-    """Return the addresses of all routers in the folder's cluster, or none if `--server` was given."""
-    return [] if target.server else [router.grpc for router in load_folder_config(target.folder).routers]
-
-
 def _build_exists_error(path: Path) -> EngineStopped:
     return EngineStopped(ExitCode.USAGE, f"{path} already exists: name a new file")
 
@@ -356,11 +349,7 @@ def _build_exists_error(path: Path) -> EngineStopped:
 def _ensure_ledger(server: Server, code: str) -> int:
     """Return the number of the ledger with this code, creating the ledger if it does not exist."""
     existing_number = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
-    if existing_number is not None:
-        return existing_number
-    response = server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, SCALE)))
-    require_in_use(response)
-    return int(response.ledger.ledger)
+    return add_ledger(server, code, SCALE) if existing_number is None else existing_number
 
 
 def _run_workload(server: Server, others: Sequence[str], path: Path, work: Workload) -> None:

@@ -10,7 +10,7 @@ from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_from_status
 from engine.settings.ledgers import CHANGED_BY_BYTES_MAX
-from operations.common.connection import format_unreachable_group
+from operations.common.connection import Server, format_unreachable_group
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerRequest,
     AddLedgerResponse,
@@ -39,6 +39,13 @@ def build_add_ledger_request(ledger: Ledger, requested_by: str | None = None) ->
     """Build the request that adds a ledger. Ledger number 0 selects the next free number."""
     changed_by = get_operator_name() if requested_by is None else requested_by
     return AddLedgerRequest(code=ledger.code, scale=ledger.scale, ledger=ledger.ledger, changed_by=changed_by)
+
+
+def add_ledger(server: Server, code: str, scale: int) -> int:
+    """Add a ledger with the next free number to every group, and return that number. Raises `EngineStopped`."""
+    response = server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, scale)))
+    require_in_use(response)
+    return int(response.ledger.ledger)
 
 
 def require_in_use(response: AddLedgerResponse) -> None:

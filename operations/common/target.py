@@ -36,6 +36,10 @@ class ClusterTarget(NamedTuple):
         identity = self.load_identity()
         return None if identity is None else identity.channel
 
+    def list_routers(self) -> tuple[str, ...]:
+        """Return the addresses of all routers in the folder's cluster, or none if a server is named."""
+        return () if self.server else tuple(router.grpc for router in load_folder_config(self.folder).routers)
+
     def connect(self, kind: type[Server] = Server) -> Server:
         """Open a connection to the server, or to a router of the folder's cluster."""
         return self._open(kind, ExitCode.UNREACHABLE)

@@ -1,6 +1,6 @@
 """Preloads the wallet into a cluster, and reads its balances."""
 
-from collections.abc import Iterator
+from itertools import batched
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -34,7 +34,7 @@ class EngineSystem(NamedTuple):
                 message = f"the run {wallet.run} already has accounts in this cluster: use a new --run"
                 raise EngineStopped(ExitCode.USAGE, message)
             with report_progress("creating", len(wallet.accounts), "accounts") as advance:
-                for ids in _split_accounts(wallet):
+                for ids in batched(wallet.accounts, ACCOUNTS_PER_CALL, strict=False):
                     accounts = [self._build_account(wallet, account_id) for account_id in ids]
                     require_accepted(created := client.create_accounts(accounts, timeout_s=PRELOAD_TIMEOUT_S))
                     wallet.homes += (result.group for result in created.results())
@@ -61,11 +61,6 @@ class EngineSystem(NamedTuple):
         records["id"], records["debit"], records["credit"], records["amount_low"] = batch
         records["ledger"], records["kind"] = self.ledger, Kind.POST
         return records.tobytes()
-
-
-def _split_accounts(wallet: Wallet) -> Iterator[list[UUID]]:
-    for first in range(0, len(wallet.accounts), ACCOUNTS_PER_CALL):
-        yield wallet.accounts[first : first + ACCOUNTS_PER_CALL]
 
 
 def require_accepted(batch: BatchResults) -> int:
