@@ -15,7 +15,7 @@ from postingengine.common.payments import Payment
 from postingengine.common.rows import Flag
 from postingengine.common.transfers import Transfer
 from postingengine.days import format_day
-from postingengine.faults import each, fault_of
+from postingengine.faults import copy_with_ids, each
 from postingengine.ids import new_id
 from postingengine.messages import account_message, transfer_message, update_message, whole
 from postingengine.payment_messages import encode_payments
@@ -140,8 +140,7 @@ class Approvals(Posting):
         try:
             data = await self._start_attempts(timeout_s, changes=True).call(path, request.SerializeToString())
         except Fault as fault:
-            is_unknown = fault.outcome_unknown
-            raise fault_of(fault.told, outcome_unknown=is_unknown, attempts=fault.attempts, ids=[request.id]) from None
+            raise copy_with_ids(fault, [request.id]) from None
         return decode_proposal(response_type.FromString(data).proposal, ledgers)
 
     async def _encode_command(self, command: Command, deadline_s: float, *, is_chain: bool) -> admin.ProposedCommand:

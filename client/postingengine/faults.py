@@ -83,6 +83,11 @@ def fault_of(told: ErrorStatus, *, outcome_unknown: bool, attempts: int = 1, ids
     return fault_class(told, outcome_unknown=outcome_unknown, attempts=attempts, ids=ids)
 
 
+def copy_with_ids(fault: Fault, ids: Iterable[bytes]) -> Fault:
+    """Return a copy of a call's fault that lists the ids to retry with, if the outcome is unknown."""
+    return fault_of(fault.told, outcome_unknown=fault.outcome_unknown, attempts=fault.attempts, ids=ids)
+
+
 def each[A, B, C](make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
     """Encode each item of a batch by calling `make` with the item and its amount in minor units.
 

@@ -149,13 +149,9 @@ def refused_by_grpc(details: str) -> str:
     distrust_reason = _explain_verify_error(details)
     if not distrust_reason and _WRONG_VERSION in details:
         distrust_reason = f"{_PROTOCOL_ERROR_TEXTS[_WRONG_VERSION]}: leave out the certificates"
-    return (
-        f"cannot be trusted: {distrust_reason}"
-        if distrust_reason
-        else HUNG_UP + _HANG_UP_ADVICE
-        if _CLOSED in details
-        else ""
-    )
+    if distrust_reason:
+        return f"cannot be trusted: {distrust_reason}"
+    return HUNG_UP + _HANG_UP_ADVICE if _CLOSED in details else ""
 
 
 def why_by_grpc(written: str) -> str:

@@ -9,7 +9,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from postingengine.common.faults import ErrorStatus, Fault
-from postingengine.faults import fault_of
+from postingengine.faults import copy_with_ids, fault_of
 from postingengine.results import MOVED_BYTES, PACKED_RESULT, UNREPORTED, BatchResults, require_answers
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
@@ -78,10 +78,7 @@ class BatchCall:
                 await self._send_pending(pending_items)
             except Fault as fault:
                 if not rounds:
-                    all_ids = self._items.ids
-                    raise fault_of(
-                        fault.told, outcome_unknown=fault.outcome_unknown, attempts=fault.attempts, ids=all_ids
-                    ) from None
+                    raise copy_with_ids(fault, self._items.ids) from None
                 self._statuses.update((item, fault.told) for item in pending_items)
                 break
             rounds += 1
