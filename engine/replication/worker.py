@@ -115,14 +115,14 @@ class ThreadWorker:
     The thread rarely holds the GIL, because the jobs consist mostly of system calls.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str = "log-sync") -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the thread and its watchdog. Completion callbacks run on `loop`."""
         self._loop = loop
         self._jobs: queue.SimpleQueue[tuple[DiskJob, JobCallback] | None] = queue.SimpleQueue()
         self._finished: queue.SimpleQueue[tuple[JobCallback, EngineStopped | None]] = queue.SimpleQueue()
         self._outstanding = 0
         self._disk_speed = DiskSpeedTracker()
-        self._thread = threads.create_thread(name, self._run)
+        self._thread = threads.create_thread("log-sync", self._run)
         self._thread.start()
         self._watchdog = DiskWatchdog(lambda: self._disk_speed.running_since_s)
         self._watchdog.start(lambda: self._disk_speed.ended_s)

@@ -1,7 +1,7 @@
 """Constructs the components of one replica's Raft log and connects them to each other."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -86,7 +86,13 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
         settings,
         behind=lambda peer: snapshots_out.start_transfer(peer, wal.base_index),
         newest_hash=dependencies.hashes.newest,
-        precedence=_build_fast_quorum(core, electorate, dependencies),
+        precedence=FastQuorum(
+            electorate.other_voters,
+            commit_index=lambda: core.commit_index,
+            call_later=dependencies.call_later,
+            turn_soon=dependencies.schedule_turn,
+            now=now,
+        ),
         electorate=electorate,
     )
     electorate.on_change(partial(_apply_voter_change, core, sender, electorate, dependencies.schedule_turn))
@@ -124,7 +130,14 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
         election=election,
         snapshots_out=snapshots_out,
         catch_up_retention=CatchUpRetention(wal, sender, settings, now),
-        snapshots_in=_build_snapshot_receiver(opened_log, dependencies, installer),
+        snapshots_in=SnapshotReceiver(
+            dependencies.store,
+            opened_log.files,
+            stop=dependencies.stop,
+            begin_install=installer.begin,
+            installed=installer.finish,
+            now=now,
+        ),
         installer=installer,
         clocks=clocks,
         read_index=ReadIndex(
@@ -145,29 +158,6 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
     )
 
 
-def _build_snapshot_receiver(
-    opened_log: OpenedLog, dependencies: RaftDependencies, installer: SnapshotInstaller
-) -> SnapshotReceiver:
-    return SnapshotReceiver(
-        dependencies.store,
-        opened_log.files,
-        stop=dependencies.stop,
-        begin_install=installer.begin,
-        installed=installer.finish,
-        now=dependencies.machine.now,
-    )
-
-
-def _build_fast_quorum(core: RaftCore, electorate: VoterRegistry, dependencies: RaftDependencies) -> FastQuorum:
-    return FastQuorum(
-        electorate.other_voters,
-        commit_index=lambda: core.commit_index,
-        call_later=dependencies.call_later,
-        turn_soon=dependencies.schedule_turn,
-        now=dependencies.machine.now,
-    )
-
-
 def _apply_voter_change(
     core: RaftCore, sender: AppendSender, electorate: VoterRegistry, turn_soon: Callable[[], None]
 ) -> None:
@@ -185,13 +175,9 @@ def _build_core(
     return RaftCore(
         owner,
         replica=dependencies.placement.replica,
-        others=_list_peers({*dependencies.placement.members, *electorate.other_voters}, dependencies.placement.replica),
+        others={*dependencies.placement.members, *electorate.other_voters} - {dependencies.placement.replica},
         wal=opened_log.wal,
         settings=dependencies.settings,
         rng=dependencies.machine.rng,
         now=dependencies.machine.now,
     )
-
-
-def _list_peers(members: Collection[str], replica: str) -> tuple[str, ...]:
-    return tuple(sorted(member for member in members if member != replica))

@@ -90,14 +90,14 @@ def real_environment() -> HostEnvironment:
     )
 
 
-def prepare_replacement(placement: ReplicaPlacement, folder: Path, disk: Disk | None = None) -> None:
+def prepare_replacement(placement: ReplicaPlacement, folder: Path) -> None:
     """Mark an empty folder as the replacement for a replica that lost its disk.
 
     Run this once, offline, before the first start on the new disk, with the same `folder` that `RaftLog` receives. The
     peers accept the replacement and refuse the lost folder from then on. The replacement votes only after a leader has
     promoted it. Raises `EngineStopped(REFUSED)` if the folder is in use.
     """
-    disk = disk or Disk()
+    disk = Disk()
     disk.make_folder(folder)
     files = DiskFiles(disk, folder, asyncio.to_thread)
     make_replacement(files, placement.cluster, placement.group, placement.replica, time.time_ns())

@@ -21,7 +21,8 @@ installation from a log that lost its tail.
 """
 
 import secrets
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -293,13 +294,8 @@ class Membership:
         return None
 
     def _store_peer(self, hello: Hello) -> None:
-        peers = {
-            **self._identity.peers,
-            hello.replica: KnownPeer(
-                hello.incarnation, hello.made_at_ns, FEATURE_TAG_COUNT, self.format_level(hello.replica)
-            ),
-        }
-        self._save(msgspec.structs.replace(self._identity, peers=peers))
+        peer = KnownPeer(hello.incarnation, hello.made_at_ns, FEATURE_TAG_COUNT, self.format_level(hello.replica))
+        self._save(msgspec.structs.replace(self._identity, peers={**self._identity.peers, hello.replica: peer}))
 
     def _note_blank(self, hello: Hello) -> None:
         if not hello.blank:
@@ -345,43 +341,30 @@ class DiskFiles:
         """Return the contents of a file in the folder, or None if it does not exist."""
         if name not in self._disk.list_names(self._folder):
             return None
-        descriptor = self._disk.open(self._folder / name)
-        try:
+        with self._open(self._folder / name) as descriptor:
             return self._disk.pread(descriptor, self._disk.size(descriptor), 0)
-        finally:
-            self._disk.close(descriptor)
 
     def replace_file(self, name: str, data: bytes) -> None:
         """Replace a file atomically: write a temporary file, sync it, rename it and sync the folder."""
         temporary_path = self._folder / f"{name}.new"
-        if temporary_path.name in self._disk.list_names(self._folder):
-            self._disk.remove(temporary_path)
-        descriptor = self._disk.open(temporary_path, create=True)
-        try:
+        self.remove(temporary_path)
+        with self._open(temporary_path, create=True) as descriptor:
             self._disk.pwrite(descriptor, [data], 0)
             self._disk.sync(descriptor)
-        finally:
-            self._disk.close(descriptor)
         self._disk.rename(temporary_path, self._folder / name)
         self._disk.sync_folder(self._folder)
 
     def read(self, path: Path, offset: int, size: int) -> bytes:
         """Read up to `size` bytes of a snapshot file at `offset`."""
-        descriptor = self._disk.open(path)
-        try:
+        with self._open(path) as descriptor:
             return self._disk.pread(descriptor, size, offset)
-        finally:
-            self._disk.close(descriptor)
 
     def write(self, path: Path, offset: int, data: BytesLike) -> None:
         """Write part of a snapshot file. Writing at offset 0 starts a new file."""
-        if offset == 0 and path.name in self._disk.list_names(path.parent):
-            self._disk.remove(path)
-        descriptor = self._disk.open(path, create=offset == 0)
-        try:
+        if offset == 0:
+            self.remove(path)
+        with self._open(path, create=offset == 0) as descriptor:
             self._disk.pwrite(descriptor, [data], offset)
-        finally:
-            self._disk.close(descriptor)
 
     def remove(self, path: Path) -> None:
         """Delete a snapshot file if it exists."""
@@ -393,13 +376,18 @@ class DiskFiles:
         return await self._run_blocking(lambda: self._sync_and_digest(path))
 
     def _sync_and_digest(self, path: Path) -> bytes:
-        descriptor = self._disk.open(path)
-        try:
+        with self._open(path) as descriptor:
             self._disk.sync(descriptor)
             digest, offset = blake3(), 0
             while piece := self._disk.pread(descriptor, DIGEST_PIECE_BYTES, offset):
                 digest.update(piece)
                 offset += len(piece)
             return digest.digest()
+
+    @contextmanager
+    def _open(self, path: Path, *, create: bool = False) -> Iterator[int]:
+        descriptor = self._disk.open(path, create=create)
+        try:
+            yield descriptor
         finally:
             self._disk.close(descriptor)

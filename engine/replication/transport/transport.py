@@ -134,20 +134,15 @@ class AsyncioTransport:
     """Implements `Transport` with asyncio TCP sockets and optional TLS."""
 
     def __init__(
-        self,
-        replica: str,
-        addresses: Mapping[str, PeerAddress],
-        bind: PeerAddress | None = None,
-        security: PeerSecurity | None = None,
+        self, replica: str, addresses: Mapping[str, PeerAddress], security: PeerSecurity | None = None
     ) -> None:
         """Create the transport without opening any socket.
 
-        `addresses` is a live mapping of all replicas in the group, including this one. `bind` overrides the address on
-        which this replica listens.
+        `addresses` is a live mapping of all replicas in the group, including this one.
         """
         self.replica = replica
         self._addresses = addresses
-        self._bind = bind or addresses[replica]
+        self._bind = addresses[replica]
         self._security = security
         self._connections: dict[str, PeerConnection] = {}
         self._pending_handshakes: set[PeerConnection] = set()

@@ -55,7 +55,7 @@ class Pair:
     def __init__(self, one: Side, other: Side, security: dict[str, PeerSecurity] | None = None) -> None:
         addresses = {name: free_peer() for name in "ab"}
         self.sides = {"a": one, "b": other}
-        self.ends = {name: AsyncioTransport(name, addresses, None, (security or {}).get(name)) for name in "ab"}
+        self.ends = {name: AsyncioTransport(name, addresses, (security or {}).get(name)) for name in "ab"}
 
     async def __aenter__(self) -> Pair:
         for name, end in self.ends.items():
