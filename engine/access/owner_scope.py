@@ -51,6 +51,7 @@ from engine.core.outcomes import Outcome
 from engine.core.roles import ALL_LEDGERS, Policy, Role
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Logged, fault_from_status, with_item_index
 from engine.rpc.read_batches.internal_reads import read_when_admitted
+from postingengine.common.id_bytes import ID_BYTES
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import Transfer
 
@@ -69,7 +70,6 @@ _TELLING_CONFLICTS: Final = (
 """The conflicts that a transfer between other accounts can cause. Later fields are compared only for equal accounts."""
 _IS_TELLING_CONFLICT: Final = np.isin(np.arange(1 << 16), _TELLING_CONFLICTS)
 _BALANCING_CREDIT: Final = np.uint64(Flag.BALANCING_CREDIT) << FLAGS_SHIFT
-_ID_BYTES: Final = 16
 _PAYER: Final = "the account that the money would leave, or that account does not exist"
 _PAYEE: Final = "the account that the money would reach, or that account does not exist"
 _PAYEE_BALANCE: Final = "the account that the money would reach, whose balance BALANCING_CREDIT would reveal"
@@ -119,7 +119,7 @@ class OwnerScope:
 
     async def covers_accounts(self, accounts: Sequence[bytes]) -> list[bool]:
         """Return whether the role covers each account. An invalid id is not covered. Raises `CallFailed`."""
-        valid = [account for account in accounts if len(account) == _ID_BYTES and any(account)]
+        valid = [account for account in accounts if len(account) == ID_BYTES and any(account)]
         ids = np.frombuffer(b"".join(valid), np.uint64).reshape(-1, 2)
         keys, faults = await self._directory.look_up(ids, self._deadline_s)
         for fault in faults.values():
@@ -242,11 +242,7 @@ class _BatchCheck:
     async def mask_denied(self, rights: OwnerRights, is_selected: Mask) -> dict[str, Mask]:
         """Return the selected transfers whose payer `rights` do not allow, and those whose payee they do not allow."""
         (items,) = (is_selected & ~_mask_ledgers(rights, self._ledgers)).nonzero()
-        ids = self._transfers[items, DEBIT:AMOUNT].reshape(-1, 2)
-        keys, faults = await self._directory.look_up(ids, self._deadline_s)
-        if faults:
-            is_failed = np.isin(ids.view("S16").reshape(-1, 2), np.array(list(faults), "S16")).any(axis=1)
-            self._fail(items[is_failed], next(iter(faults.values())))
+        keys = await self._look_up_owners(items)
         is_reversal, ledgers = self._kinds[items] == Kind.REVERSE, self._ledgers[items]
         payers, payees = np.where(is_reversal, keys[1::2], keys[::2]), np.where(is_reversal, keys[::2], keys[1::2])
         may_pay, may_receive = (
@@ -266,12 +262,7 @@ class _BatchCheck:
         keys = np.zeros((len(self._transfers), 2), np.uint64)
         if any(len(rights.credit_keys) for _, rights in tiers):
             (items,) = (is_valid & ~self.is_unchecked).nonzero()
-            ids = self._transfers[items, DEBIT:AMOUNT].reshape(-1, 2)
-            found, faults = await self._directory.look_up(ids, self._deadline_s)
-            if faults:
-                is_failed = np.isin(ids.view("S16").reshape(-1, 2), np.array(list(faults), "S16")).any(axis=1)
-                self._fail(items[is_failed], next(iter(faults.values())))
-            keys[items] = found.reshape(-1, 2)
+            keys[items] = (await self._look_up_owners(items)).reshape(-1, 2)
         payers, payees = np.where((self._kinds == Kind.REVERSE)[:, None], keys[:, ::-1], keys).T
         limits = np.zeros((2, len(keys)), np.uint64)
         for amount, rights in tiers:
@@ -328,6 +319,15 @@ class _BatchCheck:
             except CallFailed as error:
                 self._fail(items, error.fault)
         return is_denied
+
+    async def _look_up_owners(self, items: npt.NDArray[np.int64]) -> Keys:
+        """Return the owner keys of the items' debit and credit accounts in turn, and record each failed lookup."""
+        ids = self._transfers[items, DEBIT:AMOUNT].reshape(-1, 2)
+        keys, faults = await self._directory.look_up(ids, self._deadline_s)
+        if faults:
+            is_failed = np.isin(ids.view("S16").reshape(-1, 2), np.array(list(faults), "S16")).any(axis=1)
+            self._fail(items[is_failed], next(iter(faults.values())))
+        return keys
 
     def _fail(self, items: npt.NDArray[np.int64], fault: Fault) -> None:
         self.is_unchecked[items], self.lookup_fault = True, fault._replace(item=None, logged=Logged.NO)

@@ -113,8 +113,6 @@ class BookChanges(SettingsCoordinator):
     async def read(self, _: messages.ReadBookSettingsRequest) -> messages.ReadBookSettingsResponse:
         """Return the newest settings of any group, and list the groups that are unavailable or not up to date."""
         copies = await self._read_all_groups()
-        if isinstance(first := copies[self._first_group], Fault):
-            raise CallFailed(first)
         return messages.ReadBookSettingsResponse(settings=_build_settings(_merge(copies), copies))
 
     async def set_chart(self, request: messages.SetChartRequest) -> messages.SetChartResponse:
@@ -181,9 +179,7 @@ class BookChanges(SettingsCoordinator):
         """Log the result of `update`, which returns its argument if the request is already fulfilled."""
         for _ in range(ROUNDS_MAX):
             copies = await self._read_all_groups()
-            if isinstance(first := copies[self._first_group], Fault):
-                raise CallFailed(first)
-            wanted = update(_merge(copies))
+            first, wanted = copies[self._first_group], update(_merge(copies))
             if isinstance(logged := await self._bring_up_to_date(self._first_group, first, wanted), Fault):
                 raise CallFailed(logged)
             if update(logged) is logged:
@@ -202,6 +198,8 @@ class BookChanges(SettingsCoordinator):
     async def _read_all_groups(self) -> dict[int, Books | Fault]:
         results = await asyncio.gather(*(self._change_group(group, None) for group in self._groups))
         self._has_all_groups = not any(isinstance(result, Fault) for result in results)
+        if isinstance(results[0], Fault):  # The first group decides every change.
+            raise CallFailed(results[0])
         return dict(zip(self._groups, results, strict=True))
 
     async def _change_group(self, group: int, change: BooksChange | None) -> Books | Fault:

@@ -62,7 +62,6 @@ from postingengine.v1.admin_service_pb2 import (
     ChangeCalendarRequest,
     CloseDayRequest,
     EarlierCalendar,
-    UnreachableGroup,
 )
 
 # Computes when business days end. This is the only code that uses time zone rules. Its results are written to the log,
@@ -271,13 +270,7 @@ class DayChanges(SettingsCoordinator):
     async def read(self) -> BusinessDays:
         """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
         days_by_group = await self._read_all_groups()
-        days = self._merge_days(days_by_group)
-        lagging_groups = {
-            group: group_days if isinstance(group_days, Fault) else _GROUP_OUT_OF_DATE
-            for group, group_days in days_by_group.items()
-            if group_days != days
-        }
-        return self._build_response(days, lagging_groups)
+        return self._build_response(self._merge_days(days_by_group), days_by_group)
 
     async def close(self, request: CloseDayRequest) -> BusinessDays:
         """Close a day, or finish an interrupted close. Raises `CallFailed` if the day cannot be closed now."""
@@ -316,7 +309,7 @@ class DayChanges(SettingsCoordinator):
     def _require_ended(self, day: ClosedDay) -> None:
         if day.cut_ns >= self._now_ns():
             message = f"{format_day_ordinal(day.day)} is open until {format_timestamp(day.cut_ns + 1)}: close it then"
-            raise CallFailed(_day_not_next_fault(message))
+            raise _day_not_next_error(message)
 
     async def change_calendar(self, request: ChangeCalendarRequest) -> BusinessDays:
         """Replace the business calendar in all groups, or finish an interrupted replacement.
@@ -390,26 +383,19 @@ class DayChanges(SettingsCoordinator):
         calendar, text = days.calendar, format_day_ordinal(day)
         if not calendar.is_business_day(day):
             next_business_day = format_day_ordinal(business_day_from(calendar, day))
-            raise CallFailed(
-                _day_not_next_fault(
-                    f"{text} is not a business day: its bookings belong to {next_business_day}, so close that day"
-                )
-            )
+            message = f"{text} is not a business day: its bookings belong to {next_business_day}, so close that day"
+            raise _day_not_next_error(message)
         if days.closed and day < days.closed[-1].day:
-            raise CallFailed(
-                _day_not_next_fault(
-                    f"{text} cannot be closed, because it ended before {format_day_ordinal(days.closed[-1].day)}, "
-                    "which is closed"
-                )
-            )
+            last_day = format_day_ordinal(days.closed[-1].day)
+            raise _day_not_next_error(f"{text} cannot be closed, because it ended before {last_day}, which is closed")
         if days.closed and (next_day := self._next_day_to_close(days).day) < day:
             message = f"first close {format_day_ordinal(next_day)}: days must be closed in order"
-            raise CallFailed(_day_not_next_fault(f"{message}, as `posting-engine day close --through {text}` does"))
+            raise _day_not_next_error(f"{message}, as `posting-engine day close --through {text}` does")
         closed_day = compute_cutoff(calendar, day)
         self._require_ended(closed_day)
         if closed_day.cut_ns <= days.last_closed.cut_ns:
             message = f"with the current calendar {text} would end before the last closed day: change the calendar"
-            raise CallFailed(_day_not_next_fault(message))
+            raise _day_not_next_error(message)
         return closed_day
 
     async def _propagate(self, days: CalendarState, days_by_group: Mapping[int, CalendarState | Fault]) -> BusinessDays:
@@ -423,14 +409,7 @@ class DayChanges(SettingsCoordinator):
         results = await asyncio.gather(
             *(self._bring_up_to_date(group, days_by_group[group], first_days) for group in self._other_groups)
         )
-        return self._build_response(
-            first_days,
-            {
-                group: group_days
-                for group, group_days in zip(self._other_groups, results, strict=True)
-                if group_days != first_days
-            },
-        )
+        return self._build_response(first_days, dict(zip(self._other_groups, results, strict=True)))
 
     async def _bring_up_to_date(
         self, group: int, current: CalendarState | Fault, days: CalendarState
@@ -510,15 +489,13 @@ class DayChanges(SettingsCoordinator):
         in_utc = msgspec.structs.replace(days, calendar=calendar)
         return BusinessDay(date=format_day_ordinal(self._next_day_to_close(in_utc).day))
 
-    def _build_response(self, days: CalendarState, lagging_groups: Mapping[int, CalendarState | Fault]) -> BusinessDays:
-        faults = {
-            group: state if isinstance(state, Fault) else _GROUP_OUT_OF_DATE for group, state in lagging_groups.items()
-        }
+    def _build_response(self, days: CalendarState, days_by_group: Mapping[int, CalendarState | Fault]) -> BusinessDays:
         response = days_message(days)
         response.next.CopyFrom(self._next_message(days))
-        response.unreachable.extend(
-            UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
-        )
+        for group, group_days in days_by_group.items():
+            if group_days != days:
+                fault = group_days if isinstance(group_days, Fault) else _GROUP_OUT_OF_DATE
+                response.unreachable.add(group=group, fault=fault_to_status(fault))
         return response
 
 
@@ -528,5 +505,5 @@ _GROUP_OUT_OF_DATE: Final = overloaded(
 )
 
 
-def _day_not_next_fault(message: str) -> Fault:
-    return refused(Reason.DAY_NOT_NEXT, message)
+def _day_not_next_error(message: str) -> CallFailed:
+    return CallFailed(refused(Reason.DAY_NOT_NEXT, message))

@@ -139,14 +139,8 @@ class LedgerChanges(SettingsCoordinator):
             if request.ledger not in first_group.ledgers:
                 message = f"the cluster has no ledger {request.ledger}; see `posting-engine ledgers`"
                 raise CallFailed(Fault(NOT_FOUND, Reason.LEDGER_NOT_FOUND, message, field="ledger"))
-            _require_unused_code(
-                request.code,
-                [
-                    other_ledger
-                    for other_ledger in first_group.ledgers.values()
-                    if other_ledger.ledger != request.ledger
-                ],
-            )
+            other_ledgers = [ledger for number, ledger in first_group.ledgers.items() if number != request.ledger]
+            _require_unused_code(request.code, other_ledgers)
             result = await self._send_change(self._first_group, RenameLedger(request.ledger, request.code))
             if isinstance(result, Fault):
                 if result.reason == Reason.APPROVAL_REQUIRED:
@@ -235,23 +229,14 @@ def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, Group
     ledgers = [existing_ledger for group in ledgers_by_group.values() for existing_ledger in group.ledgers.values()]
     for existing_ledger in ledgers:
         if existing_ledger.code == request.code:
-            if (request.ledger or existing_ledger.ledger, request.scale) == (
-                existing_ledger.ledger,
-                existing_ledger.scale,
-            ):
+            if request.ledger in (0, existing_ledger.ledger) and request.scale == existing_ledger.scale:
                 return existing_ledger
-            raise CallFailed(
-                refused(
-                    Reason.LEDGER_DIFFERS,
-                    f"{_describe_ledger(existing_ledger)}, which cannot change: choose another code",
-                )
+            raise _ledger_differs_error(
+                f"{_describe_ledger(existing_ledger)}, which cannot change: choose another code"
             )
         if existing_ledger.ledger == request.ledger:
-            raise CallFailed(
-                refused(
-                    Reason.LEDGER_DIFFERS,
-                    f"{_describe_ledger(existing_ledger)}, which cannot change: choose another number",
-                )
+            raise _ledger_differs_error(
+                f"{_describe_ledger(existing_ledger)}, which cannot change: choose another number"
             )
     _require_unused_code(request.code, ledgers)
     numbers = {existing_ledger.ledger for existing_ledger in ledgers}
@@ -259,7 +244,7 @@ def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, Group
         message = (
             f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum: use an existing ledger, or another cluster"
         )
-        raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
+        raise _ledger_differs_error(message)
     ledger_number = request.ledger or max(numbers, default=0) + 1
     if ledger_number > LEDGER_NUMBER_MAX:
         ledger_number = min(set(range(1, LEDGERS_MAX + 1)) - numbers)
@@ -284,29 +269,20 @@ def _require_compatible(
                 f"in group {group} {_describe_ledger(existing_ledger)}, but {_describe_ledger(ledger)} in the "
                 "first group: do not use either"
             )
-            raise CallFailed(
-                refused(Reason.LEDGER_DIFFERS, f"{message}, and restore all groups from backups of the same time")
-            )
+            raise _ledger_differs_error(f"{message}, and restore all groups from backups of the same time")
         if existing_ledger.ledger != ledger.ledger and existing_ledger.code == ledger.code:
-            code = (
-                first_group_ledgers.ledgers[existing_ledger.ledger].code
-                if existing_ledger.ledger in first_group_ledgers.ledgers
-                else "CODE"
-            )
+            code = first_group_ledgers.ledgers.get(existing_ledger.ledger, Ledger(code="CODE")).code
             message = f"in group {group} ledger {existing_ledger.ledger} is still called {existing_ledger.code}"
             remedy = f"finish the rename with `posting-engine ledgers rename {existing_ledger.ledger} {code}`"
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{message}: {remedy}"))
+            raise _ledger_differs_error(f"{message}: {remedy}")
 
 
 def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
     """Raise `CallFailed` if a ledger already has this code, ignoring case."""
     for existing_ledger in ledgers:
         if code.casefold() == existing_ledger.code.casefold():
-            raise CallFailed(
-                refused(
-                    Reason.LEDGER_DIFFERS,
-                    f"{_describe_ledger(existing_ledger)}: {code} would be confused with it, so choose another code",
-                )
+            raise _ledger_differs_error(
+                f"{_describe_ledger(existing_ledger)}: {code} would be confused with it, so choose another code"
             )
 
 
@@ -332,6 +308,10 @@ def require_code(code: str) -> None:
 
 def _contention_fault() -> Fault:
     return overloaded("other requests are changing ledgers right now; retry shortly")
+
+
+def _ledger_differs_error(message: str) -> CallFailed:
+    return CallFailed(refused(Reason.LEDGER_DIFFERS, message))
 
 
 # ListLedgers: lists the ledgers in the replicated settings.
