@@ -25,6 +25,14 @@ def counter(name: str, help_text: str, value: float) -> Metric:
     return CounterMetricFamily(PREFIX + name, help_text, value=value)
 
 
+def labelled_gauge(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Metric:
+    """Return a gauge with one sample per entry of `values`, whose keys are the values of `label`."""
+    metric = GaugeMetricFamily(PREFIX + name, help_text, labels=(label,))
+    for label_value, value in values.items():
+        metric.add_metric((label_value,), value)
+    return metric
+
+
 def render_metrics(metrics: Iterable[Metric], *, with_traces: bool = False, with_process: bool = True) -> bytes:
     """Render metrics in Prometheus's text format. `with_process` adds the process's memory, CPU time and open files.
 

@@ -28,7 +28,7 @@ from engine.reading.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
 from engine.reading.read_checks import find_owners_fault
 from engine.reading.total_lines import build_totals, list_account_sums, list_group_sums
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.faults import CallFailed, Reason, fail_at
 from engine.rpc.read_batches.internal_reads import ReadRpc, read_when_admitted
 from postingengine.common import wire
 from postingengine.common.faults import item_faults
@@ -109,17 +109,14 @@ class TotalsHandler:
     async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
         """Return the totals by a deadline in event loop time. Raises `CallFailed`."""
         query = _resolve_defaults(request)
-        try:
-            async with asyncio.timeout_at(deadline_s), self._permits:
-                if query.period or (query.with_statements and not query.from_time):
-                    query.from_time, last_ns = await self._resolve_period(query, deadline_s)
-                    query.time = min(last_ns, _TIME_MAX)
-                read = self._read_each_account if query.with_accounts else self._add_up_in_groups
-                response = await read(query, deadline_s)
-                response.from_time = query.from_time
-                return response
-        except TimeoutError:
-            raise CallFailed(TOTALS_LATE) from None
+        async with fail_at(deadline_s, TOTALS_LATE), self._permits:
+            if query.period or (query.with_statements and not query.from_time):
+                query.from_time, last_ns = await self._resolve_period(query, deadline_s)
+                query.time = min(last_ns, _TIME_MAX)
+            read = self._read_each_account if query.with_accounts else self._add_up_in_groups
+            response = await read(query, deadline_s)
+            response.from_time = query.from_time
+            return response
 
     async def _add_up_in_groups(
         self, query: totals_pb2.GetTotalsRequest, deadline_s: float

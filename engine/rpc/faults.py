@@ -6,6 +6,9 @@ logged no outcome. "unknown" means that the request may have taken effect, so th
 with the same ids.
 """
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -382,6 +385,16 @@ def mark_status_unknown(status: Status) -> bool:
 def deadline_passed(message: str, *, logged: Logged = Logged.NO) -> Fault:
     """Return the fault for a request whose deadline passed before it could be served."""
     return Fault(DEADLINE_EXCEEDED, Reason.DEADLINE_PASSED, message, logged)
+
+
+@asynccontextmanager
+async def fail_at(deadline_s: float, fault: Fault) -> AsyncIterator[None]:
+    """Cancel the block at `deadline_s` on the event loop's clock, and raise `CallFailed` with `fault` instead."""
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            yield
+    except TimeoutError:
+        raise CallFailed(fault) from None
 
 
 CALLER_CANCELLED: Final = Fault(

@@ -28,7 +28,7 @@ async def cancel_and_wait(task: asyncio.Task[None] | None) -> None:
 
 
 class EndlessTask:
-    """Runs a coroutine from the start of a replica until its stop."""
+    """Runs a coroutine from the start of a replica until its stop. Monitors inherit `start` and `stop` from it."""
 
     def __init__(self, work: Callable[[], Coroutine[None, None, None]], description: str) -> None:
         self._work, self._description = work, description

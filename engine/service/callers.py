@@ -2,7 +2,7 @@
 
 import asyncio
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -59,6 +59,13 @@ class RequestMetadata(NamedTuple):
     """Whether the router has claimed the ids of the request's transfers. See `IDS_CLAIMED`."""
     searches_originals: bool = False
     """Whether the router knows of chain routing. See `SEARCHES_ORIGINALS`."""
+
+
+class AddressedRequest(Protocol):
+    """A request that names the cluster and the group for which it is meant."""
+
+    cluster_id: str
+    group: int
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:

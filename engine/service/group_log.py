@@ -11,7 +11,6 @@ from engine.replication.new_group_log import NewGroupLog, NewGroupSnapshotStore
 from engine.replication.raft.boot import ReplicaPlacement, convert_to_raft_log, real_environment
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
 from engine.rpc.tls.certificates import certificate_uris, node_name, spiffe_uri
@@ -32,40 +31,18 @@ def make_log(
     clock: ComparedClock,
 ) -> ReplicatedLog:
     """Build this replica's log without starting it. `failed` receives errors that must end the process."""
-    members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
     if place.config.standby is not None:
         (folder.path / STANDBY_FILE).touch()  # explains to other tools why this folder has no log
         return ArchiveLog(place.replica.id)
-    if group_config(place.config, place.group).splits is not None:
-        new_group_snapshots = NewGroupSnapshotStore(snapshots, place.group)
-        return NewGroupLog(
-            _build_raft_log(place, members, folder, new_group_snapshots, failed, disk, clock), place.group
-        )
-    return _build_raft_log(place, members, folder, snapshots, failed, disk, clock)
-
-
-def _choose_segment_bytes(place: ReplicaIdentity) -> int:
-    """Return the configured size of a log segment, raised if necessary to hold the largest record and all headers."""
-    return max(place.config.limits.segment_bytes, LOG_RECORD_BYTES_MAX + (16 << 10))
-
-
-def _build_raft_log(
-    place: ReplicaIdentity,
-    members: GroupAddresses,
-    folder: DataFolder,
-    snapshots: SnapshotStore,
-    failed: FatalErrorHandler,
-    disk: Disk,
-    clock: ComparedClock,
-) -> RaftLog:
+    members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
+    is_new_group, limits = group_config(place.config, place.group).splits is not None, place.config.limits
     placement = ReplicaPlacement(place.config.cluster_id, place.group, place.replica.id, tuple(members.peers))
     convert_to_raft_log(placement, folder.path / LOG_FOLDER, disk)
-    limits = place.config.limits
-    return RaftLog(
+    log = RaftLog(
         placement,
         folder.path / LOG_FOLDER,
         AsyncioTransport(place.replica.id, members.peers, security=peer_security(place)),
-        snapshots,
+        NewGroupSnapshotStore(snapshots, place.group) if is_new_group else snapshots,
         stop_process=failed,
         settings=RaftSettings(
             retained_bytes_min=limits.log_retained_bytes_min,
@@ -76,6 +53,12 @@ def _build_raft_log(
             segment_bytes=_choose_segment_bytes(place), disk=disk, clock=clock, addresses=members
         ),
     )
+    return NewGroupLog(log, place.group) if is_new_group else log
+
+
+def _choose_segment_bytes(place: ReplicaIdentity) -> int:
+    """Return the configured size of a log segment, raised if necessary to hold the largest record and all headers."""
+    return max(place.config.limits.segment_bytes, LOG_RECORD_BYTES_MAX + (16 << 10))
 
 
 def peer_security(place: ReplicaIdentity) -> PeerSecurity | None:

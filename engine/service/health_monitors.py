@@ -6,10 +6,11 @@ from datetime import timedelta
 from enum import Enum
 from typing import Final
 
+from engine.formatting import NS_PER_S
 from engine.pacing.backoff import Backoff
 from engine.replication.interface import ReplicatedLog
 from engine.replication.transport.transport import PeerAddress
-from engine.service.clocks.clock import NS_PER_S, GroupClock
+from engine.service.clocks.clock import GroupClock
 from engine.service.clocks.shared_time import (
     CATCH_UP_RATE,
     CLOCK_SKEW_NS_MAX,

@@ -1,6 +1,5 @@
 """Logs the times at which days end, so that velocity limits never depend on a replica's own time zone database."""
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from datetime import timedelta
@@ -17,12 +16,15 @@ from engine.core.accounts.limit_zones import (
 from engine.core.business_days import Calendar, DayEnds
 from engine.core.settings_change import encode_change
 from engine.formatting import EPOCH
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
+from engine.rpc.faults import Fault, Reason, fail_at, invalid, outcome_unknown
 from engine.service.replica import Replica
 from engine.settings.days import day_ends, is_known_zone
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 
 LOG: Final = logging.getLogger(__name__)
+_UNCONFIRMED: Final = outcome_unknown(
+    "the day boundaries that velocity limits need were not logged before the deadline; retry"
+)
 
 
 async def ensure_day_ends_logged(replica: Replica, identity: str, deadline_s: float) -> None:
@@ -77,10 +79,8 @@ async def _resolve_zone(replica: Replica, name: str, identity: str, deadline_s: 
 async def _ensure_zone_logged(
     replica: Replica, name: str, identity: str, deadline_s: float, *, is_default: bool
 ) -> None:
-    change, zones = (
-        LimitZone(name, _compute_day_ends(replica, Calendar(zone=name)), is_default),
-        replica.machine.ledger_state.zones,
-    )
+    change = LimitZone(name, _compute_day_ends(replica, Calendar(zone=name)), is_default)
+    zones = replica.machine.ledger_state.zones
     if with_zone(zones, change) != zones:
         await _log_change(replica, change, identity, deadline_s)
 
@@ -90,10 +90,5 @@ def _compute_day_ends(replica: Replica, calendar: Calendar) -> DayEnds:
 
 
 async def _log_change(replica: Replica, change: DayEnds | LimitZone, identity: str, deadline_s: float) -> None:
-    try:
-        async with asyncio.timeout_at(deadline_s):
-            await replica.pipeline.log_change(encode_change(change), identity)
-    except TimeoutError:
-        raise CallFailed(
-            outcome_unknown("the day boundaries that velocity limits need were not logged before the deadline; retry")
-        ) from None
+    async with fail_at(deadline_s, _UNCONFIRMED):
+        await replica.pipeline.log_change(encode_change(change), identity)

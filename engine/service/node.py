@@ -25,6 +25,7 @@ from engine.config import (
     settings_differences,
 )
 from engine.core.roles import Roles
+from engine.core.settings import Settings
 from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
 from engine.host.clock_offset import has_test_clock
 from engine.host.memory import read_used_memory_bytes
@@ -71,7 +72,7 @@ from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.read_frames import ReadFrameHandler
-from engine.service.background_tasks import EndlessTask, cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.service.backups.standby import ArchiveFollower, ArchiveLog
 from engine.service.callers import build_owner_fault, with_placement_check
 from engine.service.clocks.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
@@ -83,7 +84,7 @@ from engine.service.cross_group.recovery.worker import RecoverableTransaction, R
 from engine.service.cross_group.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
 from engine.service.group_log import make_log
 from engine.service.health.balance_monitor import BalanceErrorMonitor
-from engine.service.health.data_marker import has_data, require_data_present
+from engine.service.health.data_marker import folder_identity, has_data, require_data_present
 from engine.service.health.disk_monitor import DataFolderMonitor, DiskScrubber
 from engine.service.health.store_size import StoreSizeWatch, choose_map_bytes
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
@@ -107,7 +108,7 @@ from engine.storage.archive.paths import parse_archive_path
 from engine.storage.balance_errors import record_balance_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.cross_group.open_transactions import OpenTransaction as Found
-from engine.storage.folder import DataFolder, FolderIdentity, open_folder, record_fatal_errors
+from engine.storage.folder import DataFolder, open_folder, record_fatal_errors
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.telemetry.metrics_server import MetricsServer
 from engine.telemetry.tracing import set_up_tracing
@@ -191,7 +192,7 @@ def find_indispensable_voters(status: LogStatus, settled_index: int) -> set[str]
     return up_to_date if status.role is Role.LEADER and has_no_spare else set()
 
 
-class ReadinessReporter:
+class ReadinessReporter(EndlessTask):
     """Publishes a replica's readiness (caught up, leader, needed for quorum) to health checks.
 
     Use it only on the event loop.
@@ -199,19 +200,11 @@ class ReadinessReporter:
 
     def __init__(self, replica: Replica, server: Server) -> None:
         """Report to the health service of `server`."""
+        super().__init__(self._run, "reporting readiness to health checks")
         self._replica, self._server = replica, server
         self._applied_freshness = StalenessTracker(asyncio.get_running_loop().time)
         self._recent_commit_indexes = deque([0], maxlen=round(CAUGHT_UP_LAG_S_MAX / READINESS_POLL_INTERVAL_S))
         """The commit index at each recent poll, oldest first."""
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Start publishing readiness periodically."""
-        self._task = start_background_task(self._run(), "reporting readiness to health checks")
-
-    async def stop(self) -> None:
-        """Stop publishing readiness."""
-        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         published_conditions: dict[str, bool] = {}
@@ -283,14 +276,13 @@ async def serve_node(
     )
     for warning in unprotected_port_warnings(replica_identity.config):
         LOG.warning("%s", warning)
-    identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     require_data_present(replica_identity)
     path = Path(replica_identity.replica.folder)
     map_bytes = choose_map_bytes(replica_identity.config.limits.store_map_bytes_max, path)
     if group_config(replica_identity.config, replica_identity.group).splits is not None and not has_data(path):
         deprioritize_process()
     with (
-        open_folder(path, identity) as folder,
+        open_folder(path, folder_identity(replica_identity)) as folder,
         record_fatal_errors(folder),
         record_balance_errors(path),
         watch_certificates(replica_identity.security),
@@ -334,19 +326,16 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_by
         )
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: restore the original setting{alternative}")
     if machine.ledger_state.settings is not None:
-        _compare_settings(replica_identity, machine)
+        _compare_settings(replica_identity, machine.ledger_state.settings)
     await wait_for_account_count(machine.ledger_state)
     return machine
 
 
-def _compare_settings(replica_identity: ReplicaIdentity, machine: StateMachine) -> None:
+def _compare_settings(replica_identity: ReplicaIdentity, settings: Settings) -> None:
     """Refuse to start if the stored settings belong to another cluster, or enforce roles that callers could bypass.
 
     Log a warning for each other difference from cluster.yml. The stored settings take precedence over that file.
     """
-    settings = machine.ledger_state.settings
-    if settings is None:
-        return
     if settings.cluster_id != replica_identity.config.cluster_id:
         message = (
             f"the data folder {replica_identity.replica.folder} belongs to cluster {settings.cluster_id}; "
@@ -370,10 +359,9 @@ async def _serve(
 
     The servers start before the log, so that a port in use is detected before anything is written.
     """
-    identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     snapshots = StoreSnapshots(
         folder,
-        identity,
+        folder_identity(replica_identity),
         machine,
         _store_limits(replica_identity, machine.store.map_bytes_max, machine.store.cold_storage),
         replica_identity.config.limits.disk_free_bytes_min,
@@ -420,7 +408,8 @@ async def _serve(
             replica, posting.account_sums, own_group := OwnGroup(replica, statements, posting.PostTransfers), exporter
         ),
         payments := PaymentHandlers(replica_identity.config.limits, own_group),
-        (admin, JournalServicer(replica, feed)),
+        Service(ADMIN_SERVICE, admin),
+        Service(ADMIN_SERVICE, JournalServicer(replica, feed), RAW_JOURNAL_METHODS),
         subscriptions,
         calls,
         rules,
@@ -592,7 +581,8 @@ def _make_servers(
     posting_servicer: PostingServicer,
     peer_servicer: PeerServicer,
     payments: PaymentHandlers,
-    admin_servicers: tuple[AdminServicer, JournalServicer],
+    admin: Service,
+    journal: Service,
     subscriptions: Subscriptions,
     calls: CallLimiter,
     rules: CallerRules,
@@ -600,10 +590,6 @@ def _make_servers(
 ) -> tuple[Server, ReplicaTransportServer, DirectPostListener]:
     replica_identity, wrap = replica.identity, traces.wrap
     posting = Service(POSTING_SERVICE, posting_servicer, RAW_METHODS)
-    admin, journal = (
-        Service(ADMIN_SERVICE, admin_servicers[0]),
-        Service(ADMIN_SERVICE, admin_servicers[1], RAW_JOURNAL_METHODS),
-    )
     peer = Service(PEER_SERVICE, peer_servicer, RAW_PEER_METHODS)
     binary_handlers: dict[str, UnaryHandler] = {
         READ_FRAME: ReadFrameHandler(replica, posting_servicer.read_queues, calls),

@@ -181,8 +181,7 @@ class ReplicaCore:
 
         Raises `CallFailed`.
         """
-        if not self.is_leader:
-            raise CallFailed(self.not_leader_fault())
+        self.require_leader()
         await self.pipeline.log_texts(texts, deadline_s, frees=frees)
 
     async def submit[W: Write[Any, Any]](self, write: W) -> W:
@@ -204,6 +203,11 @@ class ReplicaCore:
         if len(self.members.replicas) > 1:
             self._on_fatal_error(journal)
         return CallFailed(unavailable(Reason.NOT_READY, str(journal)))
+
+    def require_leader(self) -> None:
+        """Raise `CallFailed` unless this replica leads its group and has the group's accounts."""
+        if not self.is_leader:
+            raise CallFailed(self.not_leader_fault())
 
     def not_leader_fault(self) -> Fault:
         """Return the fault for a request that only the leader can serve."""

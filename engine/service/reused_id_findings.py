@@ -42,14 +42,10 @@ class ReusedIdFindings:
 
     def get_cursor(self, other: int) -> ComparisonCursor:
         """Return how far this group's journal has been searched for ids that the group `other` also used."""
-        return next(
-            (
-                ComparisonCursor(progress.position, progress.log_index)
-                for progress in self.report.compared
-                if progress.group == other
-            ),
-            ComparisonCursor(),
-        )
+        for progress in self.report.compared:
+            if progress.group == other:
+                return ComparisonCursor(progress.position, progress.log_index)
+        return ComparisonCursor()
 
     def advance(self, other: int, cursor: ComparisonCursor) -> None:
         """Record how far this group's journal has been searched for ids that the group `other` also used."""

@@ -50,7 +50,6 @@ SERVER_ERROR_CODES: Final = frozenset(
 )
 """The gRPC statuses that mark a span as failed. The semantic conventions treat all others as caller errors."""
 FLUSH_MS_MAX: Final = 2000
-NS_PER_S: Final = 10**9
 _TRACEPARENT_FORMAT: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 _SAMPLED_FLAG: Final = 1
 _RATIO_BITS: Final = 64

@@ -69,8 +69,7 @@ class AnnotationLog:
         replica = self._replica
         await replica.wait_for_accounts(deadline_s)
         replica.settings()
-        if not replica.is_leader:
-            raise CallFailed(replica.not_leader_fault())
+        replica.require_leader()
 
     async def log(
         self, entries: Sequence[Entry], caller: Caller, deadline_s: float

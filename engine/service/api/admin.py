@@ -105,8 +105,7 @@ async def report_hot_accounts(replica: Replica, request: ReportHeatRequest, dead
     group = replica.identity.group
     if request.groups and group not in request.groups:
         return ReportHeatResponse()
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     if not replica.hot_accounts.is_on:
         return ReportHeatResponse(
             groups=[GroupHeat(group=group, fault=fault_to_status(statistics_disabled(_NOT_MEASURED_MESSAGE)))]
@@ -199,27 +198,25 @@ class AdminServicer(SettingsMethods[Context]):
         cold_storage = self._replica.machine.store.cold_storage
         description = DescribeClusterResponse(
             cluster_id=config.cluster_id,
-            placement_epoch=0 if settings is None else settings.placement_epoch,
-            hash_seed=config.hash_seed if settings is None else settings.hash_seed,
-            placement_hash=0 if settings is None else settings.placement_hash,
-            unique_ids=config.unique_ids is True or (settings is not None and settings.unique_ids),
-            chain_routing=0 if settings is None else settings.chain_routing,
-            ids_always_unique=self._replica.machine.ledger_state.ids_always_unique
-            and bool(settings and settings.unique_ids),
+            hash_seed=config.hash_seed,
+            unique_ids=config.unique_ids is True,
             groups=self._describe_groups(settings),
-            ledgers=[] if settings is None else ledger_messages(open_ledgers(settings)),
-            differences=[
-                *unprotected_port_warnings(config),
-                *(
-                    []
-                    if settings is None
-                    else [*unopened_ledger_warnings(settings), *settings_differences(config, settings)]
-                ),
-                *([] if config.standby is None else [STANDBY_FAULT.message]),
-                *([] if cold_storage is None else cold_storage.list_problems()),
-            ],
+            differences=unprotected_port_warnings(config),
             has_certificates=isinstance(config.security, SecurityConfig),
         )
+        if settings is not None:
+            description.placement_epoch, description.placement_hash = settings.placement_epoch, settings.placement_hash
+            description.hash_seed, description.chain_routing = settings.hash_seed, settings.chain_routing
+            description.unique_ids |= settings.unique_ids
+            description.ids_always_unique = settings.unique_ids and self._replica.machine.ledger_state.ids_always_unique
+            description.ledgers.extend(ledger_messages(open_ledgers(settings)))
+            description.differences.extend(
+                (*unopened_ledger_warnings(settings), *settings_differences(config, settings))
+            )
+        if config.standby is not None:
+            description.differences.append(STANDBY_FAULT.message)
+        if cold_storage is not None:
+            description.differences.extend(cold_storage.list_problems())
         for group in description.groups:
             if group.group == self._replica.identity.group:
                 await self._add_subscriptions(group, request)
@@ -254,8 +251,7 @@ class AdminServicer(SettingsMethods[Context]):
         if request.replica and request.replica not in names:
             message = f"group {request.group} has no replica {request.replica[:80]!r}; its replicas are {sorted(names)}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.REQUEST_INVALID, message, field="replica"))
-        if not replica.is_leader:
-            raise CallFailed(replica.not_leader_fault())
+        replica.require_leader()
         waits_for = ""
         if request.replica != replica.identity.replica.id:
             if reason := explain_leadership_refusal(replica.log.status(), request.replica, request.group):
@@ -301,9 +297,8 @@ class AdminServicer(SettingsMethods[Context]):
             message = f"this node serves group {own_group}, not group {group}; send the request to a router"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
         if self._replica.identity.config.standby is not None:
-            raise CallFailed(
-                STANDBY_FAULT._replace(message="a standby cluster has no leaders or voters; promote the standby first")
-            )
+            message = "a standby cluster has no leaders or voters; promote the standby first"
+            raise CallFailed(STANDBY_FAULT._replace(message=message))
 
     async def ChangeRoles(self, request: ChangeRolesRequest, context: Context) -> ChangeRolesResponse:  # noqa: N802
         """Change roles in every group, as a router would."""
@@ -328,17 +323,15 @@ class AdminServicer(SettingsMethods[Context]):
         behalf.
         """
         config, settings = self._replica.identity.config, self._replica.settings()
-        identity_metadata, epoch_metadata = (
-            ((CALLER_KEY, caller_identity(context)),),
-            by_epoch(settings.placement_epoch),
-        )
-        groups = {entry.group for entry in config.groups if entry.splits is None} | {
-            entry.group for entry in settings.slots
-        }
+        identity_metadata = ((CALLER_KEY, caller_identity(context)),)
+        groups = {entry.group for entry in config.groups if entry.splits is None}
+        groups.update(entry.group for entry in settings.slots)
         deadline = deadline_s(context, self._default_timeout_s) - RESPONSE_MARGIN_S
 
         async def ask(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
-            metadata = (*identity_metadata, *epoch_metadata) if request.change else identity_metadata
+            metadata = (
+                (*identity_metadata, *by_epoch(settings.placement_epoch)) if request.change else identity_metadata
+            )
             try:
                 response = await self._client(group).call(
                     CHANGE_LEDGERS, request.SerializeToString(), deadline, metadata

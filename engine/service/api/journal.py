@@ -2,14 +2,15 @@
 
 import asyncio
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
 from engine.core.reshard_history import list_group_lineage
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, parse_request
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, fail_at, outcome_unknown, parse_request
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.wire.journal import encode_page
+from engine.service.callers import AddressedRequest
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.archive.cold_prefix import list_cold_objects
@@ -31,7 +32,7 @@ PAGE_BYTES_MAX: Final = 3 << 20
 SAVE_WAIT_S: Final = 0.25
 RAW_JOURNAL_METHODS: Final = frozenset({"ReadJournal"})
 
-_Request: TypeAlias = MarkTimeRequest | ReadJournalRequest | NoteBackupRequest
+_TIME_UNCONFIRMED: Final = outcome_unknown("the group did not log the backup's time before the deadline; retry")
 
 
 class JournalServicer:
@@ -51,16 +52,10 @@ class JournalServicer:
         replica = self._replica
         replica.gate.require_supported_backup(context.peer())
         replica.settings()
-        if not replica.is_leader:
-            raise CallFailed(replica.not_leader_fault())
-        try:
-            async with asyncio.timeout_at(deadline_s(context, self._default_timeout_s)):
-                await replica.pipeline.advance_time(replica.now_ns())
-                return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
-        except TimeoutError:
-            raise CallFailed(
-                outcome_unknown("the group did not log the backup's time before the deadline; retry")
-            ) from None
+        replica.require_leader()
+        async with fail_at(deadline_s(context, self._default_timeout_s), _TIME_UNCONFIRMED):
+            await replica.pipeline.advance_time(replica.now_ns())
+            return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
         """Return the next page of the journal, of the log or of the key ring."""
@@ -110,18 +105,13 @@ class JournalServicer:
         self._replica.gate.note_backup(request.format_level, context.peer())
         return NoteBackupResponse()
 
-    def _require_same_cluster(self, request: _Request) -> None:
+    def _require_same_cluster(self, request: AddressedRequest) -> None:
         """Raise `CallFailed` if the request is addressed to a different cluster or group."""
-        identity = self._replica.identity
-        requested_identity, own_identity = (
-            (request.cluster_id, request.group),
-            (identity.config.cluster_id, identity.group),
-        )
-        if requested_identity != own_identity:
-            own_description = "this is group {1} of cluster {0}".format(*own_identity)
+        cluster_id, group = self._replica.identity.config.cluster_id, self._replica.identity.group
+        if (request.cluster_id, request.group) != (cluster_id, group):
             message = (
-                f"{own_description}, not group {requested_identity[1]} of cluster {requested_identity[0][:40]}; "
-                "use the address of that group"
+                f"this is group {group} of cluster {cluster_id}, not group {request.group} of cluster "
+                f"{request.cluster_id[:40]}; use the address of that group"
             )
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, message))
 

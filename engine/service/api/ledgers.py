@@ -43,6 +43,7 @@ from engine.rpc.faults import (
     CallFailed,
     Fault,
     Reason,
+    fail_at,
     invalid,
     outcome_unknown,
     overloaded,
@@ -74,6 +75,9 @@ _RENAME_NEEDS_APPROVAL: Final = Fault(
 _LOCKED_MEANWHILE: Final = overloaded(
     "the chart was not changed, because days were locked meanwhile: repeat the request"
 )
+_UNCONFIRMED: Final = outcome_unknown(
+    "the change of settings was not confirmed before the deadline, and may still take effect; retry the same change"
+)
 
 
 async def change_ledgers(
@@ -83,21 +87,18 @@ async def change_ledgers(
 
     `address` identifies the sender, `deadline_s` is in event loop time, and `epoch` is the sender's placement epoch.
     """
+    identity = _format_identity(request.changed_by, address)
     if request.reads_transits:
-        if not replica.is_leader:
-            raise CallFailed(replica.not_leader_fault())
+        replica.require_leader()
         transits = await replica.applier.run(lambda: build_transit_report(replica.machine.ledger_state))
         return ChangeLedgersResponse(transits=transits)
     change = _parse_change(request.change)
     if isinstance(change, AwaitCutover):
-        since_ns = await _handle_cutover_announcement(
-            replica, change, epoch, _format_identity(request.changed_by, address), request.patience_ms
-        )
+        since_ns = await _handle_cutover_announcement(replica, change, epoch, identity, request.patience_ms)
         return ChangeLedgersResponse(as_of=since_ns)
     if epoch is not None:
         require_epoch(epoch, replica)
     if isinstance(change, MoveSlots):
-        identity = _format_identity(request.changed_by, address)
         await log_cutover(replica, change, identity, request.not_before, request.attempt, request.patience_ms / 1000)
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     # A standby has no leader, but its reports need the calendar and the chart.
@@ -108,29 +109,18 @@ async def change_ledgers(
         payload, version = _prepare_record(replica, request, change, settings)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         turn = replica.settings_turn if isinstance(change, SetCalendar | SetChart | SetPeriodLock) else nullcontext()
-        try:
-            async with asyncio.timeout_at(deadline_s), turn:
-                if isinstance(change, SetCalendar):
-                    _require_locked_days_kept(replica, change)
-                elif request.needs_open_books and replica.settings().books.lock.through.day:
-                    raise CallFailed(_LOCKED_MEANWHILE)
-                identity = _format_identity(request.changed_by, address)
-                await replica.pipeline.log_change(payload, identity, version=version)
-        except TimeoutError:
-            raise CallFailed(
-                outcome_unknown(
-                    "the change of settings was not confirmed before the deadline, and may still take effect; retry "
-                    "the same change"
-                )
-            ) from None
+        async with fail_at(deadline_s, _UNCONFIRMED), turn:
+            if isinstance(change, SetCalendar):
+                _require_locked_days_kept(replica, change)
+            elif request.needs_open_books and replica.settings().books.lock.through.day:
+                raise CallFailed(_LOCKED_MEANWHILE)
+            await replica.pipeline.log_change(payload, identity, version=version)
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
     if (has_limits := bool(replica.machine.ledger_state.velocity_row_count)) and not is_standby_read:
-        await ensure_day_ends_logged(replica, _format_identity(request.changed_by, address), deadline_s)
-    first_record_ns = (
-        0
-        if settings.days.closed
-        else await replica.read(CURRENT_STATE, deadline_s, lambda: _first_record_time_ns(replica))
-    )
+        await ensure_day_ends_logged(replica, identity, deadline_s)
+    first_record_ns = 0
+    if not settings.days.closed:
+        first_record_ns = await replica.read(CURRENT_STATE, deadline_s, lambda: _first_record_time_ns(replica))
     ledger_state = replica.machine.ledger_state
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
@@ -213,8 +203,7 @@ async def _handle_cutover_announcement(
     will move without a new announcement. For other groups it is a hint to query the source group now.
     """
     pause, new_group = replica.cross_group_pause, change.group
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     source = pause.find_source_group(new_group) if change.source is None else change.source
     if change.is_over and source not in (None, replica.identity.group):
         pause.mark_overdue(new_group)

@@ -2,7 +2,7 @@
 lookups and settings changes.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -54,6 +54,7 @@ from engine.service.api.ledgers import change_ledgers
 from engine.service.api.proposals import change_proposals
 from engine.service.api.step_requests import StepRequestHandler
 from engine.service.callers import (
+    AddressedRequest,
     caller_identity,
     parse_request_metadata,
     require_same_group,
@@ -70,26 +71,6 @@ from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.split.buckets import BucketIndex, make_buckets, merge_buckets, rank_buckets, read_buckets
 from postingengine.v1.types_pb2 import Consistency
-
-_Request: TypeAlias = (
-    MakeBucketsRequest
-    | ReadBucketsRequest
-    | MergeBucketsRequest
-    | FindIdsRequest
-    | ReadReusedIdsRequest
-    | ReadSnapshotRequest
-    | KeepTextsRequest
-    | ReadTextKeysRequest
-    | LogAnnotationsRequest
-    | ClaimIdsRequest
-    | ReadPaymentsRequest
-    | LogPaymentsRequest
-    | ChangeLedgersRequest
-    | ChangeProposalsRequest
-    | SumAccountsRequest
-    | ReadCallersRequest
-    | ExchangeClocksRequest
-)
 
 RAW_PEER_METHODS: Final = frozenset({"Step"})
 
@@ -113,11 +94,10 @@ class PeerServicer:
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Create buckets of split accounts through the log."""
-        self._require_same_cluster(request)
+        deadline = self._accept(request, context)
         caller = Caller(
             caller_identity(context), clamp_attempt(request.attempt), epoch=parse_request_metadata(context).epoch
         )
-        deadline = deadline_s(context, self._default_timeout_s)
         write = await make_buckets(self._replica, request.rows, caller, deadline, not_before_ns=request.not_before)
         if request.ranks:
             await rank_buckets(self._replica, request.rows, request.ranks, caller, deadline)
@@ -127,24 +107,23 @@ class PeerServicer:
 
     async def ReadBuckets(self, request: ReadBucketsRequest, context: Context) -> ReadBucketsResponse:  # noqa: N802
         """Read this group's buckets (its parts of split accounts) with linearizable consistency."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         return await read_buckets(self._replica, self._directory, request, deadline)
 
     async def MergeBuckets(self, request: MergeBucketsRequest, context: Context) -> MergeBucketsResponse:  # noqa: N802
         """Move the money of a split account's other buckets to this group."""
-        self._require_same_cluster(request)
-        return await merge_buckets(self._replica, request.account, deadline_s(context, self._default_timeout_s))
+        deadline = self._accept(request, context)
+        return await merge_buckets(self._replica, request.account, deadline)
 
     async def SumAccounts(self, request: SumAccountsRequest, context: Context) -> SumAccountsResponse:  # noqa: N802
         """Add up this group's accounts for a router's GetTotals."""
-        self._require_same_cluster(request)
-        return await self._sums.sum_accounts(request, deadline_s(context, self._default_timeout_s))
+        deadline = self._accept(request, context)
+        return await self._sums.sum_accounts(request, deadline)
 
     async def ReadCallers(self, request: ReadCallersRequest, context: Context) -> ReadCallersResponse:  # noqa: N802
         """Read which callers sent stored transfers."""
-        self._require_same_cluster(request)
-        return await read_transfer_callers(self._replica, request, deadline_s(context, self._default_timeout_s))
+        deadline = self._accept(request, context)
+        return await read_transfer_callers(self._replica, request, deadline)
 
     async def ExchangeClocks(self, request: ExchangeClocksRequest, _: Context) -> ExchangeClocksResponse:  # noqa: N802
         """Record the clock reading of another group's leader, and return this leader's."""
@@ -153,8 +132,8 @@ class PeerServicer:
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
         """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""
-        self._require_same_cluster(request)
-        indexes = await find_ids(self._replica, request.ids, deadline_s(context, self._default_timeout_s))
+        deadline = self._accept(request, context)
+        indexes = await find_ids(self._replica, request.ids, deadline)
         return FindIdsResponse(indexes=indexes.tolist())
 
     async def ReadReusedIds(self, request: ReadReusedIdsRequest, _: Context) -> ReadReusedIdsResponse:  # noqa: N802
@@ -163,62 +142,52 @@ class PeerServicer:
         Followers call this to keep their copy of the list current.
         """
         self._require_same_cluster(request)
-        if not self._replica.is_leader:
-            raise CallFailed(self._replica.not_leader_fault())
+        self._replica.require_leader()
         return self._replica.reused_ids.report
 
     async def ClaimIds(self, request: ClaimIdsRequest, context: Context) -> ClaimIdsResponse:  # noqa: N802
         """Log id claims, and report those whose id belongs to a different transfer."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         return await log_claims(self._replica, request.claims, caller_identity(context), deadline)
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Log descriptions and text references, so that transfers that arrive later can refer to them by key."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         await self._replica.log_texts(read_texts(request.texts), deadline, frees=request.frees)
         return KeepTextsResponse()
 
     async def ReadTextKeys(self, request: ReadTextKeysRequest, context: Context) -> ReadTextKeysResponse:  # noqa: N802
         """Return which texts some stored transfers have."""
-        self._require_same_cluster(request)
+        deadline = self._accept(request, context)
         if len(request.ids) % ID_BYTES or len(request.ids) > ID_BYTES * LOOKUP_IDS_MAX:
             raise CallFailed(unreadable("list of ids"))
-        ids, deadline = (
-            np.frombuffer(request.ids, np.uint64).reshape(-1, 2),
-            deadline_s(context, self._default_timeout_s),
-        )
+        ids = np.frombuffer(request.ids, np.uint64).reshape(-1, 2)
         keys = await read_stored_keys(self._replica, ids, Consistency(), deadline)
         return ReadTextKeysResponse(keys=msgspec.msgpack.encode(keys))
 
     async def LogAnnotations(self, request: LogAnnotationsRequest, context: Context) -> LogAnnotationsResponse:  # noqa: N802
         """Log the ids of annotation changes, or copies of annotations, for the coordinator of their transfers."""
-        self._require_same_cluster(request)
-        return await self._replica.annotations.serve_peer(request, deadline_s(context, self._default_timeout_s))
+        deadline = self._accept(request, context)
+        return await self._replica.annotations.serve_peer(request, deadline)
 
     async def ChangeLedgers(self, request: ChangeLedgersRequest, context: Context) -> ChangeLedgersResponse:  # noqa: N802
         """Log a change to the group's settings, such as ledgers, roles, business days or a cutover."""
-        self._require_same_cluster(request)
-        epoch, deadline = parse_request_metadata(context).epoch, deadline_s(context, self._default_timeout_s)
+        deadline, epoch = self._accept(request, context), parse_request_metadata(context).epoch
         return await change_ledgers(self._replica, request, caller_identity(context), deadline, epoch)
 
     async def ChangeProposals(self, request: ChangeProposalsRequest, context: Context) -> ChangeProposalsResponse:  # noqa: N802
         """Log an optional change of the proposals, and return some of them."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         return await change_proposals(self._replica, request, caller_identity(context), deadline)
 
     async def ReadPayments(self, request: ReadPaymentsRequest, context: Context) -> ReadPaymentsResponse:  # noqa: N802
         """Read payments with their terms, plans and later requests."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         return ReadPaymentsResponse(results=await self.payments.reader.serve(request.operations, deadline))
 
     async def LogPayments(self, request: LogPaymentsRequest, context: Context) -> LogPaymentsResponse:  # noqa: N802
         """Log the terms and plans of payments."""
-        self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_timeout_s)
+        deadline = self._accept(request, context)
         return LogPaymentsResponse(results=await self.payments.writer.serve(request.operations, deadline))
 
     async def ReadSnapshot(self, request: ReadSnapshotRequest, _: Context) -> ReadSnapshotResponse:  # noqa: N802
@@ -228,5 +197,10 @@ class PeerServicer:
             return ReadSnapshotResponse(refusal="the replica has no snapshots")
         return await self._exporter.read(request)
 
-    def _require_same_cluster(self, request: _Request) -> None:
+    def _accept(self, request: AddressedRequest, context: Context) -> float:
+        """Check that a request is meant for this group, and return its deadline."""
+        self._require_same_cluster(request)
+        return deadline_s(context, self._default_timeout_s)
+
+    def _require_same_cluster(self, request: AddressedRequest) -> None:
         require_same_group(request.cluster_id, request.group, self._replica)

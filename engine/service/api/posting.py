@@ -60,7 +60,7 @@ from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
 from engine.settings.ledgers import list_ledgers
 from engine.settings.report_days import resolve_period
-from engine.storage.cross_group.open_transactions import OpenReferences
+from engine.storage.cross_group.open_transactions import COORDINATOR_COLUMN, POSITION_COLUMN, OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse
 from postingengine.v1.event_pb2 import KeepPlaceRequest, KeepPlaceResponse
@@ -92,8 +92,6 @@ Only freezes that had to wait for open cross-group transfers are remembered. For
 change, a retry gets the timestamp of the freeze's log record.
 """
 _FROZEN_OR_CLOSED: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
-_POSITION_COLUMN: Final = 1
-_GROUP_COLUMN: Final = 2
 _FREEZE_PENDING_MESSAGE: Final = (
     "the account is now {}, but group {} has not reported the outcome of an earlier transfer; retry with the same id"
 )
@@ -158,13 +156,9 @@ class FreezeWaiter:
         )
         now_ns = self._replica.machine.ledger_state.last_timestamp_ns
         for item, earlier_transactions in zip(items.tolist(), earlier_by_update, strict=True):
-            update_id, still_open = (
-                rows[item, ID : ID + 2].tobytes(),
-                earlier_transactions[
-                    np.isin(earlier_transactions[:, _POSITION_COLUMN], unfinished_transactions[:, _POSITION_COLUMN])
-                ],
-            )
-            if len(still_open):
+            update_id = rows[item, ID : ID + 2].tobytes()
+            is_open = np.isin(earlier_transactions[:, POSITION_COLUMN], unfinished_transactions[:, POSITION_COLUMN])
+            if len(still_open := earlier_transactions[is_open]):
                 if is_freeze_or_close[item]:
                     self._remember_completion(update_id, 0)
                 results[item] = empty_results(1)[0]
@@ -201,13 +195,13 @@ class FreezeWaiter:
 
         per_account = await self._replica.applier.run(look)
         return [
-            transactions[transactions[:, _POSITION_COLUMN] < position]
+            transactions[transactions[:, POSITION_COLUMN] < position]
             for transactions, position in zip(per_account, positions.astype(np.int64), strict=True)
         ]
 
 
 def _freeze_pending_fault(still_open: OpenReferences, status: str) -> Fault:
-    groups = " and ".join(str(group) for group in sorted(set(still_open[:, _GROUP_COLUMN].tolist())))
+    groups = " and ".join(str(group) for group in sorted(set(still_open[:, COORDINATOR_COLUMN].tolist())))
     return outcome_unknown(_FREEZE_PENDING_MESSAGE.format(status, groups))
 
 
@@ -227,10 +221,8 @@ class PostingServicer:
         self.account_sums = AccountSumReader(replica, statements)
         self._totals = TotalsHandler(self._read, self._sum_own_group, self._resolve_period)
         limits = replica.identity.config.limits
-        self._post_timeout_s, self._read_timeout_s = (
-            limits.post_deadline_ms_default / 1000,
-            limits.read_deadline_ms_default / 1000,
-        )
+        self._post_timeout_s = limits.post_deadline_ms_default / 1000
+        self._read_timeout_s = limits.read_deadline_ms_default / 1000
         self.read_queues["GetTransferBalances"] = ReadQueue(
             self._serve_receipts, LOOKUPS, self._read_timeout_s, turns=replica.pipeline.turns
         )

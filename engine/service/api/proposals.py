@@ -47,6 +47,7 @@ from engine.rpc.faults import (
     CallFailed,
     Fault,
     Reason,
+    fail_at,
     invalid,
     outcome_unknown,
     overloaded,
@@ -133,11 +134,7 @@ def require_unapplied(replica: Replica, id: bytes, digest: bytes) -> None:
     concurrent run of the same proposal therefore either fails this check or makes the change void.
     """
     proposal = find_proposal(replica.machine.ledger_state.proposals, id)
-    if proposal is None or (proposal.digest, proposal.state, proposal.is_applied) != (
-        digest,
-        ProposalState.APPROVED,
-        False,
-    ):
+    if proposal is None or proposal.digest != digest or proposal.state != ProposalState.APPROVED or proposal.is_applied:
         raise CallFailed(overloaded("the proposal has changed meanwhile; retry to get its state"))
 
 
@@ -202,12 +199,9 @@ async def _log_change(
     if feature := _name_new_feature(change):
         replica.gate.require(feature, LEVEL_13)
     version = STORED_PAYMENT_RULES if feature else PAYMENT_RULES
-    try:
-        async with asyncio.timeout_at(deadline_s):
-            frees = not isinstance(change, AddProposal)
-            await replica.pipeline.log_change(encode_change(change), identity, frees=frees, version=version)
-    except TimeoutError:
-        raise CallFailed(_UNCONFIRMED) from None
+    async with fail_at(deadline_s, _UNCONFIRMED):
+        frees = not isinstance(change, AddProposal)
+        await replica.pipeline.log_change(encode_change(change), identity, frees=frees, version=version)
     try:
         return await _read_current(replica, deadline_s)
     except CallFailed:

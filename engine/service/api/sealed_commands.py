@@ -33,7 +33,6 @@ from engine.core.outcomes import Outcome
 from engine.messages.account_codec import AccountCommands
 from engine.messages.responses import BatchResponse
 from engine.messages.texts import compute_text_key
-from engine.rpc.faults import CallFailed
 from engine.service.api.account_owners import extract_accounts
 from engine.service.api.post_requests import merge_retry
 from engine.service.replica import Replica
@@ -56,8 +55,7 @@ async def post_sealed(
         return await post(commands)
     await replica.wait_for_accounts(deadline_s)
     replica.settings()
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     sealed = await _seal(replica, commands, texts, names, deadline_s)
     response = await post(sealed)
     conflicts = np.flatnonzero(response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE).tolist()

@@ -116,21 +116,16 @@ def prepare_standby(
         group_number, folders = archived_group.group, layout[archived_group.group]
         end_ns = max(until_ns, archived_group.first_ns)  # Each store needs its first record, which holds the settings.
         with _open_first_folder(layout, manifest.cluster_id, group_number) as folder:
-            settings_by_group[group_number] = _rebuild_group(folder, archive, archived_group, end_ns, show_progress)
+            with show_progress(f"restoring group {group_number}", archived_group.position, "rows") as advance:
+                copy_keys(archive, folder.store)
+                spans = read_spans(archive, archived_group, end_ns)
+                settings = rebuild_store(folder, group_number, spans, DEFAULT_LIMITS, archived_group.path, advance)
+            settings_by_group[group_number] = settings
             _copy_store(folder, manifest.cluster_id, group_number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()
         report(f"group {group_number} is replayed")
     return settings_by_group[min(settings_by_group)]
-
-
-def _rebuild_group(
-    folder: DataFolder, archive: ArchivePath, group: ArchivedGroup, until_ns: int, show_progress: ProgressDisplay
-) -> Settings:
-    with show_progress(f"restoring group {group.group}", group.position, "rows") as advance:
-        copy_keys(archive, folder.store)
-        spans = read_spans(archive, group, until_ns)
-        return rebuild_store(folder, group.group, spans, DEFAULT_LIMITS, group.path, advance)
 
 
 def order_intact_first(
@@ -160,10 +155,8 @@ def order_intact_first(
         )
         require(bool(folder_states), ExitCode.DATA_DAMAGED, message)
         best_replica = max(folder_states, key=lambda name: folder_states[name].head.log_index)
-        ordered_layout[group], states_by_group[group] = (
-            {best_replica: folders[best_replica]} | dict(folders),
-            folder_states[best_replica],
-        )
+        ordered_layout[group] = {best_replica: folders[best_replica]} | dict(folders)
+        states_by_group[group] = folder_states[best_replica]
     return ordered_layout, states_by_group
 
 

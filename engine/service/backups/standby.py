@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from engine.exit_codes import EngineStopped
+from engine.formatting import NS_PER_S
 from engine.replication.interface import (
     ApplyRecord,
     LoggedRecord,
@@ -20,7 +21,7 @@ from engine.replication.interface import (
     VoterChange,
 )
 from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
 from engine.storage.archive.keys import read_keys
@@ -33,7 +34,6 @@ LOG: Final = logging.getLogger(__name__)
 
 SPANS_PER_SAVE: Final = 4
 ARCHIVE_POLL_INTERVAL_S: Final = 1.0
-NS_PER_S: Final = 10**9
 STANDBY_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.STANDBY,
@@ -123,7 +123,7 @@ class ArchiveLog:
         return max(0.0, time.time() - self.complete_until_ns / NS_PER_S) if self.complete_until_ns else None
 
 
-class ArchiveFollower:
+class ArchiveFollower(EndlessTask):
     """Polls an archive and applies its new blocks to a standby replica.
 
     Use it on the event loop; it reads in other threads.
@@ -131,20 +131,17 @@ class ArchiveFollower:
 
     def __init__(self, replica: Replica, log: ArchiveLog, archive: ArchivePath) -> None:
         """Follow `archive`, which may also be a folder of several archives (`engine.storage.archive.manifest`)."""
+        super().__init__(self._run, "following the archive")
         self._replica, self._log, self._archive = replica, log, archive
-        self._task: asyncio.Task[None] | None = None
         self._keys_fingerprint = ""
 
     def start(self) -> None:
         """Start following the archive, and refuse all writes."""
         self._replica.stop_admitting(STANDBY_FAULT)
-        self._task = start_background_task(self._run(), "following the archive")
-
-    async def stop(self) -> None:
-        """Stop following the archive. Blocks that are being applied are applied completely."""
-        await cancel_and_wait(self._task)
+        super().start()
 
     async def _run(self) -> None:
+        """Follow the archive until `stop`. Blocks that are being applied then are applied completely."""
         with limit_retries(ARCHIVE_POLL_INTERVAL_S):  # The next poll retries, after the stall has been reported.
             await self._poll()
 
@@ -155,10 +152,8 @@ class ArchiveFollower:
             try:
                 latest_archive = await asyncio.to_thread(newest_archive, self._archive)
                 if latest_archive != archive:  # archives in the folder are rotated
-                    archive, journal = (
-                        latest_archive,
-                        ArchivedJournalReader(latest_archive, group, machine.applied_index),
-                    )
+                    archive = latest_archive
+                    journal = ArchivedJournalReader(archive, group, machine.applied_index)
                 manifest = await asyncio.to_thread(read_manifest, archive)
                 key_problem = await asyncio.to_thread(self._follow_keys, archive, manifest)
                 stall_reason = await self._follow(manifest, journal) or key_problem

@@ -38,6 +38,7 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from engine.formatting import NS_PER_S
 from engine.replication.interface import ClockReading
 from engine.service.clocks.shared_time import (
     CATCH_UP_RATE,
@@ -51,7 +52,6 @@ from engine.service.clocks.shared_time import (
     SharedTime,
 )
 
-NS_PER_S: Final = 10**9
 REMOTE_TIME_AHEAD_NS_MAX: Final = CLOCK_SKEW_NS_MAX
 """Furthest that group time jumps forward to match a timestamp received from another group."""
 READING_AGE_NS_MAX: Final = 10 * NS_PER_S

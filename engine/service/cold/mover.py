@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final
 
 from engine import failpoints
+from engine.core.business_days import DAY_NS
 from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
 from engine.pacing.backoff import Backoff
@@ -57,7 +58,6 @@ SCRUB_INTERVAL_S: Final = 30.0
 """Interval at which a replica reads one random chunk, so that an outage or damage is found before a caller needs it."""
 PROBE_TEXT: Final = b"A replica wrote this object to test its access to cold storage.\n"
 VIEWS_FOLDER: Final = "views"
-DAY_NS: Final = 86_400 * 10**9
 
 
 class HistoryMover:
@@ -268,16 +268,8 @@ class HistoryMover:
         return False
 
     async def _read_store[T](self, job: Callable[[Store], T]) -> T:
-        result = await asyncio.to_thread(self._statements.read_store, lambda store: (job(store),))
-        if result is None:
-            raise CallFailed(
-                unavailable(
-                    Reason.NOT_READY,
-                    "history cannot move to cold storage while this replica installs a snapshot; the move will be "
-                    "retried",
-                )
-            )
-        return result[0]
+        message = "history cannot move to cold storage while this replica installs a snapshot; the move will be retried"
+        return await self._statements.read_store_on_thread(job, message)
 
 
 def build_history_mover(replica: Replica, statements: StatementReader) -> HistoryMover | None:

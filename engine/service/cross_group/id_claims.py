@@ -1,16 +1,19 @@
 """Handles a router's id claims (`engine.core.cross_group.id_claims`)."""
 
-import asyncio
-from typing import cast
+from typing import Final, cast
 
 from engine.core.cross_group.id_claims import ClaimResults
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import RequireUniqueIds, encode_change
 from engine.peer.v1.peer_service_pb2 import ClaimIdsResponse
-from engine.rpc.faults import CallFailed, outcome_unknown
+from engine.rpc.faults import fail_at, outcome_unknown
 from engine.service.pipeline.kinds import Claims, validate_claims, wrap_claims
 from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
+
+_UNCONFIRMED: Final = outcome_unknown(
+    "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
+)
 
 
 async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s: float) -> ClaimIdsResponse:
@@ -19,17 +22,12 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
     """
     await replica.wait_for_accounts(deadline_s)
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     write = wrap_claims(payload, Caller(identity, 1, epoch=replica.settings().placement_epoch), deadline_s)
     if not replica.settings().unique_ids:
         validate_claims(write, replica.machine.ledger_state)
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                await replica.pipeline.log_change(encode_change(RequireUniqueIds()), identity)
-        except TimeoutError:
-            message = "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
-            raise CallFailed(outcome_unknown(message)) from None
+        async with fail_at(deadline_s, _UNCONFIRMED):
+            await replica.pipeline.log_change(encode_change(RequireUniqueIds()), identity)
     return describe_claims(await replica.pipeline.submit(write))
 
 

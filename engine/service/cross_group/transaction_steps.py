@@ -111,8 +111,7 @@ async def handle_steps(
     Raises `CallFailed` unless every step gets a response.
     """
     await replica.wait_for_accounts(deadline_s)
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     if caller.epoch is not None and (is_outdated := mask_outdated_chains(replica, record)) is not None:
         outcomes = StepBatchResult(build_provisional_responses(len(is_outdated), IN_DOUBT), 0)
         outcomes.answers.entries["reason"] = Outcome.ACCOUNT_IS_SPLIT

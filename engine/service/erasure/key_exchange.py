@@ -14,7 +14,7 @@ step 2, and can then show all texts.
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from contextlib import suppress
 from itertools import starmap
 from typing import Final
@@ -134,7 +134,7 @@ class KeyExchange:
 
         The result is empty unless a majority of this group responds, because a majority has once stored each tree.
         """
-        replica, get_client, holdings = self._replica, self._get_client, dict[str, frozenset[bytes]]()
+        get_client, holdings = self._get_client, dict[str, frozenset[bytes]]()
         if get_client is None:
             return set()
 
@@ -145,9 +145,7 @@ class KeyExchange:
                 holdings[address] = self._trees[address]
 
         await asyncio.gather(*starmap(fetch, self._list_peers().items()))
-        voters = replica.log.status().voters or [member.id for member in replica.members.replicas]
-        count = sum(id == replica.identity.replica.id or replica.members.address_of(id) in holdings for id in voters)
-        return trees.difference(self._ring.trees, *holdings.values()) if 2 * count > len(voters) else set()
+        return trees.difference(self._ring.trees, *holdings.values()) if self._is_majority(holdings) else set()
 
     def _derive_keys(self, accounts: Collection[bytes]) -> dict[bytes, AccountKey]:
         keys = dict[bytes, AccountKey]()
@@ -171,20 +169,20 @@ class KeyExchange:
         while True:
             if trees := next(filter(self._has_majority, choices), None):
                 return trees
-            if not replica.is_leader:
-                raise CallFailed(replica.not_leader_fault())
+            replica.require_leader()
             if self._loop.time() + RETRY_PAUSE_S_MIN >= until_s:
                 raise CallFailed(_NO_MAJORITY)
             await asyncio.sleep(RETRY_PAUSE_S_MIN)
 
     def _has_majority(self, trees: set[bytes]) -> bool:
+        return self._is_majority({address for address, held_trees in self._trees.items() if trees <= held_trees})
+
+    def _is_majority(self, addresses: Container[str]) -> bool:
+        """Return whether this replica and the peers at `addresses` are a majority of the group's voters."""
         replica = self._replica
         voters = replica.log.status().voters or [member.id for member in replica.members.replicas]
-        holder_count = sum(
-            voter == replica.identity.replica.id or trees <= self._trees.get(replica.members.address_of(voter), set())
-            for voter in voters
-        )
-        return 2 * holder_count > len(voters)
+        count = sum(id == replica.identity.replica.id or replica.members.address_of(id) in addresses for id in voters)
+        return 2 * count > len(voters)
 
     def _list_peers(self) -> dict[str, int]:
         """Return the group of every other replica, by its address."""

@@ -6,31 +6,24 @@ from pathlib import Path
 from typing import Final
 
 from engine.service.activity import sleep_aligned
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.service.replica import Replica
 from engine.storage.balance_errors import BALANCE_ERRORS_FILE, read_balance_errors
 
 POLL_INTERVAL_S: Final = 1.0
 
 
-class BalanceErrorMonitor:
+class BalanceErrorMonitor(EndlessTask):
     """Keeps `Replica.balance_error` equal to the last recorded error. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
         """Read the record at once, so that the replica's first response already reports it."""
+        super().__init__(self._run, "reporting balance errors")
         self._replica, self._folder, self._store = replica, folder, replica.machine.store
-        self._task: asyncio.Task[None] | None = None
         replica.balance_error = self._describe()
 
-    def start(self) -> None:
-        """Start waiting for an operator to delete the record, and for an error in an installed snapshot."""
-        self._task = start_background_task(self._run(), "reporting balance errors")
-
-    async def stop(self) -> None:
-        """Stop updating the report."""
-        await cancel_and_wait(self._task)
-
     async def _run(self) -> None:
+        """Wait for an operator to delete the record, and for an error in an installed snapshot."""
         replica = self._replica
         while True:
             await sleep_aligned(POLL_INTERVAL_S)

@@ -16,7 +16,7 @@ from engine.replication.inspection import records_folder
 from engine.replication.wal.scrub import scrub_segments as log_again
 from engine.rpc.faults import CallFailed
 from engine.service.activity import sleep_aligned
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask, cancel_and_wait, start_background_task
 from engine.service.health.data_marker import format_recovery_advice, write_data_markers
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
@@ -27,22 +27,14 @@ from engine.storage.journal.pages import scrub_journal as journal_again
 FOLDER_CHECK_INTERVAL_S: Final = 1.0
 
 
-class DataFolderMonitor:
+class DataFolderMonitor(EndlessTask):
     """Stops the replica if its data folder is removed, unmounted or replaced. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
         """Watch the open data folder of `replica`, which must not have started yet."""
+        super().__init__(self._run, "watching the data folder")
         self._replica, self._folder = replica, folder
-        self._task: asyncio.Task[None] | None = None
         replica.pipeline.before_first_record.append(self._write_markers)
-
-    def start(self) -> None:
-        """Start checking the data folder periodically."""
-        self._task = start_background_task(self._run(), "watching the data folder")
-
-    async def stop(self) -> None:
-        """Stop checking the data folder."""
-        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         identity, callbacks = self._folder / IDENTITY_FILE, self._replica.pipeline.before_first_record

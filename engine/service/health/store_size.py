@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from engine.config import STORE_MAP_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.activity import sleep_aligned
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.storage.environment import address_space_bytes_max, data_file_bytes
 from engine.storage.folder import STORE_FOLDER, VIEWS_FOLDER
 from engine.storage.map_size import MAPS_PER_REPLICA, WORKING_BYTES_MIN, choose_automatic_map_bytes
@@ -84,23 +84,15 @@ class StoreSize(NamedTuple):
     limit_bytes: int
 
 
-class StoreSizeWatch:
+class StoreSizeWatch(EndlessTask):
     """Measures the store for the metrics, and logs a warning before it fills. Use it only on the event loop."""
 
     def __init__(self, data_folder: Path, limit_bytes: int) -> None:
+        super().__init__(self._run, "measuring the store")
         self._data_folder, self._limit_bytes = data_folder, limit_bytes
-        self._task: asyncio.Task[None] | None = None
         self._has_warned = False
         self.size = self._measure()
         """The sizes of the store and the read models at the latest measurement."""
-
-    def start(self) -> None:
-        """Start measuring the size of the store in the background."""
-        self._task = start_background_task(self._run(), "measuring the store")
-
-    async def stop(self) -> None:
-        """Stop measuring the size of the store."""
-        await cancel_and_wait(self._task)
 
     async def poll(self) -> None:
         """Measure once, and log a warning if the store has passed `WARNING_SHARE` of its limit since the last poll."""

@@ -16,6 +16,7 @@ from engine.core.accounts.controls import has_controls
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import is_internal_id
+from engine.formatting import NS_PER_S
 from engine.reading.split_advice import SPLIT_OBJECTION
 from engine.service.hot_accounts.sketch import COUNTERS_MAX, MANY_COUNTERS_MAX, AccountActivity, HeavyHitterSketch
 
@@ -28,7 +29,6 @@ About this many can each take part in one percent of the transfers.
 """
 HOT_ACCOUNTS_MAX: Final = 20
 """The number of accounts that can each take part in a tenth of the transfers."""
-NS_PER_S: Final = 10**9
 
 
 class ActivityWindow(NamedTuple):

@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, filterfalse
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -19,8 +19,9 @@ from engine.core.format_pin import is_pin
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, RECORD_BYTES
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
+from engine.formatting import NS_PER_S
 from engine.process.capacities import build_capacity_metrics
-from engine.process.metrics import PREFIX, counter, gauge, histogram_metric
+from engine.process.metrics import PREFIX, counter, gauge, histogram_metric, labelled_gauge
 from engine.replication.interface import Role
 from engine.replication.wal.disk import TimedDisk
 from engine.rpc.grpc.server import CallLimiter
@@ -28,7 +29,6 @@ from engine.service.api.admin import VERSION
 from engine.service.capacities import list_capacities
 from engine.service.cold.mover import HistoryMover
 from engine.service.health.store_size import StoreSizeWatch, is_store_limit
-from engine.service.hot_accounts.statistics import ActivityWindow
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
 from engine.service.pipeline.kinds import RUNS, STEPS, TRANSFERS
 from engine.service.reading.accounts import wait_for_account_count
@@ -116,31 +116,8 @@ HOT_ACCOUNTS_MAX: Final = 5
 LEDGER_READ_TIMEOUT_S: Final = 4.0
 TABLE_SCAN_S_MAX: Final = 1.0
 """Time limit, per scrape, for scanning each large table."""
-NS_PER_S: Final = 10**9
 STALE_RESERVATION_S: Final = 7 * 86_400
 """Age at which an open reservation counts as stale. Most card schemes let an authorization stand for a week."""
-
-
-class LedgerMetricValues(NamedTuple):
-    """The metric values read from the ledger state, all at the same log index."""
-
-    rows: dict[JournalRowLabels, int]
-    replays: int
-    conflicts: int
-    next_position: int
-    accounts: int
-    reservations: int
-    open_transactions: int
-    oldest_transaction_ns: int
-    """The time at which the oldest open cross-group transaction was prepared here, or 0 if none is open."""
-    oldest_reservation_ns: int
-    """The creation time of the oldest open reservation, or 0 if none is open."""
-    stale_reservations: int
-    """The number of open reservations older than `STALE_RESERVATION_S`."""
-    transit: int
-    transit_not_zero: int
-    window: ActivityWindow | None
-    """The hot-account statistics of the last measurement window, or None if this replica does not measure them."""
 
 
 class NodeMetrics:
@@ -174,8 +151,8 @@ class NodeMetrics:
                 await self._run_scan(lambda: self._transit.scan_chunk(self._replica.machine.ledger_state))
                 stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
                 await self._run_scan(lambda: self._ages.scan_chunk(self._replica.machine.ledger_state, stale_ns))
-                ledger_values = await self._replica.applier.run(self._read_ledger_values)
-            ledger_metrics = [*self._ledger_metrics(ledger_values), *_hot_account_metrics(ledger_values.window)]
+                ledger_metrics = await self._replica.applier.run(lambda: list(self._ledger_metrics()))
+            ledger_metrics += self._background_work_metrics()
         except TimeoutError:
             if self._replica.machine.applied_index == applied_index:
                 raise
@@ -200,31 +177,6 @@ class NodeMetrics:
         deadline_s = loop.time() + TABLE_SCAN_S_MAX
         while not await self._replica.applier.run(scan_chunk) and loop.time() < deadline_s:
             pass
-
-    def _read_ledger_values(self) -> LedgerMetricValues:
-        """Read the ledger state's metric values. Runs on the apply thread."""
-        machine, tally, hot_accounts = self._replica.machine, self._tally, self._replica.hot_accounts
-        chains_ns, transit = (
-            machine.open_queries.list_open_transaction_ages()[:, 1],
-            self._transit.nonzero_balances(machine.ledger_state),
-        )
-        return LedgerMetricValues(
-            rows=tally.row_counts(),
-            replays=tally.replays,
-            conflicts=tally.conflicts,
-            next_position=machine.ledger_state.next_position,
-            accounts=machine.ledger_state.local_account_count,
-            reservations=machine.ledger_state.open_reservation_count,
-            open_transactions=machine.ledger_state.open_transaction_count,
-            oldest_transaction_ns=int(chains_ns.min()) if len(chains_ns) else 0,
-            oldest_reservation_ns=self._ages.oldest_ns,
-            stale_reservations=self._ages.stale_count,
-            transit=len(transit),
-            transit_not_zero=int(np.count_nonzero(transit)),
-            window=hot_accounts.report(HOT_ACCOUNTS_MAX).window
-            if hot_accounts.is_on and self._replica.is_leader
-            else None,
-        )
 
     def _process_metrics(self) -> Iterator[Metric]:
         identity = self._replica.identity
@@ -346,38 +298,43 @@ class NodeMetrics:
             refuses_writes,
         )
 
-    def _ledger_metrics(self, ledger_values: LedgerMetricValues) -> Iterator[Metric]:
-        rows = CounterMetricFamily(
-            PREFIX + "journal_rows",
-            "Journal rows by kind, cross-group step and outcome.",
-            labels=JournalRowLabels._fields,
-        )
-        for labels, count in ledger_values.rows.items():
+    def _ledger_metrics(self) -> Iterator[Metric]:
+        """Yield the metrics of the ledger state, all at the same log index. Runs on the apply thread."""
+        machine, ledger_state = self._replica.machine, self._replica.machine.ledger_state
+        help_text = "Journal rows by kind, cross-group step and outcome."
+        rows = CounterMetricFamily(PREFIX + "journal_rows", help_text, labels=JournalRowLabels._fields)
+        for labels, count in self._tally.row_counts().items():
             rows.add_metric(labels, count)
         yield rows
-        yield counter("replays", "Retried items and steps that got their stored outcome.", ledger_values.replays)
-        yield counter("conflicts", "Items whose id was already used with different fields.", ledger_values.conflicts)
-        yield gauge("accounts", "Accounts in this group, including system accounts.", ledger_values.accounts)
-        yield gauge("open_reservations", "Open reservations made by callers.", ledger_values.reservations)
-        age_s = _age_s(ledger_values.oldest_reservation_ns)
+        yield counter("replays", "Retried items and steps that got their stored outcome.", self._tally.replays)
+        yield counter("conflicts", "Items whose id was already used with different fields.", self._tally.conflicts)
+        yield gauge("accounts", "Accounts in this group, including system accounts.", ledger_state.local_account_count)
+        yield gauge("open_reservations", "Open reservations made by callers.", ledger_state.open_reservation_count)
+        age_s = _age_s(self._ages.oldest_ns)
         yield gauge("oldest_open_reservation_seconds", "Age of the oldest open reservation; 0 if there is none.", age_s)
-        help_text = "Open reservations older than a week."
-        yield gauge("stale_reservations", help_text, ledger_values.stale_reservations)
-        yield gauge(
-            "open_chains",
-            "Cross-group transactions awaiting their coordinator's decision.",
-            ledger_values.open_transactions,
-        )
-        age_s = _age_s(ledger_values.oldest_transaction_ns)
-        yield gauge(
-            "oldest_open_chain_seconds", "Age of the oldest open cross-group transaction; 0 if there is none.", age_s
-        )
-        yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", ledger_values.transit)
-        yield gauge(
-            "transit_accounts_not_zero", "Transit accounts with a nonzero balance.", ledger_values.transit_not_zero
-        )
-        yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
-        yield from self._reused_id_metrics(ledger_values.next_position)
+        yield gauge("stale_reservations", "Open reservations older than a week.", self._ages.stale_count)
+        help_text = "Cross-group transactions awaiting their coordinator's decision."
+        yield gauge("open_chains", help_text, ledger_state.open_transaction_count)
+        prepared_ns = machine.open_queries.list_open_transaction_ages()[:, 1]
+        help_text = "Age of the oldest open cross-group transaction; 0 if there is none."
+        yield gauge("oldest_open_chain_seconds", help_text, _age_s(int(prepared_ns.min()) if len(prepared_ns) else 0))
+        is_nonzero = self._transit.nonzero_balances(ledger_state)
+        yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", len(is_nonzero))
+        yield gauge("transit_accounts_not_zero", "Transit accounts with a nonzero balance.", int(is_nonzero.sum()))
+        yield from self._hot_account_metrics()
+
+    def _hot_account_metrics(self) -> Iterator[Metric]:
+        """Yield the statistics of the last measurement window, which has no accounts if this replica measures none."""
+        shares, rates = dict[str, float](), dict[str, float]()
+        if self._replica.hot_accounts.is_on and self._replica.is_leader:
+            window = self._replica.hot_accounts.report(HOT_ACCOUNTS_MAX).window
+            for activity in window.accounts:
+                shares[activity.account.hex()] = window.share_percent(activity) / 100
+                rates[activity.account.hex()] = window.per_s(activity.entries)
+        help_text = "Fraction of this group's transfers that involve a hot account."
+        yield labelled_gauge("hot_account_share", help_text, "account", shares)
+        help_text = "Transfers per second that involve a hot account."
+        yield labelled_gauge("hot_account_per_second", help_text, "account", rates)
 
     async def _subscription_metrics(self) -> Iterable[Metric]:
         ledger_state, board = self._replica.machine.ledger_state, self._replica.consumers
@@ -418,7 +375,8 @@ class NodeMetrics:
                 dead_letters.add_metric((name,), consumer.dead_letters)
         return families
 
-    def _reused_id_metrics(self, next_position: int) -> Iterator[Metric]:
+    def _background_work_metrics(self) -> Iterator[Metric]:
+        yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
         findings = self._replica.reused_ids
         yield counter(
             "reused_ids",
@@ -435,26 +393,10 @@ class NodeMetrics:
         )
         help_text = "Age of the oldest reused id that an operator has not resolved; 0 if there is none."
         yield gauge("oldest_exception_seconds", help_text, _age_s(oldest_ns))
-        lag = findings.lag(next_position, self._replica.list_searched_groups())
+        lag = findings.lag(self._replica.machine.ledger_state.next_position, self._replica.list_searched_groups())
         yield gauge("reused_ids_lag_rows", "Journal rows whose ids are not yet compared with other groups.", lag)
 
 
 def _age_s(timestamp_ns: int) -> float:
     """Return the age of a timestamp in seconds, or 0 if the timestamp is 0."""
     return max(0.0, (time.time_ns() - timestamp_ns) / NS_PER_S) if timestamp_ns else 0.0
-
-
-def _hot_account_metrics(window: ActivityWindow | None) -> Iterator[Metric]:
-    share = GaugeMetricFamily(
-        PREFIX + "hot_account_share",
-        "Fraction of this group's transfers that involve a hot account.",
-        labels=("account",),
-    )
-    rate = GaugeMetricFamily(
-        PREFIX + "hot_account_per_second", "Transfers per second that involve a hot account.", labels=("account",)
-    )
-    if window is not None:
-        for hot_account in window.accounts:
-            share.add_metric((hot_account.account.hex(),), window.share_percent(hot_account) / 100)
-            rate.add_metric((hot_account.account.hex(),), window.per_s(hot_account.entries))
-    yield from (share, rate)

@@ -53,8 +53,7 @@ class PaymentLogWriter:
     async def require_leader(self, deadline_s: float) -> None:
         """Fail unless this replica leads a group that owns accounts."""
         await self._replica.wait_for_accounts(deadline_s)
-        if not self._replica.is_leader:
-            raise CallFailed(self._replica.not_leader_fault())
+        self._replica.require_leader()
 
     def require_slots(self, accounts: Sequence[bytes]) -> None:
         """Fail unless this group owns the slots of the accounts, and therefore the facts of their payments."""

@@ -35,6 +35,7 @@ from engine.core.bounds import ACCOUNTS_MAX, OPEN_RESERVATIONS_MAX, OPEN_TRANSAC
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
+from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.kernel.arrays import ACCOUNT_COUNT, RESERVATION_COUNT, TRANSACTION_COUNT
 from engine.core.kernel.u128 import ALL_ONES
@@ -55,7 +56,6 @@ CONTINUATION_FACTOR: Final = 2
 
 They cannot be exempt, because the reservations of many groups could then fill the memory of one coordinator.
 """
-_NO_ID: Final = bytes(16)
 
 
 class TableRows(NamedTuple):
@@ -171,7 +171,7 @@ def _list_named_ids(rows: Words) -> tuple[set[bytes], set[bytes]]:
     if kind >= Kind.CREATE_ACCOUNT:
         transfer_words, account_words = [ID], [ID if kind == Kind.CREATE_ACCOUNT else DEBIT]
     transfers, accounts = (
-        {row[word : word + 2].tobytes() for row in rows for word in words} - {_NO_ID}
+        {row[word : word + 2].tobytes() for row in rows for word in words} - {NO_ID}
         for words in (transfer_words, account_words)
     )
     return transfers, accounts

@@ -50,7 +50,7 @@ from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.read_batches.queue import Read
 from engine.service.reading import state_scan
 from engine.service.reading.accounts import BATCH_IDS_MAX, get_accounts
-from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier
 from engine.service.reading.batches import get_snapshot_ns, parse_batches, serve_together
 from engine.service.reading.search import (
     codes_fault,
@@ -177,7 +177,7 @@ class AccountSearchReader:
                 rows = replica.machine.ledger_state.tables.accounts[part_matches[:, 0]]
                 part_matches = part_matches[await asyncio.to_thread(_match_owners, replica, rows, request)]
             matches, first = np.concatenate((matches, part_matches)), first + state_scan.ROWS_PER_JOB
-            consistency = consistency if consistency.HasField("stale") else CURRENT_STATE
+            consistency = relax_after_barrier(consistency)
         if len(matches) > limit:
             return _AccountMatches(matches[:limit, 1].copy(), int(matches[limit - 1, 0]))
         return _AccountMatches(matches[:, 1].copy(), None if is_last else first - 1)
@@ -186,7 +186,7 @@ class AccountSearchReader:
         """Return the responses of the first searches by index, and always the first one. Raises `CallFailed`."""
         replica, consistency, snapshot_ns = self._replica, searches[0].request.consistency, searches[0].snapshot_ns
         await advance_log_time(replica, snapshot_ns, deadline_s)
-        follow_up, needs_save = consistency if consistency.HasField("stale") else CURRENT_STATE, False
+        follow_up, needs_save = relax_after_barrier(consistency), False
         if follow_up is CURRENT_STATE and any(isinstance(search.cursor, _NameCursor) for search in searches):
             needs_save = await replica.read(consistency, deadline_s, self._has_unsaved_changes, is_short=True)
             consistency = follow_up

@@ -17,13 +17,13 @@ A stale read waits for nothing.
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.texts import may_have_text
+from engine.core.formats.texts import ResolvedReference, may_have_text
 from engine.messages.texts import MessageWithTexts, expand_texts
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
@@ -75,7 +75,7 @@ async def read_after_transactions[T](
 
     Both functions run on the apply thread. Raises `CallFailed`.
     """
-    if consistency.WhichOneof("level") == "stale":
+    if consistency.HasField("stale"):
         return await replica.read(consistency, deadline_s, job, is_short=is_short)
 
     def look() -> tuple[OpenReferences, T | None]:
@@ -130,6 +130,15 @@ async def wait_for_expiry(replica: Replica, overdue: OpenReferences, deadline_s:
     )
 
 
+async def read_texts_by_key(
+    replica: Replica, keys: Collection[bytes], deadline_s: float
+) -> dict[bytes, ResolvedReference]:
+    """Return the stored texts of the keys that have any. Without keys, it does not wait for the apply thread."""
+    if not keys:
+        return {}
+    return await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys))
+
+
 # Texts in responses are looked up last, because they never change.
 
 
@@ -142,6 +151,6 @@ async def fill_in_texts(replica: Replica, messages: Iterable[MessageWithTexts], 
     with_texts = [message for message in messages if message.reference and may_have_text(message.reference)]
     if with_texts:
         keys = {message.reference for message in with_texts}
-        texts = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys))
+        texts = await read_texts_by_key(replica, keys, deadline_s)
         for message in with_texts:
             expand_texts(message, texts)

@@ -7,6 +7,7 @@ transactions must explain the transit balances (invariant I9).
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -28,6 +29,7 @@ from engine.core.formats.records import (
     to_signed,
 )
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
+from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.scheme_options import mask_forced_commits
 from engine.core.split.buckets import parse_bucket_report, read_states_at
@@ -49,7 +51,6 @@ from postingengine.v1.admin_service_pb2 import (
 BUCKETS_PER_YIELD: Final = 64
 _TRANSIT_TAG: Final = np.uint64(1)
 """The tag that identifies a transit account's id. It is stored in the low 16 bits of the id's second 64-bit word."""
-_SYSTEM_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
 _LOCAL_DEBIT_PLACEHOLDER: Final = b"1"
 _LOCAL_CREDIT_PLACEHOLDER: Final = b"2"
 """Placeholder id for a credit account in this group, used when the audit sums single-transfer transactions.
@@ -126,10 +127,7 @@ def sum_legs(
     `legacy_legs` holds transactions that were prepared before `PEAK_NEED_RULES`, which reserved funds differently.
     """
     prepared_funds, pending_amounts = defaultdict[int, int](int), defaultdict[TransitKey, int](int)
-    for has_current_rules, legs in (
-        *((True, legs) for legs in legs_by_transaction),
-        *((False, legs) for legs in legacy_legs),
-    ):
+    for has_current_rules, legs in (*zip(repeat(True), legs_by_transaction), *zip(repeat(False), legacy_legs)):
         for ledger, amount in prepared_by_ledger(legs, each=has_current_rules).items():
             prepared_funds[ledger] += amount
         for pair, amount in _transit_changes(legs):
@@ -225,9 +223,7 @@ def _transit_changes(legs: Iterable[GroupLeg]) -> Iterator[tuple[TransitKey, int
 
 def are_transit(rows: Words) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (n,), of the account rows, shape (n, 16), that are transit accounts."""
-    is_transit: npt.NDArray[np.bool_] = (rows[:, ID] == _SYSTEM_ID_PREFIX) & (
-        rows[:, ID + 1] & LOW_16_MASK == _TRANSIT_TAG
-    )
+    is_transit: npt.NDArray[np.bool_] = (rows[:, ID] == ALL_ONES) & (rows[:, ID + 1] & LOW_16_MASK == _TRANSIT_TAG)
     return is_transit
 
 

@@ -1,6 +1,5 @@
 """ReportDay: builds this group's part of the report for a closed business day."""
 
-import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import groupby
@@ -14,16 +13,16 @@ from engine.core.business_days import NO_CLOSED_DAY, CalendarState, ClosedDay, f
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind, Words
 from engine.core.settings import Ledger, Settings
-from engine.rpc.faults import CallFailed, Reason, refused, unavailable
+from engine.rpc.faults import CallFailed, Reason, refused
 from engine.service.reading.account_sums import copy_accounts, wait_until_decided
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.settings.days import parse_day
+from engine.settings.ledgers import ledger_messages
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.store import Store
 from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_reservations import (
     AGE_RANGE_DAYS,
@@ -56,7 +55,6 @@ from postingengine.v1.day_report_pb2 import (
 from postingengine.v1.outcome_pb2 import Outcome as OutcomeMessage
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Consistency
-from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
 # The ages of the reservations that were open when a business day ended.
 
@@ -115,14 +113,7 @@ async def reservation_ages(
 
 async def _read_journal[T](statements: StatementReader, job: Callable[[Journal], T]) -> T:
     """Run a job that reads the journal on a worker thread. Raises `CallFailed` while a snapshot is being installed."""
-
-    def read(store: Store) -> tuple[T]:
-        return (job(store.journal),)
-
-    result = await asyncio.to_thread(statements.read_store, read)
-    if result is None:
-        raise CallFailed(unavailable(Reason.NOT_READY, _INSTALLING_SNAPSHOT))
-    return result[0]
+    return await statements.read_store_on_thread(lambda store: job(store.journal), _INSTALLING_SNAPSHOT)
 
 
 def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
@@ -225,7 +216,7 @@ def _build_group_report(
         late_count=late_count,
         later=later_transfers,
         later_count=later_count,
-        ledgers=[LedgerMessage(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers],
+        ledgers=ledger_messages(ledgers),
         duplicates=totals.duplicates.transfers,
         duplicates_partial=totals.duplicates.is_partial,
         is_unordered=bool(replica.clock.apart_groups),

@@ -17,7 +17,7 @@ from engine.core.formats.records import ID, Words
 from engine.core.settings import Settings
 from engine.formatting import EPOCH
 from engine.reading.page_tokens import invalid_token_error, make_token, read_token, token_arguments
-from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
+from engine.rpc.faults import CallFailed, Reason, deadline_passed, fail_at, invalid, refused
 from engine.service.reading.account_sums import wait_until_decided
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.day_report import require_closed_day
@@ -53,6 +53,7 @@ PAGE_CACHE_S: Final = 60.0
 _EPOCH: Final = EPOCH.toordinal()
 _INT128_MAX: Final = 1 << 127
 _TOO_LARGE: Final = "a weighted sum of entries is too large for the response: use smaller `weights` in the request"
+_BUSY: Final = deadline_passed("this node is busy summing entries for other requests: retry later")
 
 
 class _SumQuery(NamedTuple):
@@ -115,12 +116,8 @@ class EntrySums:
         self._cached_result: tuple[tuple[object, ...], Words, float] | None = None
         self._computation_lock = asyncio.Lock()
         """Allows one computation at a time, because each may read the whole journal."""
-        folder = replica.machine.store.folder.parent
-        self._folder, self._date_sum_cache, self._account_sum_cache = (
-            folder,
-            DateSumCache(folder),
-            AccountSumCache(folder),
-        )
+        self._folder = replica.machine.store.folder.parent
+        self._date_sum_cache, self._account_sum_cache = DateSumCache(self._folder), AccountSumCache(self._folder)
         self._earlier_days: ClosedDayArrays | None = None
         """The business days before the first close. They never change, so they are cached on first use."""
 
@@ -186,7 +183,7 @@ class EntrySums:
                 "the request covers too many days for one response: shorten the period from `apart_from` to `date`, "
                 "for which each day is listed separately"
             )
-            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="apart_from"))
+            raise _out_of_range("apart_from", message)
         async with self._lock_computation(deadline_s):
             _, sums = await self._sum_when_decided(query, weighting, cells, deadline_s)
         return list(_dated_sums(query, sums.weighed.reshape(-1, dates, 3)))
@@ -236,13 +233,8 @@ class EntrySums:
 
         Raises `CallFailed` if the deadline passes first.
         """
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                await self._computation_lock.acquire()
-        except TimeoutError:
-            raise CallFailed(
-                deadline_passed("this node is busy summing entries for other requests: retry later")
-            ) from None
+        async with fail_at(deadline_s, _BUSY):
+            await self._computation_lock.acquire()
         try:
             yield
         finally:

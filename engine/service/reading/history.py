@@ -112,12 +112,8 @@ async def get_history(
     require_transfer_id(request.id)
     lookup = GetTransfersRequest(ids=[request.id], consistency=request.consistency)
     lookup_response = await get_transfers(replica, lookup, deadline_s)
-    fault = (
-        fault_from_status(lookup_response.transfers[0].fault)
-        if lookup_response.transfers[0].HasField("fault")
-        else None
-    )
-    if fault is not None:
+    (result,) = lookup_response.transfers
+    if result.HasField("fault") and (fault := fault_from_status(result.fault)) is not None:
         raise CallFailed(fault._replace(item=None))
     read_views = partial(
         statements.read_views, TIME_MAX - 1, CURRENT_STATE, deadline_s, needs_save=request.with_repeats
@@ -138,7 +134,7 @@ async def get_history(
         events += await read_views(partial(_read_retries, replica=replica, events=events))
     await _fill_in_released_amounts(replica, events, deadline_s)
     events.sort(key=lambda event: (event.timestamp, event.position))  # A retry has the position of its original.
-    stored, changes = lookup_response.transfers[0].stored, []
+    stored, changes = result.stored, []
     if stored.annotations_version and stored.coordinator == stored.group:
         changes = await read_views(lambda *_: list_revisions(stored, replica.machine.store))
     return GetTransferHistoryResponse(
@@ -207,11 +203,8 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
         for id_index, position in enumerate(later_positions.tolist())
         if position >= 0
     ]
-    return _StepPositions(
-        steps,
-        set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist()),
-        open_transactions,
-    )
+    waits_for = set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist())
+    return _StepPositions(steps, waits_for, open_transactions)
 
 
 async def _fill_in_released_amounts(replica: Replica, events: Iterable[TransferEvent], deadline_s: float) -> None:

@@ -23,7 +23,7 @@ from engine.core.formats.records import (
 from engine.core.formats.texts import may_have_text
 from engine.core.formats.words import LOW_16_MASK
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
-from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.atomic_reads import CURRENT_STATE, read_texts_by_key
 from engine.service.replica import Replica
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cross_group.open_transactions import OpenReferences
@@ -58,11 +58,7 @@ async def fill_in_inherited_references(
     """
     references = await read_inherited_references(replica, rows, positions, deadline_s)
     keys = {reference for reference in references.values() if may_have_text(reference)}
-    texts = (
-        await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys))
-        if keys
-        else {}
-    )
+    texts = await read_texts_by_key(replica, keys, deadline_s)
     for index, reference in references.items():
         entry = page.entries[index]
         entry.reference, entry.reference_inherited = reference, True

@@ -20,7 +20,6 @@ from engine.core.ledger_state import LedgerState
 from engine.messages.message_codec import id_or_empty
 from engine.reading.page_tokens import (
     PAGE_SIZE_MAX,
-    invalid_token_error,
     make_token,
     read_token,
     resolve_page_size,
@@ -28,6 +27,7 @@ from engine.reading.page_tokens import (
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
 from engine.service.reading.annotations import update_open_items
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
+from engine.service.reading.search import parse_integer_cursor
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
 from postingengine.common.amounts import uint128
@@ -80,16 +80,18 @@ async def list_open(
     group, arguments = replica.identity.group, tuple(sorted(request.groups))
     size = resolve_page_size(request.page_size)
     start = RESERVATIONS if request.only_reservations else TRANSACTIONS, -1
-    cursor = _parse_cursor(read_token(request.page_token, arguments)) if request.page_token else start
+    list_kind, after = (
+        parse_integer_cursor(read_token(request.page_token, arguments), 2) if request.page_token else start
+    )
     if request.groups and group not in request.groups:
         return ListOpenResponse()
     await wait_for_expiry(
         replica, await replica.read(LINEARIZABLE, deadline_s, partial(_find_just_expired, replica)), deadline_s
     )
     if ledgers := list(request.visible_ledgers):
-        page = await _list_visible_transactions(replica, *cursor, size, ledgers, deadline_s)
+        page = await _list_visible_transactions(replica, list_kind, after, size, ledgers, deadline_s)
     else:
-        page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, *cursor, size))
+        page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, list_kind, after, size))
     if page.pending_scan is not None:
         page = await _with_reservations(replica, page, *page.pending_scan, ledgers, deadline_s)
     reserve_events = await _read_reserve_events(replica, page.reservations[:, POSITION], deadline_s)
@@ -251,26 +253,18 @@ def _limit_by_legs(transactions: list[OpenTransaction], size: int) -> list[OpenT
 def _build_transaction_message(
     transaction: OpenTransaction, group: int, waits_for: BlockingGroupsLookup, now_ns: int
 ) -> OpenChainMessage:
-    stored_state = transaction.stored_state
+    stored_state, planned = transaction.stored_state, transaction.stored_state.transaction
     return OpenChainMessage(
-        id=stored_state.transaction.transaction_id,
+        id=planned.transaction_id,
         group=group,
-        decider=stored_state.transaction.coordinator,
-        groups=stored_state.transaction.groups,
-        waits_for=sorted(waits_for(stored_state.transaction.transaction_id)) or [stored_state.transaction.coordinator],
+        decider=planned.coordinator,
+        groups=planned.groups,
+        waits_for=sorted(waits_for(planned.transaction_id)) or [planned.coordinator],
         timestamp=stored_state.timestamp_ns,
         deadline=transaction.deadline_ns,
         age_ns=max(0, now_ns - stored_state.timestamp_ns),
         position=stored_state.position,
-        legs=[
-            _build_leg_message(event, side, amount)
-            for event, side, amount in zip(
-                unpack(stored_state.transaction.rows),
-                stored_state.transaction.plan.sides,
-                stored_state.amounts,
-                strict=True,
-            )
-        ],
+        legs=map(_build_leg_message, unpack(planned.rows), planned.plan.sides, stored_state.amounts, strict=True),
     )
 
 
@@ -309,14 +303,6 @@ def _build_reservation_message(row: Words, reserve_event: Event, group: int, now
         code=reserve_event.code,
         reference=id_or_empty(reserve_event.reference),
     )
-
-
-def _parse_cursor(state: list[object]) -> tuple[int, int]:
-    if len(state) == 2:
-        list_kind, position = state
-        if isinstance(list_kind, int) and isinstance(position, int):
-            return list_kind, position
-    raise invalid_token_error()
 
 
 def _list_next_transactions(replica: Replica, after_position: int) -> list[OpenTransaction]:

@@ -27,7 +27,7 @@ from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.host.eager_tasks import enter_task
 from engine.messages.message_codec import ids_to_words
-from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
+from engine.rpc.faults import CallFailed, Reason, deadline_passed, fail_at, unavailable
 from engine.rpc.wire.accounts import AccountSnapshot
 from engine.service.clocks.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.service.in_doubt.controls import mask_stopped
@@ -102,16 +102,13 @@ async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> b
     if not replica.is_leader or not is_behind():  # This is the common case.
         return False
     await enter_task()
-    try:
-        async with asyncio.timeout_at(deadline_s):
-            while is_behind():
-                left_ns = to_ns - replica.now_ns()
-                if left_ns > 0:
-                    await asyncio.sleep(left_ns / NS_PER_S)
-                else:
-                    has_advanced |= await replica.advance_time(to_ns)
-    except TimeoutError:
-        raise CallFailed(deadline_passed(_CLOCK_BEHIND)) from None
+    async with fail_at(deadline_s, deadline_passed(_CLOCK_BEHIND)):
+        while is_behind():
+            left_ns = to_ns - replica.now_ns()
+            if left_ns > 0:
+                await asyncio.sleep(left_ns / NS_PER_S)
+            else:
+                has_advanced |= await replica.advance_time(to_ns)
     return has_advanced
 
 
@@ -129,21 +126,17 @@ async def accounts_at(
         request.consistency.CopyFrom(CURRENT_STATE)
     snapshot = await read_accounts(replica, request, deadline_s)
     limited_accounts = {snapshot.rows[row_index]["id"].tobytes() for row_index in snapshot.limits}
-    later_changes, point = (
-        await find_changes_after(replica, request.ids, moment_ns, deadline_s, limited_accounts),
-        snapshot.read_at,
-    )
+    later_changes = await find_changes_after(replica, request.ids, moment_ns, deadline_s, limited_accounts)
+    point = snapshot.read_at
     next_ns = min((change.stored_ns for changes in later_changes.values() for change in changes), default=moment_ns)
     if point.as_of < moment_ns or next_ns > moment_ns + NEXT_BOOKING_GAP_NS_MAX:
         raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _CLOCKS_APART)._replace(group=group))
     if await _has_overtaking_stop(replica, later_changes, deadline_s):
         raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _ACCOUNTS_UPDATED)._replace(group=group))
     for account, row_index in zip(request.ids, snapshot.row_indexes.tolist(), strict=True):
-        for change in (
-            candidate
-            for candidate in later_changes.get(account, ())
-            if candidate.stored_ns <= point.as_of and row_index >= 0
-        ):
+        for change in later_changes.get(account, ()):
+            if change.stored_ns > point.as_of or row_index < 0:
+                continue
             if change.delta is None:
                 raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _ACCOUNTS_UPDATED)._replace(group=group))
             _undo_change(snapshot, row_index, change, change.delta)
@@ -249,10 +242,8 @@ async def transfers_at(
             committed_amount = unsigned(stored_transfer.committed) - event.amount * (event.kind == Kind.COMMIT)
             stored_transfer.committed.CopyFrom(uint128(committed_amount))
             stored_transfer.remaining.CopyFrom(uint128(read_reserved_total(stored_transfer) - committed_amount))
-            stored_transfer.reservation_state, stored_transfer.expired_everywhere = (
-                ReservationState.RESERVATION_STATE_OPEN,
-                False,
-            )
+            stored_transfer.reservation_state = ReservationState.RESERVATION_STATE_OPEN
+            stored_transfer.expired_everywhere = False
             stored_transfer.ClearField("given_back")
 
 
@@ -331,25 +322,11 @@ def _scan_changes(
             elif (
                 _reservation_deadline_ns(machine, event) if event.kind == Kind.EXPIRE else event.timestamp * has_effect
             ) > moment_ns:
-                effects = zip(
-                    (event.debit, event.credit),
-                    *_compute_effects(machine, event, sides, join_words(returned_words)),
-                    strict=True,
-                )
-                changes += [
-                    (
-                        account,
-                        AccountChange(
-                            stored_ns,
-                            event,
-                            side,
-                            delta,
-                            _counted_since_ns(machine, event) if account in limited_accounts else 0,
-                        ),
-                    )
-                    for side, (account, group, delta) in enumerate(effects)
-                    if group == machine.ledger_state.group and account in accounts
-                ]
+                groups, deltas = _compute_effects(machine, event, sides, join_words(returned_words))
+                for side, account in enumerate((event.debit, event.credit)):
+                    if groups[side] == machine.ledger_state.group and account in accounts:
+                        since_ns = _counted_since_ns(machine, event) if account in limited_accounts else 0
+                        changes.append((account, AccountChange(stored_ns, event, side, deltas[side], since_ns)))
     return changes, first if is_later[0] else 0
 
 

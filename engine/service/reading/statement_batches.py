@@ -1,5 +1,6 @@
 """Serves ListEntries (`view_batches`): pages of accounts' statements, with running balances."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
@@ -17,7 +18,7 @@ from engine.reading.page_tokens import (
     statement_token_arguments,
 )
 from engine.rpc.wire.entries import encode_entries
-from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
+from engine.service.reading.atomic_reads import fill_in_texts, read_texts_by_key
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.past_balances import compute_short_totals
@@ -214,22 +215,17 @@ def _parse_cursor(token: str, arguments: tuple[object, ...]) -> StatementCursor 
     """Return the statement cursor in a page token, or None for the first page. Raises `CallFailed`."""
     if not token:
         return None
-    state = read_token(token, arguments)
-    try:
-        if isinstance(state[0], bytes):
-            return StatementCursor.unpack(state[0])
-    except ValueError, IndexError:
-        pass
+    match read_token(token, arguments):
+        case [bytes(packed), *_]:
+            with suppress(ValueError, IndexError):
+                return StatementCursor.unpack(packed)
     raise invalid_token_error()
 
 
 async def _pack_entries(replica: Replica, rows: Words, deadline_s: float) -> ListEntriesResponse:
     """Return a response with a page's journal rows, shape (n, 16), and their texts. Raises `CallFailed`."""
-    texts_by_key = dict[bytes, ResolvedReference]()
-    if keys := list_text_keys(rows):
-        texts_by_key = await replica.read(
-            CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys)
-        )
+    keys = list_text_keys(rows)
+    texts_by_key = await read_texts_by_key(replica, keys, deadline_s)
     return ListEntriesResponse(
         packed=_mask_internal_fields(rows).tobytes(),
         texts=[_build_packed_text(key, texts_by_key[key]) for key in keys if key in texts_by_key],

@@ -143,6 +143,13 @@ class StatementReader:
             except ColdStorageFailed as error:
                 raise CallFailed(cold_history_unavailable(str(error))) from error
 
+    async def read_store_on_thread[T](self, job: Callable[[Store], T], unavailable_message: str) -> T:
+        """Run `job` on the store in a thread. Raise NOT_READY with the message while a snapshot replaces the store."""
+        result = await asyncio.to_thread(self.read_store, lambda store: (job(store),))
+        if result is None:
+            raise CallFailed(unavailable(Reason.NOT_READY, unavailable_message))
+        return result[0]
+
     def run_on_views[T](self, job: Callable[[Views], T]) -> T | None:
         """Run `job` on the calling thread, or return None if the read models are closed or indexing is failing."""
         with self._use_views() as views:
@@ -342,11 +349,8 @@ def require_account_id(account: bytes) -> bytes:
 def parse_basis(basis: int) -> StatementBasis:
     """Return the basis that a request names, by default booking time. Raises `CallFailed`."""
     if basis not in (0, StatementBasis.BOOKED, StatementBasis.VALUE):
-        raise CallFailed(
-            invalid(
-                Reason.VALUE_OUT_OF_RANGE, f"basis {basis} is unknown: use booking time or value date", field="basis"
-            )
-        )
+        message = f"basis {basis} is unknown: use booking time or value date"
+        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
     return StatementBasis(basis or StatementBasis.BOOKED)
 
 

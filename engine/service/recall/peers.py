@@ -19,6 +19,8 @@ from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
 from engine.core.split.pools import AccountSide, BucketBalances
+from engine.formatting import NS_PER_S
+from engine.host.shared_tasks import start_shared_task
 from engine.messages.message_codec import ID_BYTES
 from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
@@ -39,7 +41,6 @@ REQUEST_S_MAX: Final = 30.0
 """How long a recall waits for one group."""
 MOVES_MAX: Final = 4096
 """The maximum number of moves that one leader has in progress."""
-_NS_PER_S: Final = 1_000_000_000
 
 
 class Reading:
@@ -118,10 +119,9 @@ class BucketPeers:
         return sorted({slot_range.group for slot_range in self._replica.settings().slots})
 
     def _start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
+        task = start_shared_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
         return task
 
     async def read(
@@ -235,7 +235,7 @@ class BucketPeers:
 
     async def _drive_moves(self, plan: TransactionPlan) -> None:
         moves = active_moves = self._unsent_moves.pop(plan)
-        abort_ns = self._replica.now_ns() + int(REQUEST_S_MAX * _NS_PER_S)
+        abort_ns = self._replica.now_ns() + int(REQUEST_S_MAX * NS_PER_S)
         try:
             while active_moves:
                 active_moves = await self._advance_moves(active_moves, abort_ns)

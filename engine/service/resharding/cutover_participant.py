@@ -5,7 +5,6 @@ groups agree to wait for that attempt. It also logs the end of an attempt before
 `tests/model/cuts.py` shows why each rule is needed.
 """
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -25,7 +24,7 @@ from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.service.activity import sleep_aligned
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.service.pipeline.cross_group_pause import BASE_CUTOVER_TIMEOUT_S, TIMEOUT_MULTIPLIER_MAX
 from engine.service.replica import Replica
 from engine.service.resharding.transit_check import require_matching_transits
@@ -111,8 +110,7 @@ async def log_cutover(
     The work continues if the caller times out, and a retry waits for the same task. Raises `CallFailed` if open
     cross-group transactions do not finish in time, or if the groups' transit accounts differ.
     """
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     settings = replica.settings()
     pause, new_group = replica.cross_group_pause, change.cut.group
     if any(cutover.group == new_group for cutover in settings.cuts):
@@ -209,23 +207,15 @@ Returns None if the leader confirms that no accounts have moved, and the fault o
 """
 
 
-class StalledCutoverMonitor:
+class StalledCutoverMonitor(EndlessTask):
     """Ends cutover attempts that have stalled, for example because the new group's leader crashed.
 
     If this replica leads and an announced cutover is overdue, the monitor asks the source group to end the attempt.
     """
 
     def __init__(self, replica: Replica, query_source: QuerySourceGroup) -> None:
+        super().__init__(self._run, "checking for stalled cutovers")
         self._replica, self._query_source = replica, query_source
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Start polling for overdue cutover attempts."""
-        self._task = start_background_task(self._run(), "checking for stalled cutovers")
-
-    async def stop(self) -> None:
-        """Stop polling and wait for the task to exit."""
-        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         pause = self._replica.cross_group_pause

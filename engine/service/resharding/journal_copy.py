@@ -18,6 +18,7 @@ from engine.core.reshard_history import LOG_INDEX_SHIFT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.threads import deprioritize_process, restore_process_priority
 from engine.replication.new_group_log import NewGroupLog
+from engine.service.background_tasks import cancel_and_wait
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_length
@@ -125,9 +126,7 @@ class JournalCopier:
 
     async def stop(self) -> None:
         """Stop copying. A chunk that is being applied is applied completely."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         machine = self._replica.machine
@@ -182,10 +181,8 @@ class JournalCopier:
             self._started_s = time.monotonic()
         new_blocks = self._extract_blocks(page.data)
         is_far = len(page.data) > UNTHROTTLED_PAGE_BYTES_MAX or len(new_blocks) > CHUNK_BLOCKS_MAX
-        copied_work, source_work = (
-            _estimate_work(head.log_index, head.next_position),
-            _estimate_work(page.saved_log_index, page.saved_position),
-        )
+        copied_work = _estimate_work(head.log_index, head.next_position)
+        source_work = _estimate_work(page.saved_log_index, page.saved_position)
         duty_cycle = self._update_duty_cycle(copied_work, source_work, is_far=is_far and not self.is_urgent)
         for blocks in self._split_into_chunks(new_blocks, is_throttled=duty_cycle < 1):
             started_s = time.monotonic()

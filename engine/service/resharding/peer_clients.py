@@ -63,21 +63,13 @@ def build_resharding_tasks(
     if source is None or not isinstance(log, NewGroupLog):
         # After a restore, the other groups may not have logged this group's cutover yet.
         cutover = None if settings is None else find_own_cutover(settings, identity.group)
-        return (
-            (monitor,)
-            if cutover is None
-            else (monitor, CutoverDriver(replica, cutover.source, None, _build_change_sender(replica, group_clients)))
-        )
+        return (monitor,) if cutover is None else (monitor, CutoverDriver(replica, cutover.source, None, send_change))
     copy_snapshot = None
     if snapshots is not None:
         copy_snapshot = SourceSnapshotCopier(replica, log, snapshots, group_clients, source).copy
     copier = JournalCopier(replica, log, read or _build_journal_reader(replica, group_clients, source), copy_snapshot)
     fetch_source_index = None if read else _build_index_fetcher(replica, group_clients, source)
-    return (
-        monitor,
-        copier,
-        CutoverDriver(replica, source, copier, _build_change_sender(replica, group_clients), fetch_source_index),
-    )
+    return monitor, copier, CutoverDriver(replica, source, copier, send_change, fetch_source_index)
 
 
 def _build_journal_reader(replica: Replica, group_clients: PeerGroupClients, source: int) -> ReadJournal:
@@ -145,9 +137,11 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
     """
     identity, cutover_ns, attempts = replica.identity, 0, dict[int, int]()
 
-    def message(group: int, change: SettingsChange, timeout_s: float = 0.0) -> bytes:
-        is_cutover = isinstance(change, MoveSlots)
-        return ChangeLedgersRequest(
+    async def send_change(group: int, change: SettingsChange, timeout_s: float) -> Fault | None:
+        nonlocal cutover_ns
+        is_cutover, deadline_s = isinstance(change, MoveSlots), time.monotonic() + timeout_s
+        epoch_metadata = () if is_cutover else by_epoch(replica.placement_epoch)
+        data = ChangeLedgersRequest(
             cluster_id=identity.config.cluster_id,
             group=group,
             change=encode_change(change),
@@ -156,26 +150,14 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
             attempt=attempts.get(group, 0) if is_cutover else 0,
             patience_ms=int(1000 * timeout_s),
         ).SerializeToString()
-
-    async def tell(group: int, change: SettingsChange, timeout_s: float) -> Fault | None:
-        nonlocal cutover_ns
-        is_cutover, is_announcement = (
-            isinstance(change, MoveSlots),
-            isinstance(change, AwaitCutover) and not change.is_over,
-        )
-        epoch_metadata, deadline_s = (
-            () if is_cutover else by_epoch(replica.placement_epoch),
-            time.monotonic() + timeout_s,
-        )
-        data = message(group, change, timeout_s)
         try:
             response = await group_clients.client(group).call(CHANGE_LEDGERS, data, deadline_s, epoch_metadata)
         except CallFailed as error:
             return error.fault
         as_of = ChangeLedgersResponse.FromString(response).as_of
-        if is_announcement:
+        if isinstance(change, AwaitCutover) and not change.is_over:
             attempts[group] = as_of
         cutover_ns = max(cutover_ns, as_of) if is_cutover else cutover_ns
         return None
 
-    return tell
+    return send_change

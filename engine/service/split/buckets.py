@@ -34,6 +34,7 @@ from engine.core.formats.records import Kind as RecordKind
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import BUCKET
 from engine.core.kernel.reservations import REMAINING, ROWS
+from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.pinned_accounts import unpack_ids
@@ -79,7 +80,6 @@ _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
-_ALL_64_BITS: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 _BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
 _STOP_FLAGS: Final = int(AccountFlag.FROZEN | AccountFlag.CLOSED) | COPIED_BLOCK_FLAGS
@@ -272,8 +272,7 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
     if recall.unseals:
         turns.seals.end(accounts, recall.group)
         return ReadBucketsResponse()
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
+    replica.require_leader()
     is_busy = False
     if request.HasField("recall") and recall.group != replica.identity.group:
         owing_accounts = set(unpack_ids(recall.owing_ids))
@@ -413,7 +412,7 @@ def read_bucket_states(ledger_state: LedgerState, ids: Words) -> npt.NDArray[np.
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
     words[:, 5] = np.uint64(ledger_state.group) << _GROUP_SHIFT
-    words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
+    words[ids[:, 0] == ALL_ONES, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
     local_items = np.flatnonzero(account_indexes >= 0)
     local_states = read_states_at(ledger_state.account_rows(), ledger_state.group, account_indexes[local_items])
     add_balance_maxima(local_states, ledger_state.tables.controls[account_indexes[local_items]])

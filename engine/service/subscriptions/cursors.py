@@ -36,6 +36,7 @@ from engine.rpc.faults import (
     Fault,
     Reason,
     deadline_passed,
+    fail_at,
     invalid,
     overloaded,
 )
@@ -51,6 +52,7 @@ LEAVE, FORGET = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, SubscriptionAction
 REPORT: Final = SubscriptionAction.SUBSCRIPTION_ACTION_REPORT
 _ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET, REPORT)
 PROBLEM_CHARACTERS_MAX: Final = 300
+_CURSOR_UNCONFIRMED: Final = deadline_passed("the subscription's cursor was not logged before the deadline; retry")
 
 
 class _Lease(NamedTuple):
@@ -88,8 +90,7 @@ class SubscriptionCursors:
         fault = _find_request_fault(request, replica.identity.group) or _find_report_fault(request)
         if fault is not None:
             raise CallFailed(fault)
-        if not replica.is_leader:
-            raise CallFailed(replica.not_leader_fault())
+        replica.require_leader()
         caller, stored_name = self._name_caller(request, identity), ""
         if request.private_name and caller:
             await replica.read(Consistency(), deadline_s, lambda: None)  # An earlier leader may have logged a cursor.
@@ -104,27 +105,22 @@ class SubscriptionCursors:
         binding = request.binding if uses_lease else ""
         if uses_lease:
             await self._use_lease(request, caller, deadline_s)
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                if request.action == FORGET:
-                    # an earlier leader may have logged a cursor
-                    await replica.read(Consistency(), deadline_s, lambda: None)
-                    replica.consumers.forget(name)
-                    if self._stored_cursor(name) is not None:
-                        await self._log_change(DeleteCursor(name), identity)
-                elif request.places:
-                    await self._require_reached(request.places[0], deadline_s)
-                    cursor = self._build_cursor(name, request.places[0], caller, binding)
-                    await self._log_cursor(cursor, identity, immediately=request.action == LEAVE)
-                elif (stored := self._stored_cursor(name)) and binding not in ("", stored.binding):
-                    place = GroupPosition(position=stored.position, time=stored.before_ns)
-                    await self._log_cursor(self._build_cursor(name, place, caller, binding), identity, immediately=True)
-                elif request.action == TAKE:
-                    await replica.read(Consistency(), deadline_s, lambda: None)
-        except TimeoutError:
-            raise CallFailed(
-                deadline_passed("the subscription's cursor was not logged before the deadline; retry")
-            ) from None
+        async with fail_at(deadline_s, _CURSOR_UNCONFIRMED):
+            if request.action == FORGET:
+                # an earlier leader may have logged a cursor
+                await replica.read(Consistency(), deadline_s, lambda: None)
+                replica.consumers.forget(name)
+                if self._stored_cursor(name) is not None:
+                    await self._log_change(DeleteCursor(name), identity)
+            elif request.places:
+                await self._require_reached(request.places[0], deadline_s)
+                cursor = self._build_cursor(name, request.places[0], caller, binding)
+                await self._log_cursor(cursor, identity, immediately=request.action == LEAVE)
+            elif (stored := self._stored_cursor(name)) and binding not in ("", stored.binding):
+                place = GroupPosition(position=stored.position, time=stored.before_ns)
+                await self._log_cursor(self._build_cursor(name, place, caller, binding), identity, immediately=True)
+            elif request.action == TAKE:
+                await replica.read(Consistency(), deadline_s, lambda: None)
         stored_cursor = self._stored_cursor(name)
         if stored_cursor is None:
             return KeepPlaceResponse(stored_name=stored_name)

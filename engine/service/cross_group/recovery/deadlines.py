@@ -16,8 +16,8 @@ from engine.core.caller_names import RECOVERY_CALLER_PREFIX
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.formats.log_record import FAR_TIME_RULES
 from engine.core.settings_change import encode_change
+from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed
-from engine.service.clocks.clock import NS_PER_S
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_unpredictable
 

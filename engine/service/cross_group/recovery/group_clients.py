@@ -13,7 +13,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, unavai
 from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.groups.outages import OutageDetector
 from engine.rpc.tcp_transport.frames import MessageParts, Metadata, join_parts
-from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask
 from engine.service.cross_group.recovery.step_sender import RecoveryStepSender
 from engine.service.cross_group.transaction_steps import handle_steps
 from engine.service.pipeline.write import Caller
@@ -52,13 +52,13 @@ class _OwnGroupClient:
         return LeaderResponse(StepResponse(answers=encode_step_responses(result.answers)).SerializeToString(), False)
 
 
-class PeerGroupClients:
+class PeerGroupClients(EndlessTask):
     """Holds one RPC client per group for two-phase commit steps and clock readings. Connections open on first use."""
 
     def __init__(self, replica: Replica) -> None:
+        super().__init__(self._refresh_addresses, "keeping track of the other groups' replicas")
         self._replica = replica
         self._clients: dict[int, GroupClient] = {}
-        self._refresh_task: asyncio.Task[None] | None = None
         replica.clock_exchange.connect(self.client)
         replica.annotations.connect(self.client)
         replica.key_exchange.connect(self.client)
@@ -91,17 +91,8 @@ class PeerGroupClients:
         """Return the detectors of the groups that are down."""
         return [client.outage for client in self._clients.values() if client.outage.is_down]
 
-    def start(self) -> None:
-        """Start refreshing the replica addresses of other groups, including groups that receive no requests."""
-        self._refresh_task = start_background_task(
-            self._refresh_addresses(), "keeping track of the other groups' replicas"
-        )
-
-    async def stop(self) -> None:
-        """Stop refreshing replica addresses."""
-        await cancel_and_wait(self._refresh_task)
-
     async def _refresh_addresses(self) -> None:
+        """Refresh the replica addresses of other groups, including groups that receive no requests."""
         while True:
             await asyncio.sleep(ADDRESS_REFRESH_INTERVAL_S)
             for group in self._replica.identity.other_groups:

@@ -14,7 +14,6 @@ In four cases an undelivered refusal has no outcome until its caller retries:
   between. A retry posts that transfer.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -27,7 +26,7 @@ from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.rpc.faults import MILLISECOND_NS, CallFailed
 from engine.service.activity import sleep_aligned
-from engine.service.background_tasks import PerGroupTasks, cancel_and_wait, start_background_task
+from engine.service.background_tasks import EndlessTask, PerGroupTasks
 from engine.service.cross_group.recovery.worker import RecoverableTransaction
 from engine.service.cross_group.reused_ids.worker import LOOKUP_IDS_MAX, GroupLookup
 from engine.service.replica import Replica
@@ -48,7 +47,7 @@ TRANSACTIONS_PER_JOB_MAX: Final = 64
 _ORIGINAL_ID_BYTES: Final = slice(64, 80)
 
 
-class RefusalReporter:
+class RefusalReporter(EndlessTask):
     """Tracks the cross-group transactions that this group refused and whose coordinators may not know of the refusal.
 
     Every replica records these refusals, and the leader delivers them.
@@ -61,6 +60,7 @@ class RefusalReporter:
 
         `drive` starts recovery of transactions.
         """
+        super().__init__(self._run, "delivering refusals to their coordinators")
         self._replica, self._groups, self._drive = replica, groups, drive
         self._grace_ns = replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS
         self._refused, machine = UnreportedRefusals(), replica.machine
@@ -68,16 +68,11 @@ class RefusalReporter:
         machine.on_rows.append(
             lambda rows: self._refused.record_rows(rows, machine.ledger_state.next_position - len(rows))
         )
-        self._task: asyncio.Task[None] | None = None
         self._turns = PerGroupTasks()
-
-    def start(self) -> None:
-        """Start the periodic check for undelivered refusals."""
-        self._task = start_background_task(self._run(), "delivering refusals to their coordinators")
 
     async def stop(self) -> None:
         """Stop checking, and cancel the lookups in progress."""
-        await cancel_and_wait(self._task)
+        await super().stop()
         await self._turns.stop()
 
     async def _run(self) -> None:

@@ -25,6 +25,7 @@ from engine.core.cross_group.withdrawal import omit_fences
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
+from engine.formatting import NS_PER_S
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.applying.fetching import run_on_readable
 from engine.service.cross_group.recovery.deadlines import PollRotation
@@ -71,7 +72,6 @@ PLAUSIBLE_ABORT_DELAYS_NS: Final = range(-10_000_000_000, 300_000_000_000)
 OWN_ABORT_DELAY_NS: Final = 30_000_000_000
 """The time from a prepare to its abort deadline if the driver's clock is far from this group's time."""
 FIRST_PAGE_CURSOR: Final = -1
-_NS_PER_S: Final = 1_000_000_000
 
 _CommandKey = tuple[Step, int, bytes, int, int]
 
@@ -287,8 +287,6 @@ class RecoveryWorker:
             await self._sleep(SCAN_INTERVAL_S)
             try:
                 await self.scan()
-            except asyncio.CancelledError:
-                raise
             except Exception:
                 LOG.exception(
                     "the scan of open cross-group transactions failed and will be repeated; if it keeps failing, "
@@ -317,7 +315,7 @@ class RecoveryWorker:
         """
         shortfall = self._shortfalls.get(chain_id)
         return shortfall is not None and self._clock_ns() < shortfall.last_seen_ns + int(
-            SHORTFALL_RETRY_DELAY_S * _NS_PER_S
+            SHORTFALL_RETRY_DELAY_S * NS_PER_S
         )
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
@@ -394,7 +392,7 @@ class RecoveryWorker:
         since_ns = shortfall.since_ns if shortfall else now_ns
         if shortfall is not None or len(self._shortfalls) < ACTIVE_TRANSACTIONS_MAX:
             self._shortfalls[chain_id] = _Shortfall(since_ns, now_ns)
-        return now_ns >= max(since_ns + int(SHORTFALL_WAIT_S_MAX * _NS_PER_S), attempt.opened.own_deadline_ns)
+        return now_ns >= max(since_ns + int(SHORTFALL_WAIT_S_MAX * NS_PER_S), attempt.opened.own_deadline_ns)
 
     def _end_if_idle(self, attempt: _RecoveryAttempt) -> None:
         """End a recovery attempt that has no commands in flight.

@@ -43,6 +43,7 @@ from engine.service.replica import Replica
 from engine.service.reused_id_findings import ComparisonCursor, ReusedIdFindings, is_in_effect
 from engine.storage.files import write_durably
 from engine.storage.folder import FINDINGS_FILE
+from postingengine.common.wire import GET_TRANSFERS
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -177,11 +178,8 @@ class ReusedIdDetector:
 
     async def _run_round(self) -> bool:
         now_s = asyncio.get_running_loop().time()
-        leads, is_refresh_due, found_before = (
-            self._is_leader(),
-            now_s >= self._next_refresh_s,
-            self._findings.report.found,
-        )
+        leads, is_refresh_due = self._is_leader(), now_s >= self._next_refresh_s
+        found_before = self._findings.report.found
         if is_refresh_due:
             self._next_refresh_s, self._groups_to_recheck = now_s + REFRESH_INTERVAL_S, set(self._others())
         has_more = leads and await self.compare()
@@ -281,7 +279,6 @@ def format_reused_id_warning(pair: ReusedId) -> str:
 # The production implementation of `GroupLookup`: the local journal and data folder, and RPC to other groups' leaders.
 
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
-GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
 
 class RpcGroupLookup:

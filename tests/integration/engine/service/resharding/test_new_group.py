@@ -235,6 +235,7 @@ async def test_only_one_cutover_can_be_pending_at_a_time(tmp_path: Path) -> None
         is_leader=True, cross_group_pause=pause, identity=place, barrier=AsyncMock(), applier=idle, placement_epoch=2
     )
     leader.machine = leader.pipeline = idle
+    leader.require_leader = lambda: None
 
     async def told(change: AwaitCutover, epoch: int | None) -> int:
         request = ChangeLedgersRequest(change=encode_change(change))

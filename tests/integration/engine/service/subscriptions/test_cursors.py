@@ -516,6 +516,7 @@ async def test_new_leader_catches_up_before_deleting_a_subscription() -> None:
     leader: Any = SimpleNamespace(machine=machine, pipeline=pipeline, identity=place, is_leader=True, read=read)
     leader.settings = lambda: SimpleNamespace(roles=SimpleNamespace(policy=Policy.OFF))
     leader.consumers = SimpleNamespace(forget=lambda _: None)
+    leader.require_leader = lambda: None
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
     await cursors.SubscriptionCursors(leader).handle_request(
         request, "alice", asyncio.get_running_loop().time() + WAIT_S

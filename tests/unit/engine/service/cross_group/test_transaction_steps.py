@@ -54,6 +54,8 @@ class Record:
         """Committed by an earlier leader."""
         self.steps_in_doubt = InDoubtStepCache(cast(Any, self), cast(Any, self), lambda: 1)
 
+    require_leader = Replica.require_leader
+
     def not_leader_fault(self) -> Any:
         return unavailable(Reason.NOT_LEADER, "ask another")
 

@@ -38,6 +38,9 @@ class Leader:
         myself: Any = self
         self.cross_group_pause = CrossGroupPause(myself, myself, cast(Any, SimpleNamespace(groups=groups)), ())
 
+    def require_leader(self) -> None:
+        pass
+
     def settings(self) -> Settings:
         return self.now
 
